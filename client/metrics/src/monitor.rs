@@ -8,7 +8,8 @@
 //! | `/metrics/own` | only those of the process |
 //! | `/targets` | the ports of the processes that this one has started, for Prometheus' `http_sd` |
 //!
-//! A stranger may ask at any rate. So an answer that needs the leader is used again for a moment.
+//! An unauthenticated peer may send requests at any rate. So replies that need a call to the leader
+//! are cached for a moment.
 
 use crate::cluster::ClusterFigures;
 use crate::sheet::Sheet;
@@ -31,10 +32,10 @@ use tokio::task::JoinHandle;
 
 /// Connections of the port at most.
 const CONNECTIONS_MAX: usize = 32;
-/// An answer of the leader is used again for this time.
+/// How long a reply of the leader is cached.
 const REUSED_FOR: Duration = Duration::from_millis(200);
-/// Timeout of a question to the leader.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout of a call to the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -42,15 +43,15 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// Why a process is not ready if the leader doesn't answer.
 pub const NO_LEADER: &str = "no leader of the metadata servers answers";
 
-/// A process that serves.
+/// A running process, as the source of its metrics and its readiness.
 pub trait Watched: Send + Sync + 'static {
     /// Writes the metrics of this process.
-    fn write(&self, sheet: &mut Sheet);
+    fn write(&self, metrics: &mut Sheet);
 
     /// Whether the process is ready. The error says why not.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
 
-    /// The figures of the whole cluster, if this process shows them.
+    /// The stats of the whole cluster, if this process reports them.
     fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
         Box::pin(async { None })
     }
@@ -63,10 +64,10 @@ pub trait Watched: Send + Sync + 'static {
 }
 
 async fn ask(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
-    match leader.call(&Request::Admin(call), PATIENCE).await {
+    match leader.call(&Request::Admin(call), LEADER_TIMEOUT).await {
         Ok(Response::Admin(Ok(reply))) => Some(reply),
         other => {
-            tracing::debug!(?other, "the leader gives no figures");
+            tracing::debug!(?other, "the leader gives no stats");
             None
         }
     }
@@ -99,17 +100,18 @@ pub struct ListenError {
     source: std::io::Error,
 }
 
-/// The last answer to a question, with its time.
-struct Reused<T>(Mutex<Option<(Instant, T)>>);
+/// A cached reply, with the time at which it was fetched.
+struct Cached<T>(Mutex<Option<(Instant, T)>>);
 
-impl<T: Clone> Reused<T> {
-    /// The last answer if it is fresh, or else that of `ask`. Callers wait for each other.
+impl<T: Clone> Cached<T> {
+    /// Returns the cached reply if it is fresh, and otherwise runs `ask`. Concurrent callers wait
+    /// for that one call.
     async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
         let mut last = self.0.lock().await;
         match &*last {
             Some((at, answer)) if at.elapsed() < REUSED_FOR => answer.clone(),
             _ => {
-                let answer = tokio::time::timeout(PATIENCE, ask).await.unwrap_or(at_timeout);
+                let answer = tokio::time::timeout(LEADER_TIMEOUT, ask).await.unwrap_or(at_timeout);
                 last.insert((Instant::now(), answer)).1.clone()
             }
         }
@@ -119,9 +121,9 @@ impl<T: Clone> Reused<T> {
 struct Shared {
     role: &'static str,
     started: SystemTime,
-    watched: OnceLock<Box<dyn Watched>>,
-    ready: Reused<Result<(), String>>,
-    cluster_text: Reused<Arc<str>>,
+    source: OnceLock<Box<dyn Watched>>,
+    ready: Cached<Result<(), String>>,
+    cluster_text: Cached<Arc<str>>,
 }
 
 /// The port of a process. It closes when this is dropped.
@@ -153,9 +155,9 @@ impl Monitor {
         let shared = Arc::new(Shared {
             role,
             started: SystemTime::now(),
-            watched: OnceLock::new(),
-            ready: Reused(Mutex::default()),
-            cluster_text: Reused(Mutex::default()),
+            source: OnceLock::new(),
+            ready: Cached(Mutex::default()),
+            cluster_text: Cached(Mutex::default()),
         });
         let answering = Arc::clone(&shared);
         let answer: port::Answer = Box::new(move |request| {
@@ -174,10 +176,11 @@ impl Monitor {
         self.0.as_ref().map(|open| open.address)
     }
 
-    /// From now on `watched` answers. Only the first call counts.
-    pub fn watch(&self, watched: impl Watched) {
+    /// From now on `source` provides the metrics and the readiness. Only the first call has an
+    /// effect.
+    pub fn watch(&self, source: impl Watched) {
         if let Some(open) = &self.0 {
-            let _ = open.shared.watched.set(Box::new(watched));
+            let _ = open.shared.source.set(Box::new(source));
         }
     }
 }
@@ -197,7 +200,8 @@ impl Shared {
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
-        // A connection that has sent a whole request outlasts those that send nothing.
+        // At the connection limit, the port closes silent connections first. Marks this one as
+        // having sent a request.
         if let Some(proof) = request.extensions.get::<OnProof>() {
             (proof.0)();
         }
@@ -217,29 +221,29 @@ impl Shared {
     }
 
     async fn ready(&self) -> Result<(), String> {
-        let watched = self.watched.get().ok_or("the process is starting")?;
-        self.ready.get(watched.ready(), Err(NO_LEADER.into())).await
+        let source = self.source.get().ok_or("the process is starting")?;
+        self.ready.get(source.ready(), Err(NO_LEADER.into())).await
     }
 
     async fn cluster_text(&self) -> Arc<str> {
-        let Some(watched) = self.watched.get() else { return Arc::default() };
+        let Some(source) = self.source.get() else { return Arc::default() };
         let text = async {
-            let mut sheet = Sheet::default();
-            watched.cluster().await.inspect(|figures| figures.write(&mut sheet));
-            sheet.into_text().into()
+            let mut metrics = Sheet::default();
+            source.cluster().await.inspect(|stats| stats.write(&mut metrics));
+            metrics.into_text().into()
         };
         self.cluster_text.get(text, Arc::default()).await
     }
 
     fn metrics(&self, of_cluster: &str) -> HttpResponse {
-        let mut sheet = Sheet::default();
-        crate::process::write(&mut sheet, self.role, self.started);
-        self.watched.get().inspect(|watched| watched.write(&mut sheet));
-        reply(StatusCode::OK, OPEN_METRICS, sheet.into_text() + of_cluster + "# EOF\n")
+        let mut metrics = Sheet::default();
+        crate::process::write(&mut metrics, self.role, self.started);
+        self.source.get().inspect(|source| source.write(&mut metrics));
+        reply(StatusCode::OK, OPEN_METRICS, metrics.into_text() + of_cluster + "# EOF\n")
     }
 
     fn targets(&self, request: &Parts) -> Option<String> {
         let host = request.headers.get(HOST).and_then(|h| Authority::try_from(h.as_bytes()).ok());
-        self.watched.get()?.targets(host.as_ref().map(Authority::host))
+        self.source.get()?.targets(host.as_ref().map(Authority::host))
     }
 }

@@ -1,6 +1,6 @@
 //! The handshake and TLS on a blocking socket, for benchmarks and tests that make frames by hand.
 
-use crate::handshake::{Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
+use crate::handshake::{ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
 use crate::socket::lock;
 use crate::tls::Tls;
 use ebb_dataplane_protocol::auth::Hello;
@@ -15,7 +15,8 @@ pub struct Stream {
     tls: Option<Arc<Mutex<Tls>>>,
 }
 
-/// Sends, and receives the next bytes of a handshake. None arrive if the connection has ended.
+/// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
+/// connection has ended.
 fn exchange(socket: &mut TcpStream, output: &[u8]) -> Vec<u8> {
     let mut input = vec![0; HANDSHAKE_BYTES_MAX];
     let n = socket.write_all(output).and_then(|()| socket.read(&mut input));
@@ -33,26 +34,27 @@ impl Stream {
         let (Ok(local), Ok(server)) = (socket.local_addr(), socket.peer_addr()) else {
             return Err(HandshakeError::Closed);
         };
-        let mut calling = Calling::new(identity, local, server)?;
+        let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = exchange(&mut socket, &calling.output());
-            if let Some(welcome) = calling.receive(&input)? {
-                return Ok(Self::new(socket, calling.finish(&welcome)));
+            let input = exchange(&mut socket, &handshake.output());
+            if let Some(welcome) = handshake.receive(&input)? {
+                return Ok(Self::new(socket, handshake.finish(&welcome)));
             }
         }
     }
 
-    /// Runs the server's side. With `clear` it takes any offer to go on in the clear.
+    /// Runs the server's side of the handshake. With `clear` it always agrees to continue without
+    /// TLS.
     pub fn accept(
         mut socket: TcpStream,
         port: &Port,
         clear: bool,
     ) -> Result<(Self, Hello), HandshakeError> {
-        let mut answering = port.answer()?;
+        let mut handshake = port.answer()?;
         loop {
-            let input = exchange(&mut socket, &answering.output());
-            if let Some(hello) = answering.receive(&input)? {
-                let (reply, tls) = answering.welcome(clear && hello.ends.is_some())?;
+            let input = exchange(&mut socket, &handshake.output());
+            if let Some(hello) = handshake.receive(&input)? {
+                let (reply, tls) = handshake.welcome(clear && hello.ends.is_some())?;
                 socket.write_all(&reply).map_err(|_| HandshakeError::Closed)?;
                 return Ok((Self::new(socket, tls), hello));
             }
@@ -69,7 +71,7 @@ impl Stream {
         Ok(Self { socket: BufReader::new(self.socket().try_clone()?), tls: self.tls.clone() })
     }
 
-    /// The socket itself, if the connection goes on in the clear. Call this before any read.
+    /// The plain socket, if the connection continues without TLS. Call this before any read.
     pub fn into_clear(self) -> Option<TcpStream> {
         self.tls.is_none().then(|| self.socket.into_inner())
     }

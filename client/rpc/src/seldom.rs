@@ -1,19 +1,19 @@
-//! Limits log lines that strangers can cause: one of a kind in ten seconds, which counts the
-//! others.
+//! Limits the rate of log lines that unauthenticated peers can cause. Each kind is logged once in
+//! ten seconds, with the number of lines that were omitted.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// One kind of line.
+/// The rate limit of one kind of log line.
 #[derive(Debug, Default)]
-pub struct Seldom(Mutex<State>);
+pub struct Seldom(Mutex<LimiterState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct LimiterState {
     last: Option<Instant>,
-    left_out: u64,
+    omitted: u64,
 }
 
 impl Seldom {
@@ -21,11 +21,11 @@ impl Seldom {
     pub fn due(&self) -> Option<u64> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.last.is_some_and(|last| last.elapsed() < PAUSE) {
-            state.left_out += 1;
+            state.omitted += 1;
             return None;
         }
         state.last = Some(Instant::now());
-        Some(std::mem::take(&mut state.left_out))
+        Some(std::mem::take(&mut state.omitted))
     }
 }
 

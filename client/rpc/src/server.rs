@@ -8,7 +8,7 @@
 
 use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
 use crate::handshake::Port;
-use crate::receipts::Receipts;
+use crate::receipts::Keepalives;
 use crate::seldom::Seldom;
 use crate::socket::Socket;
 use crate::users::Users;
@@ -28,10 +28,11 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Limit of connections (I9). If all of them have finished the handshake, a further one is closed
-/// at once.
+/// Limit of connections (I9). If all of them are authenticated, a further connection is closed at
+/// once.
 const CONNECTIONS_MAX: usize = 5120;
-/// Limit of those of clients. The others stay for servers, operators' commands and handshakes.
+/// Limit of clients' connections. The remainder is reserved for servers, operators' commands and
+/// handshakes.
 const CLIENTS_MAX: usize = 4096;
 /// Limit of running requests per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
@@ -41,7 +42,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The client at the other end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Its hello, which the handshake has proved.
+    /// The client's hello, whose proof the handshake has verified.
     pub hello: Arc<Hello>,
     /// The claims of its token, and their [`Claims::principal`]; `None`: it has the cluster key.
     pub token: Option<Arc<(Claims, u128)>>,
@@ -67,16 +68,16 @@ pub struct Counters {
     refusals: Seldom,
 }
 
-/// Connections without a finished handshake, by number. So the oldest is the first.
-type Strangers = Mutex<BTreeMap<u64, AbortHandle>>;
+/// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
+type Unauthenticated = Mutex<BTreeMap<u64, AbortHandle>>;
 
 /// Handles requests.
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request. The reply's header must be `request.header.reply(status)`.
     fn handle(&self, peer: Peer, frame: Frame) -> impl Future<Output = Frame> + Send;
 
-    /// Whether a token is valid now. The connection of one that isn't lasts a few seconds, in which
-    /// the caller can learn why.
+    /// Whether a token is valid now. A connection with an invalid token stays open for a few
+    /// seconds, so that the caller can learn the reason.
     fn is_valid(&self, _claims: &Claims) -> bool {
         false
     }
@@ -95,7 +96,7 @@ pub async fn serve<H: Handler>(
     let port = Port::new(key, cluster).with_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
-    let strangers = Arc::new(Strangers::default());
+    let unauthenticated = Arc::new(Unauthenticated::default());
     let users = Arc::new(Users::default());
     let mut connection = 0u64;
     loop {
@@ -115,7 +116,7 @@ pub async fn serve<H: Handler>(
         counters.accepted.fetch_add(1, Ordering::Relaxed);
         if slots.available_permits() == 0 {
             counters.over_limit.fetch_add(1, Ordering::Relaxed);
-            let oldest = strangers.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
+            let oldest = unauthenticated.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
             let Some((_, oldest)) = oldest else { continue };
             oldest.abort();
         }
@@ -125,18 +126,24 @@ pub async fn serve<H: Handler>(
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
         let (others, users, clients) =
-            (Arc::clone(&strangers), Arc::clone(&users), Arc::clone(&clients));
+            (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&clients));
         let serving = async move {
             let _slot = slot;
-            let serving =
-                Serving { body_bytes_max, handler, counters, strangers: others, users, clients };
+            let serving = Serving {
+                body_bytes_max,
+                handler,
+                counters,
+                unauthenticated: others,
+                users,
+                clients,
+            };
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = serving.connection(stream, address, connection, &port) => {}
             }
         };
         // Under the lock, so that the task is in the table before its handshake can end.
-        let mut table = strangers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = unauthenticated.lock().unwrap_or_else(PoisonError::into_inner);
         table.insert(connection, tokio::spawn(serving).abort_handle());
     }
 }
@@ -145,7 +152,7 @@ struct Serving<H> {
     body_bytes_max: u32,
     handler: Arc<H>,
     counters: Arc<Counters>,
-    strangers: Arc<Strangers>,
+    unauthenticated: Arc<Unauthenticated>,
     users: Arc<Users>,
     clients: Arc<Semaphore>,
 }
@@ -168,8 +175,9 @@ impl<H: Handler> Serving<H> {
         let _ = stream.set_nodelay(true);
         let proving = Socket::accept(stream, port);
         let proved = crate::awake::timeout(HANDSHAKE_TIMEOUT, proving).await;
-        let strangers = || self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
-        let stranger = strangers().remove(&connection);
+        let unauthenticated =
+            || self.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner);
+        let own_task = unauthenticated().remove(&connection);
         let (socket, hello) = match proved {
             Ok(Ok(proved)) => proved,
             Ok(Err(reason)) => return self.refused(address, &reason.to_string()),
@@ -181,13 +189,14 @@ impl<H: Handler> Serving<H> {
                 let principal = claims.principal();
                 Some(Arc::new((claims, principal)))
             }
-            // The handshake has refused these.
+            // The handshake has already refused passes and malformed claims.
             Proof::Token(..) | Proof::Pass(..) => return,
         };
         let mut user = None;
         let is_valid = token.as_deref().is_none_or(|(claims, _)| self.handler.is_valid(claims));
         if let Some((claims, _)) = token.as_deref() {
-            // Dead tokens share one part of the port, and give way as strangers do.
+            // All invalid tokens share one user's quota. At the connection limit they are closed
+            // first, like unauthenticated peers.
             user = match is_valid {
                 true => {
                     let used = CLIENTS_MAX - self.clients.available_permits();
@@ -198,7 +207,7 @@ impl<H: Handler> Serving<H> {
             if user.is_none() {
                 return self.refused(address, "its user has too many connections");
             }
-            strangers().extend(stranger.filter(|_| !is_valid).map(|task| (connection, task)));
+            unauthenticated().extend(own_task.filter(|_| !is_valid).map(|task| (connection, task)));
         }
         let client = (is_valid && hello.role == Role::Client).then(|| self.clients.try_acquire());
         if matches!(client, Some(Err(_))) {
@@ -220,7 +229,7 @@ impl<H: Handler> Serving<H> {
             () = self.requests(socket, &peer, user) => {}
             () = until_dead => {}
         }
-        strangers().remove(&connection);
+        unauthenticated().remove(&connection);
     }
 
     async fn requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
@@ -231,7 +240,7 @@ impl<H: Handler> Serving<H> {
         let _end = ended.clone().drop_guard();
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
-        let mut receipts = Receipts::new(&read, &writer);
+        let mut receipts = Keepalives::new(&read, &writer);
         loop {
             let next = async {
                 match user {
@@ -276,14 +285,14 @@ impl<H: Handler> Serving<H> {
                     }
                 }
             });
-            let mut answering = std::future::poll_fn(move |cx| match &part {
+            let mut handling = std::future::poll_fn(move |cx| match &part {
                 Some(part) => part.work(|| work.as_mut().poll(cx)),
                 None => work.as_mut().poll(cx),
             });
             // A request that needs no waiting gets its reply here. The others continue as tasks,
             // which are never cancelled, so that each log entry is completed.
-            if (&mut answering).now_or_never().is_none() {
-                tokio::spawn(answering);
+            if (&mut handling).now_or_never().is_none() {
+                tokio::spawn(handling);
             }
         }
         // The peer may have closed only its sending side. Running requests still get replies.

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Limit of shards to which one request is sent in turn. A change is sent to each only once.
+/// Limit of the redirects of one request. A mutation is sent to each shard only once.
 const HOPS_MAX: usize = 64;
 
 /// A client of the metadata plane. Clones are cheap, and share the connections.
@@ -81,36 +81,37 @@ impl MetaClient {
         clients.entry(shard).or_insert_with(make).clone()
     }
 
-    /// Returns the leader's reply. Tries for at most `patience`; a wrong key or wire version fails
+    /// Returns the leader's reply. Tries for at most `timeout`; a wrong key or wire version fails
     /// at once.
-    pub async fn call(&self, request: &Request, patience: Duration) -> Result<Response, RpcError> {
-        self.call_in_doubt(request, patience).await.map(|(response, _)| response)
+    pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
+        self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// The same. Also returns whether an earlier attempt may have been carried out: it was sent,
-    /// and there was no refusal.
+    /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
+    /// was sent, and there was no refusal.
     ///
-    /// A change can return `Elsewhere`. Then it was sent from shard to shard, after an inode that
-    /// kept moving, and came back to one. No shard has made the change, or will under this sequence
-    /// number (docs/PROTOCOL.md, R70): the caller must use another.
+    /// A mutation can return `Elsewhere`. Then it was redirected from shard to shard, because its
+    /// inode kept moving, until a redirect named a shard that it had already visited. No shard has
+    /// applied the mutation, or will under this sequence number (docs/PROTOCOL.md, R70). The caller
+    /// must retry with a new number.
     #[boxed]
     pub async fn call_in_doubt(
         &self,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Response, bool), RpcError> {
         let count = self.shards();
         if count > 1
             && let Request::Mutate { op, .. } = request
             && let Some(parts) = split(op, count)
         {
-            return Box::pin(self.call_each(request, parts, count, patience)).await;
+            return Box::pin(self.call_each(request, parts, count, timeout)).await;
         }
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let asked = of_request(request, count);
         let answer = match asked {
-            0 => self.first.call_in_doubt(request, patience).await?,
-            _ => self.shard(asked).call_in_doubt(request, patience).await?,
+            0 => self.first.call_in_doubt(request, timeout).await?,
+            _ => self.shard(asked).call_in_doubt(request, timeout).await?,
         };
         match elsewhere(&answer.0) {
             None => Ok(answer),
@@ -157,9 +158,9 @@ impl MetaClient {
         request: &Request,
         parts: Vec<Op>,
         count: u8,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Response, bool), RpcError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut all = (Response::Op(Ok(OpReply::Done)), false);
         for own in parts {
             let mut part = request.clone();

@@ -2,7 +2,7 @@
 //!
 //! The halves share the state of TLS. Neither holds its lock during a system call.
 
-use crate::handshake::{Calling, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
+use crate::handshake::{ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
 use crate::tls::{BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
 use ebb_dataplane_protocol::ClusterId;
@@ -26,7 +26,8 @@ pub(crate) struct Socket {
     tls: Option<Tls>,
 }
 
-/// Sends, and receives the next bytes of a handshake. None arrive if the connection has ended.
+/// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
+/// connection has ended.
 async fn exchange(stream: &mut TcpStream, output: &[u8]) -> Vec<u8> {
     let mut input = Vec::with_capacity(HANDSHAKE_BYTES_MAX);
     if stream.write_all(output).await.is_ok() {
@@ -44,16 +45,16 @@ impl Socket {
         let (Ok(local), Ok(server)) = (stream.local_addr(), stream.peer_addr()) else {
             return Err(HandshakeError::Closed);
         };
-        let mut calling = Calling::new(identity, local, server)?;
+        let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = exchange(&mut stream, &calling.output()).await;
-            match calling.receive(&input) {
+            let input = exchange(&mut stream, &handshake.output()).await;
+            match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(welcome)) => {
-                    return Ok((Self { stream, tls: calling.finish(&welcome) }, welcome.cluster));
+                    return Ok((Self { stream, tls: handshake.finish(&welcome) }, welcome.cluster));
                 }
                 Err(e) => {
-                    let _ = stream.write_all(&calling.output()).await;
+                    let _ = stream.write_all(&handshake.output()).await;
                     return Err(e);
                 }
             }
@@ -66,18 +67,18 @@ impl Socket {
         mut stream: TcpStream,
         port: &Port,
     ) -> Result<(Self, Hello), HandshakeError> {
-        let mut answering = port.answer()?;
+        let mut handshake = port.answer()?;
         loop {
-            let input = exchange(&mut stream, &answering.output()).await;
-            match answering.receive(&input) {
+            let input = exchange(&mut stream, &handshake.output()).await;
+            match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(hello)) => {
-                    let (reply, tls) = answering.welcome(false)?;
+                    let (reply, tls) = handshake.welcome(false)?;
                     stream.write_all(&reply).await.map_err(|_| HandshakeError::Closed)?;
                     return Ok((Self { stream, tls }, hello));
                 }
                 Err(e) => {
-                    let _ = stream.write_all(&answering.output()).await;
+                    let _ = stream.write_all(&handshake.output()).await;
                     return Err(e);
                 }
             }
@@ -152,7 +153,7 @@ impl ReadHalf {
 pub(crate) struct WriteHalf {
     half: OwnedWriteHalf,
     tls: Option<Arc<Mutex<Tls>>>,
-    /// What is encrypted and not written: one batch at most.
+    /// TLS records that are not written yet: one batch at most.
     records: VecDeque<Bytes>,
 }
 
@@ -193,7 +194,8 @@ fn try_write(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<
     Ok(true)
 }
 
-/// Shows up to `bytes_max` of the first pieces to `take`, and removes as many bytes as it returns.
+/// Passes up to `bytes_max` from the front of `pieces` to `take`, and removes as many bytes as
+/// `take` returns.
 fn take_front(
     pieces: &mut VecDeque<Bytes>,
     mut bytes_max: usize,

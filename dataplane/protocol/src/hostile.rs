@@ -37,7 +37,7 @@ pub struct Decoder {
     pub run: fn(&[u8]),
 }
 
-/// A small generator (xorshift); not for secrets.
+/// A small random number generator (xorshift); not for secrets.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -238,8 +238,8 @@ pub fn auth(bytes: &[u8]) {
 
 fn some_grant() -> Grant {
     let backing = Backing { key: "a/b".into(), etag: "\"e\"".into(), length: 9000, limit: 8000 };
-    let cut = Cut { generation: Generation(2), at: 4096 };
-    let view = FileView { backing: Some(backing), cuts: vec![cut], ..FileView::default() };
+    let truncate = Cut { generation: Generation(2), at: 4096 };
+    let view = FileView { backing: Some(backing), cuts: vec![truncate], ..FileView::default() };
     Grant {
         cluster: ClusterId(5),
         inode: InodeId(9),
@@ -328,7 +328,7 @@ fn controls() -> Vec<Vec<u8>> {
     let mut all: Vec<_> = calls.iter().map(codec::encode).collect();
     let ship = Ship::Stage { inode, chunk: ChunkIndex(1), crcs: vec![1, 2, 3] };
     let (pg, epoch, map_version) = (PgId(1), PgEpoch(2), MapVersion(3));
-    let shipped = Shipped { pg, epoch, map_version, stream: 4, place: 5, ship };
+    let shipped = Shipped { pg, epoch, map_version, stream: 4, position: 5, ship };
     all.extend([codec::encode(&stats), codec::encode(&map), codec::encode(&shipped)]);
     all
 }
@@ -369,8 +369,8 @@ fn some_token() -> Token {
     caveats.into_iter().try_fold(token, Token::narrow).expect("valid caveats")
 }
 
-/// Tokens, their claims, and access keys. Each has one text, and no other claims get the secret of
-/// a known token.
+/// Checks tokens, claims and access keys. Each value has exactly one text form, and other claims
+/// never yield the secret of a known token.
 pub fn token(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(token) = Token::of_text(text) {

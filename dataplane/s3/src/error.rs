@@ -1,8 +1,8 @@
 //! The error of the S3 client: what went wrong, in which operation, on which key.
 //!
 //! The error's kind keeps I3: after a 5xx or a lost reply, a mutation is `Ambiguous`. The object
-//! may or may not have changed, so the caller must look. No code turns such an error into success.
-//! `client::classify` chooses the kind; callers match on `kind`, never on the text.
+//! may or may not have changed, so the caller must check it. No code turns such an error into
+//! success. `client::classify` chooses the kind; callers match on `kind`, never on the text.
 //! [`ErrorKind::advice`] is the one place that sorts the kinds into "try again" and "never".
 
 use crate::operation::Operation;
@@ -15,7 +15,7 @@ pub enum ErrorKind {
     NotFound,
     /// 412: the condition did not hold.
     PreconditionFailed,
-    /// 409: another conditional mutation was in progress; look at the object and retry.
+    /// 409: another conditional mutation was in progress; check the object and retry.
     Conflict,
     /// 401 or 403: the credentials lack a right. The message names it.
     Denied,
@@ -33,7 +33,7 @@ pub enum ErrorKind {
     Server,
     /// A read timed out.
     Timeout,
-    /// A brief request waited too long for its turn, so it was not sent.
+    /// A short-lived request waited until it was about to expire, so it was not sent.
     Late,
     /// There was no connection, so nothing was sent.
     Connect,
@@ -54,8 +54,8 @@ pub enum Advice {
     TryAgain,
     /// S3 will give the same answer until a person changes something.
     Never,
-    /// The failure is about the state of the object: look at the object.
-    Look,
+    /// The failure depends on the object's state: check the object before deciding.
+    CheckObject,
 }
 
 impl ErrorKind {
@@ -65,7 +65,7 @@ impl ErrorKind {
             Throttled | Server | Timeout | Late | Connect | Credentials => Advice::TryAgain,
             Denied | Archived | Tls | NoSuchBucket | Invalid => Advice::Never,
             NotFound | PreconditionFailed | Conflict | Ambiguous | Integrity | Corrupt => {
-                Advice::Look
+                Advice::CheckObject
             }
         }
     }

@@ -1,7 +1,8 @@
 //! Decides which reads and writes the core may serve (PROTOCOL §2–6, §9).
 //!
-//! Placement is checked before grants (another node may know better), and grants before views (a
-//! view without a grant means nothing). The store also checks floor, freeze and window.
+//! Placement is checked before grants (another node may know better), and grants before layouts (a
+//! layout without a grant means nothing). The store also checks the minimum generation, the freeze
+//! and the deduplication window.
 
 use super::placement::{Claim, Refusal};
 use super::{Buffer, Core, PeerInfo};
@@ -15,7 +16,7 @@ use std::sync::Arc;
 pub(crate) struct Admitted {
     pub(crate) context: DataContext,
     pub(crate) claim: Claim,
-    pub(crate) view: Arc<FileView>,
+    pub(crate) layout: Arc<FileView>,
 }
 
 impl<B: Buffer> Core<B> {
@@ -52,26 +53,27 @@ impl<B: Buffer> Core<B> {
         let Some(held) = self.grants.grant(header.inode, context.session) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        // The store may lack the floors that would refuse a grant from before this lead (R26, R96).
+        // A grant from before this primary term is refused here, because the store may lack the
+        // minimum generations that would refuse it (R26, R96).
         if held.least_map_version < since {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleEpoch));
         }
-        let Some(view) = self.grants.view(header.inode) else {
+        let Some(layout) = self.grants.layout(header.inode) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        if context.view_version < view.version || !self.is_current(header.inode, &view) {
+        if context.view_version < layout.version || !self.is_current(header.inode, &layout) {
             return Err(Refusal::of(Status::StaleView));
         }
-        if context.view_version > view.version {
+        if context.view_version > layout.version {
             return Err(Refusal::of(Status::NeedGrant));
         }
         if write {
             self.admit_write(&held, &context, end)?;
-        } else if context.content != view.content {
+        } else if context.content != layout.content {
             return Err(Refusal::of(Status::StaleView));
         }
-        Ok(Admitted { context, claim, view })
+        Ok(Admitted { context, claim, layout })
     }
 
     fn admit_write(
@@ -81,7 +83,8 @@ impl<B: Buffer> Core<B> {
         end: u64,
     ) -> Result<(), Refusal> {
         // A generation below the grant's was fenced; one above it needs its own grant. A write past
-        // the limit needs a larger one, because seals and cuts would not reach it (I2).
+        // the limit needs a grant with a larger limit, because seals and truncates would not reach
+        // it (I2).
         if context.generation < held.generation {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleGeneration));

@@ -4,8 +4,8 @@
 //! use it. So one device piece at a time is read into the target, and the others are read in
 //! parallel into temporary buffers and copied later. Without a free temporary buffer the pieces are
 //! read one after another. That is slower but never stuck, because an assembly waits for its target
-//! only. A client's read that S3 must answer takes its target when the bytes have come. So a slow
-//! S3 holds up no read of cached data.
+//! only. A client's read that S3 must answer takes its target buffer only when the bytes have
+//! arrived. So a slow S3 holds up no read of cached data.
 //!
 //! Every device block is checked against the index (I10). After a mismatch it is read once more.
 //! Clean data that stays wrong is dropped and fetched from S3; dirty data ends in `Io`.
@@ -40,19 +40,19 @@ pub(crate) struct Wanted {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) blocks: Range<u32>,
-    pub(crate) view: Arc<FileView>,
+    pub(crate) layout: Arc<FileView>,
     /// A sealed generation; `None`: the current data.
     pub(crate) pinned: Option<Generation>,
-    /// Read what is left of a group that this core released, not a group that it holds.
-    pub(crate) remnant: bool,
+    /// Read from the handover cache: the range is in a group that this core has released.
+    pub(crate) from_handover_cache: bool,
     pub(crate) purpose: Purpose,
     /// The client reads sequentially: fetch ahead.
     pub(crate) sequential: bool,
 }
 
-/// What the assembly is for.
+/// The task that gets the result of an assembly.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum For {
+pub(crate) enum Consumer {
     Read(u64),
     Upload(super::upload::UploadId, usize),
     Peer(u64),
@@ -105,10 +105,10 @@ impl DevicePiece {
 #[derive(Debug)]
 pub(crate) struct Assembly<B> {
     wanted: Wanted,
-    then: For,
+    then: Consumer,
     guard: Option<ReadGuard>,
     has_target: bool,
-    /// No target was free when a fill's bytes came. The assembly must begin again.
+    /// No target buffer was free when a fill's bytes arrived. The assembly must begin again.
     has_skipped: bool,
     /// The target, unless the kernel reads into it.
     buf: Option<B>,
@@ -116,15 +116,17 @@ pub(crate) struct Assembly<B> {
     copies: Vec<Piece<B>>,
     crcs: Vec<u32>,
     todo: VecDeque<DevicePiece>,
-    /// Data that came while the kernel had the target: (buffer, source bytes, target byte).
+    /// Data that arrived while the kernel was reading into the target: (buffer, source range,
+    /// offset in the target).
     parked: Vec<(Source<B>, Range<usize>, usize)>,
     device_reads: usize,
     temporaries: usize,
     fills: usize,
     missed: bool,
     failed: Option<Refusal>,
-    /// Set when a block did not match: whether any such block was dirty.
-    rot: Option<bool>,
+    /// `Some` if a block did not match its checksum. The value says whether any such block was
+    /// dirty.
+    mismatch: Option<bool>,
     attempts: u8,
 }
 
@@ -136,7 +138,7 @@ enum Source<B> {
 
 impl<B: Buffer> Core<B> {
     /// Starts to assemble a range. The result goes to the function for `then`.
-    pub(crate) fn assemble(&mut self, wanted: Wanted, then: For) {
+    pub(crate) fn assemble(&mut self, wanted: Wanted, then: Consumer) {
         assert!(wanted.blocks.start < wanted.blocks.end);
         let id = AsmId(self.io.next_id());
         let blocks = wanted.blocks.len();
@@ -156,7 +158,7 @@ impl<B: Buffer> Core<B> {
             fills: 0,
             missed: false,
             failed: None,
-            rot: None,
+            mismatch: None,
             attempts: 1,
         };
         self.assemblies.insert(id, assembly);
@@ -166,10 +168,10 @@ impl<B: Buffer> Core<B> {
     }
 
     fn plan(&mut self, wanted: &Wanted) -> Option<ReadPlan> {
-        let base = base_of(&wanted.view);
+        let base = base_of(&wanted.layout);
         let blocks = wanted.blocks.clone();
-        if wanted.remnant {
-            return self.store.plan_remnant(wanted.inode, wanted.chunk, blocks, base);
+        if wanted.from_handover_cache {
+            return self.store.plan_handover_read(wanted.inode, wanted.chunk, blocks, base);
         }
         match wanted.pinned {
             None => Some(self.store.plan_read(wanted.inode, wanted.chunk, blocks, base)),
@@ -181,8 +183,8 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn start_assembly(&mut self, id: AsmId) -> bool {
         let Some(a) = self.assemblies.get(&id) else { return true };
         let (wanted, then) = (a.wanted.clone(), a.then);
-        let current = wanted.pinned.is_none() && !wanted.remnant;
-        if current && !self.is_current(wanted.inode, &wanted.view) {
+        let current = wanted.pinned.is_none() && !wanted.from_handover_cache;
+        if current && !self.is_current(wanted.inode, &wanted.layout) {
             self.fail_assembly(id, Refusal::of(Status::StaleView));
             return true;
         }
@@ -213,7 +215,7 @@ impl<B: Buffer> Core<B> {
             a.has_target = true;
         }
         a.guard = plan.guard;
-        a.rot = None;
+        a.mismatch = None;
         let mut misses = Vec::new();
         let mut at = wanted.blocks.start;
         for piece in plan.pieces {
@@ -253,13 +255,14 @@ impl<B: Buffer> Core<B> {
             }
         }
         assert_eq!(at, wanted.blocks.end, "the plan's pieces end too early");
-        // Counts one fill too many: fills that answer immediately must not end the assembly.
+        // Holds one extra count during the loop, so that fills that complete at once don't end the
+        // assembly.
         a.fills += 1;
         for blocks in misses {
-            let to = Target::Assembly(id, matches!(then, For::Read(_)));
+            let to = Target::Assembly(id, matches!(then, Consumer::Read(_)));
             let seq = wanted.sequential;
             self.with_filler(|filler| {
-                filler.want_fill(wanted.inode, wanted.chunk, &wanted.view, blocks, seq, to)
+                filler.want_fill(wanted.inode, wanted.chunk, &wanted.layout, blocks, seq, to)
             });
         }
         if let Some(a) = self.assemblies.get_mut(&id) {
@@ -309,7 +312,7 @@ impl<B: Buffer> Core<B> {
         true
     }
 
-    /// A fill will bring a part of the range.
+    /// Notes that the assembly waits for one more fill.
     pub(crate) fn assembly_waits(&mut self, id: AsmId) {
         if let Some(a) = self.assemblies.get_mut(&id) {
             a.fills += 1;
@@ -412,7 +415,7 @@ impl<B: Buffer> Core<B> {
         let bytes = &mut buf.bytes_mut()[range];
         let dram = (a.wanted.purpose == Purpose::Reply).then_some(&mut self.dram);
         if !ok || !take_piece(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.rot = Some(a.rot.unwrap_or(false) | piece.dirty);
+            a.mismatch = Some(a.mismatch.unwrap_or(false) | piece.dirty);
             self.stats.checksum_errors += 1;
         }
         a.buf = Some(buf);
@@ -427,7 +430,7 @@ impl<B: Buffer> Core<B> {
         let bytes = &mut buf.bytes_mut()[..len];
         let dram = (a.wanted.purpose == Purpose::Reply).then_some(&mut self.dram);
         if !ok || !take_piece(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.rot = Some(a.rot.unwrap_or(false) | piece.dirty);
+            a.mismatch = Some(a.mismatch.unwrap_or(false) | piece.dirty);
             self.stats.checksum_errors += 1;
             a.temporaries -= 1;
         } else {
@@ -443,18 +446,18 @@ impl<B: Buffer> Core<B> {
             return self.replan(id);
         }
         if a.failed.is_none()
-            && let Some(dirty) = a.rot
+            && let Some(dirty) = a.mismatch
         {
             a.attempts += 1;
             let (attempts, inode, chunk) = (a.attempts, a.wanted.inode, a.wanted.chunk);
-            let remnant = a.wanted.remnant;
+            let from_handover_cache = a.wanted.from_handover_cache;
             // The guard keeps the blocks from being reused between plan and read. So a second read
             // tells a failed transfer from damaged data.
             if attempts == 2 {
                 return self.replan(id);
             }
-            if remnant {
-                self.store.drop_remnant(inode, chunk);
+            if from_handover_cache {
+                self.store.drop_handover_chunk(inode, chunk);
             } else if !dirty && attempts <= ATTEMPTS_MAX {
                 match self.store.evict_clean(&[inode]) {
                     Ok(Some(ticket)) => {
@@ -478,9 +481,9 @@ impl<B: Buffer> Core<B> {
             }
         };
         match a.then {
-            For::Read(read) => self.read_assembled(read, outcome),
-            For::Upload(upload, part) => self.part_assembled(upload, part, outcome),
-            For::Peer(id) => self.peer_assembled(id, outcome),
+            Consumer::Read(read) => self.read_assembled(read, outcome),
+            Consumer::Upload(upload, part) => self.part_assembled(upload, part, outcome),
+            Consumer::Peer(id) => self.peer_assembled(id, outcome),
         }
     }
 
@@ -498,12 +501,12 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Gives up an assembly that waited too long; uploads wait on, as the leader's timeout is
-    /// longer.
+    /// Fails an assembly that waited too long for a buffer. Uploads keep waiting, because the
+    /// leader's timeout is longer.
     pub(crate) fn give_up_assembly(&mut self, id: AsmId) -> bool {
         match self.assemblies.get(&id).map(|a| a.then) {
-            Some(For::Upload(..)) => false,
-            Some(For::Read(_) | For::Peer(_)) => {
+            Some(Consumer::Upload(..)) => false,
+            Some(Consumer::Read(_) | Consumer::Peer(_)) => {
                 self.fail_assembly(id, Refusal::after(Status::Busy, RETRY_BUSY_MS));
                 true
             }
@@ -531,7 +534,7 @@ fn finish_piece(piece: &DevicePiece, bytes: &mut [u8], crcs: &mut [u32]) {
     }
 }
 
-/// Checks a piece that was read from the device, and offers its blocks to `dram`.
+/// Checks a piece that was read from the device, and passes its blocks to `dram`.
 fn take_piece<B: Buffer>(
     piece: &DevicePiece,
     bytes: &mut [u8],

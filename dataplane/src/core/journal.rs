@@ -5,7 +5,7 @@
 //! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
 
 use super::io::Io;
-use super::kept::Kept;
+use super::kept::BatchCache;
 use super::{Buffer, Buffers, Command, Pending, Purpose, Token};
 use ebb_store::{
     AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,
@@ -13,8 +13,8 @@ use ebb_store::{
 };
 use std::sync::Arc;
 
-/// How many moves are read at once. All moves of a step would keep the device busy for
-/// milliseconds, and the next journal batch, for which writers wait, would come after them.
+/// Limit of the moves that are read at once. Reading all moves of a step would occupy the device
+/// for milliseconds, and delay the next journal batch, for which writers wait.
 const MOVES_READ_MAX: usize = 16;
 
 /// A completed part of the journal's or the checkpoint's work.
@@ -28,24 +28,24 @@ pub(crate) enum Step {
     Checkpoint(CheckpointToken),
     /// The data of a move was read.
     MoveRead(MoveTo),
-    /// A run of moves was written.
-    RunWritten,
+    /// A merged write of moves is done.
+    MergedWriteDone,
     /// All moves of the step are durable.
     MovesSynced(CheckpointToken),
 }
 
-/// A move, and the place of its bytes in the buffer of its run.
+/// A move, and the position of its bytes in the buffer of its merged write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MoveTo {
     from: u64,
     bytes: u32,
-    run: usize,
+    merged: usize,
     at: usize,
 }
 
 /// Moves with adjacent targets: they are read one by one and written together.
 #[derive(Debug)]
-struct Run {
+struct MergedWrite {
     to: u64,
     bytes: AlignedBuf,
     /// Moves not read yet.
@@ -60,21 +60,21 @@ pub(crate) struct Driver {
     /// The batch that is durable, but whose mutations have not taken effect yet.
     written: Option<BatchId>,
     /// The batch in flight, to be kept in memory once it is durable.
-    to_keep: Option<(u64, Arc<AlignedBuf>)>,
-    kept: Kept,
-    /// Inline data is being moved.
+    to_cache: Option<(u64, Arc<AlignedBuf>)>,
+    cache: BatchCache,
+    /// In-journal data is being moved.
     relocating: bool,
     step: Option<CheckpointToken>,
-    /// The runs of the step that are not written yet.
-    runs: Vec<Option<Run>>,
+    /// The merged writes of the step that have not started yet.
+    merged_writes: Vec<Option<MergedWrite>>,
     unwritten: usize,
     /// Moves whose read has not started.
     unread: Vec<MoveTo>,
     reading: usize,
 }
 
-/// Groups the moves of a step into runs.
-fn in_runs(mut moves: Vec<RelocationMove>) -> (Vec<Option<Run>>, Vec<MoveTo>) {
+/// Merges the moves with adjacent targets into one write each.
+fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<MoveTo>) {
     moves.sort_unstable_by_key(|m| m.to);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
     let mut parts = Vec::with_capacity(moves.len());
@@ -83,23 +83,28 @@ fn in_runs(mut moves: Vec<RelocationMove>) -> (Vec<Option<Run>>, Vec<MoveTo>) {
         if new {
             lengths.push((m.to, 0, 0));
         }
-        let run = lengths.len() - 1;
-        let (_, len, count) = &mut lengths[run];
-        parts.push(MoveTo { from: m.from, bytes: m.bytes, run, at: *len });
+        let merged = lengths.len() - 1;
+        let (_, len, count) = &mut lengths[merged];
+        parts.push(MoveTo { from: m.from, bytes: m.bytes, merged, at: *len });
         *len += m.bytes as usize;
         *count += 1;
     }
-    let run = |(to, len, unread)| Some(Run { to, bytes: AlignedBuf::zeroed(len), unread });
-    (lengths.into_iter().map(run).collect(), parts)
+    let merged =
+        |(to, len, unread)| Some(MergedWrite { to, bytes: AlignedBuf::zeroed(len), unread });
+    (lengths.into_iter().map(merged).collect(), parts)
 }
 
-/// Copies a move's bytes into its run, and returns the run when it is complete.
-fn place(runs: &mut [Option<Run>], m: MoveTo, bytes: &[u8]) -> Option<Run> {
-    let slot = runs.get_mut(m.run)?;
-    let run = slot.as_mut()?;
-    run.bytes[m.at..m.at + bytes.len()].copy_from_slice(bytes);
-    run.unread -= 1;
-    if run.unread == 0 { slot.take() } else { None }
+/// Copies a move's bytes into its merged write, and returns that write when it is complete.
+fn place(
+    merged_writes: &mut [Option<MergedWrite>],
+    m: MoveTo,
+    bytes: &[u8],
+) -> Option<MergedWrite> {
+    let slot = merged_writes.get_mut(m.merged)?;
+    let merged = slot.as_mut()?;
+    merged.bytes[m.at..m.at + bytes.len()].copy_from_slice(bytes);
+    merged.unread -= 1;
+    if merged.unread == 0 { slot.take() } else { None }
 }
 
 /// The error says why the store must stop.
@@ -118,7 +123,7 @@ pub(super) struct Journal<'a, B> {
     pub(super) store: &'a mut Store,
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
-    /// Set when the store may have room for waiting writes.
+    /// Set when the store may have space for waiting writes.
     pub(super) has_room: &'a mut bool,
 }
 
@@ -127,7 +132,8 @@ impl<B: Buffer> Journal<'_, B> {
         self.io.expect(Pending::Journal(step))
     }
 
-    /// Starts the next batch, if this write was a batch. Returns whether one was started.
+    /// If the completed write was a journal batch, starts the next batch. Returns whether a batch
+    /// was started.
     pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
         match self.io.pending.get(&token) {
             Some(&Pending::Journal(Step::Batch(id))) if !self.store.failed() => {
@@ -142,8 +148,8 @@ impl<B: Buffer> Journal<'_, B> {
         self.store.batch_written(id).map_err(out_of_order)?;
         self.driver.in_flight = false;
         self.driver.written = Some(id);
-        if let Some((offset, bytes)) = self.driver.to_keep.take() {
-            self.driver.kept.keep(offset, bytes);
+        if let Some((offset, bytes)) = self.driver.to_cache.take() {
+            self.driver.cache.keep(offset, bytes);
         }
         self.begin_batch();
         Ok(())
@@ -175,9 +181,9 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     fn write_batch(&mut self, batch: JournalBatch) {
-        let JournalBatch { id, offset, inline, .. } = batch;
+        let JournalBatch { id, offset, in_journal, .. } = batch;
         let bytes = Arc::new(batch.bytes);
-        self.driver.to_keep = inline.then(|| (offset, Arc::clone(&bytes)));
+        self.driver.to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
         let token = self.expect(Step::Batch(id));
         self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
     }
@@ -185,12 +191,12 @@ impl<B: Buffer> Journal<'_, B> {
     fn drive_checkpoint(&mut self) -> Result<()> {
         if self.store.checkpoint_due() {
             self.store.begin_checkpoint();
-        } else if self.driver.kept.wants_moving() {
+        } else if self.driver.cache.needs_relocation() {
             self.store.begin_relocation();
         }
         if self.store.is_relocating() && !self.driver.relocating {
             self.driver.relocating = true;
-            self.driver.kept.pass_began();
+            self.driver.cache.relocation_began();
         }
         self.read_moves();
         if self.driver.step.is_some() {
@@ -199,14 +205,14 @@ impl<B: Buffer> Journal<'_, B> {
         let step = self.store.checkpoint_step();
         if self.driver.relocating && !self.store.is_relocating() {
             self.driver.relocating = false;
-            self.driver.kept.pass_ended();
+            self.driver.cache.relocation_ended();
         }
         match step {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
                 self.driver.step = Some(token);
-                (self.driver.runs, self.driver.unread) = in_runs(moves);
-                self.driver.unwritten = self.driver.runs.len();
+                (self.driver.merged_writes, self.driver.unread) = merge_moves(moves);
+                self.driver.unwritten = self.driver.merged_writes.len();
                 if self.driver.unwritten == 0 {
                     self.checkpoint_step_done(token)?;
                 } else {
@@ -238,10 +244,10 @@ impl<B: Buffer> Journal<'_, B> {
         while self.driver.reading < MOVES_READ_MAX
             && let Some(m) = self.driver.unread.pop()
         {
-            let Driver { kept, runs, .. } = &mut *self.driver;
-            if let Some(bytes) = kept.get(m.from, m.bytes as usize) {
-                if let Some(run) = place(runs, m, bytes) {
-                    self.write_run(run);
+            let Driver { cache, merged_writes, .. } = &mut *self.driver;
+            if let Some(bytes) = cache.get(m.from, m.bytes as usize) {
+                if let Some(merged) = place(merged_writes, m, bytes) {
+                    self.write_merged(merged);
                 }
                 continue;
             }
@@ -256,10 +262,10 @@ impl<B: Buffer> Journal<'_, B> {
         }
     }
 
-    fn write_run(&mut self, run: Run) {
-        let token = self.expect(Step::RunWritten);
-        let bytes = Arc::new(run.bytes);
-        self.io.out.push(Command::WriteMeta { token, offset: run.to, bytes, durable: false });
+    fn write_merged(&mut self, merged: MergedWrite) {
+        let token = self.expect(Step::MergedWriteDone);
+        let bytes = Arc::new(merged.bytes);
+        self.io.out.push(Command::WriteMeta { token, offset: merged.to, bytes, durable: false });
     }
 
     /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
@@ -273,8 +279,10 @@ impl<B: Buffer> Journal<'_, B> {
         if !ok {
             return Err("a device read failed during a checkpoint");
         }
-        if let Some(run) = place(&mut self.driver.runs, m, &buf.bytes()[..m.bytes as usize]) {
-            self.write_run(run);
+        if let Some(merged) =
+            place(&mut self.driver.merged_writes, m, &buf.bytes()[..m.bytes as usize])
+        {
+            self.write_merged(merged);
         }
         drop(buf);
         self.read_moves();
@@ -302,7 +310,7 @@ impl<B: Buffer> Journal<'_, B> {
                 return self.store.batch_durable(id).map_err(out_of_order);
             }
             Step::Checkpoint(token) => self.checkpoint_step_done(token)?,
-            Step::RunWritten => {
+            Step::MergedWriteDone => {
                 self.driver.unwritten -= 1;
                 if self.driver.unwritten == 0
                     && let Some(step) = self.driver.step

@@ -47,7 +47,7 @@ impl Store {
     ) -> ReadPlan {
         let pieces = match self.index.chunks.get_mut(&(inode, chunk)) {
             Some(c) => {
-                let pieces = lay(&c.extents, None, chunk, blocks, base);
+                let pieces = list_pieces(&c.extents, None, chunk, blocks, base);
                 let found = |p: &&ReadPiece| matches!(p.source, PieceSource::Device { .. });
                 if let (Some(a), Some(b)) = (pieces.iter().find(found), pieces.iter().rfind(found))
                 {
@@ -55,13 +55,13 @@ impl Store {
                 }
                 pieces
             }
-            None => lay(&ExtentList::default(), None, chunk, blocks, base),
+            None => list_pieces(&ExtentList::default(), None, chunk, blocks, base),
         };
         self.guarded(pieces)
     }
 
-    /// Plans a read of a sealed generation: its pins over the clean base. `None`: generation `g` is
-    /// not sealed here (answer `NotSealed`).
+    /// Plans a read of a sealed generation: its pinned blocks, and clean data where it has none.
+    /// `None`: generation `g` is not sealed here (answer `NotSealed`).
     pub fn plan_read_pinned(
         &mut self,
         inode: InodeId,
@@ -74,13 +74,13 @@ impl Store {
         known.seals().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
-            // Where newer dirty data replaced the base in the current list, the blocks are misses
-            // here.
+            // Where newer dirty data has replaced clean data in the current list, the blocks are
+            // misses here.
             Some(c) => {
                 let pin = c.pin(generation).unwrap_or(&empty);
-                lay(pin, Some(&c.extents), chunk, blocks, base)
+                list_pieces(pin, Some(&c.extents), chunk, blocks, base)
             }
-            None => lay(&empty, None, chunk, blocks, base),
+            None => list_pieces(&empty, None, chunk, blocks, base),
         };
         Some(self.guarded(pieces))
     }
@@ -115,7 +115,7 @@ impl Store {
 }
 
 /// Lists the pieces of a range: extents of `top`, clean extents of `under`, then holes and misses.
-pub(crate) fn lay(
+pub(crate) fn list_pieces(
     top: &ExtentList,
     under: Option<&ExtentList>,
     chunk: ChunkIndex,

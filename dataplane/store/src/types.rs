@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::{
 use std::ops::Range;
 
 /// Payloads up to this size are stored inside the journal: one I/O instead of two and a flush.
-pub const INLINE_BYTES_MAX: u32 = 32 << 10;
+pub const IN_JOURNAL_BYTES_MAX: u32 = 32 << 10;
 /// Blocks of a chunk.
 pub const CHUNK_BLOCKS: u32 =
     ebb_dataplane_protocol::CHUNK_BYTES / ebb_dataplane_protocol::BLOCK_BYTES;
@@ -22,8 +22,9 @@ pub const WINDOW_PAGE: usize = ebb_dataplane_protocol::control::WINDOW_PAGE;
 /// Generations of one scope that may be sealed at once.
 pub const SEALS_MAX: usize = 4;
 
-/// An inode in one placement group. Floors, tags, views, seals and pins are kept per scope, because
-/// groups move one by one, and a core may be primary of one group and backup of another.
+/// An inode in one placement group. Minimum generations, layouts, seals and pins are kept per
+/// scope, because groups move one by one, and a core may be primary of one group and backup of
+/// another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Scope {
     /// The inode.
@@ -62,21 +63,21 @@ pub struct BatchId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckpointToken(pub u64);
 
-/// What a session's window knows of a write.
+/// What a session's deduplication window knows of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// Nothing: it was not applied here.
+    /// The write was not applied here.
     New,
-    /// The write was applied, under this tag.
+    /// The write was applied, under this generation.
     Applied(Generation),
     /// The session said that it has the answer to this write, or gave it up: no caller waits.
     Answered,
 }
 
-/// Which part of the file is in S3, from the caller's view.
+/// Which part of the file is in S3, according to the caller's layout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BaseView {
-    /// Clean extents of any other content are ignored.
+    /// Clean extents with any other content id are ignored.
     pub content: ContentId,
     /// `Backing::valid_bytes()`, 0 without a backing. At or past it, blocks that are not dirty are
     /// holes (I4). Below it, blocks that the store lacks are misses.
@@ -110,8 +111,9 @@ pub struct WriteOp {
 /// 1. lays the payload at byte `head` of an aligned buffer of `blocks * 4096` bytes,
 /// 2. fills each edge from its source,
 /// 3. computes one CRC-32C per block,
-/// 4. if not `inline`: writes every `writes` entry and waits for all of them (no sync needed),
-/// 5. calls `commit_write(id, crcs, buffer if inline)`, or `abort_write(id)` after its I/O ended.
+/// 4. if not `in_journal`: writes every `writes` entry and waits for all of them (no sync needed),
+/// 5. calls `commit_write(id, crcs, buffer if in_journal)`, or `abort_write(id)` after its I/O
+///    ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritePlan {
     /// For commit or abort.
@@ -123,7 +125,7 @@ pub struct WritePlan {
     /// Where the payload starts in the buffer (`offset % 4096`).
     pub head: usize,
     /// The buffer goes into the journal record; `writes` is empty.
-    pub inline: bool,
+    pub in_journal: bool,
     /// Device writes, in any order.
     pub writes: Vec<PlannedWrite>,
     /// At most two blocks that are written in part.
@@ -174,7 +176,7 @@ pub enum EdgeSource {
     },
 }
 
-/// A fill's plan: like a [`WritePlan`], block-aligned, never inline.
+/// A fill's plan: like a [`WritePlan`], block-aligned, never in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FillPlan {
     /// For commit or abort.
@@ -198,7 +200,7 @@ pub struct FillOp {
     pub first_block: u32,
     /// Blocks.
     pub blocks: u32,
-    /// The content that the data belongs to.
+    /// The content id of the object that the data came from.
     pub content: ContentId,
     /// Bytes of the last block that are in the object (1..=4096).
     pub tail_valid: u32,
@@ -239,26 +241,26 @@ pub enum PieceSource {
     },
     /// A known hole: zeros; each block's checksum is [`crate::zero_block_crc`].
     Zero,
-    /// Must be fetched from S3 (bytes past the view's `valid_bytes` are zeros).
+    /// Must be fetched from S3 (bytes past the layout's `valid_bytes` are zeros).
     Miss,
 }
 
-/// Represents a read in progress. Return it to `release`.
+/// Keeps the blocks of a read in progress from being reused. Return it to `release`.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "return it to Store::release, or freed space is never reused"]
 pub struct ReadGuard(pub(crate) u64);
 
-/// A newer view of an inode.
+/// A newer layout of an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ViewUpdate {
-    /// The scope that the view is of.
+pub struct LayoutUpdate {
+    /// The scope that the layout applies to.
     pub scope: Scope,
-    /// Version of the view.
+    /// Version of the layout.
     pub version: ViewVersion,
-    /// Content and valid bytes of the view.
+    /// Content and valid bytes of the layout.
     pub base: BaseView,
-    /// Its cuts, at most `CUTS_MAX`.
-    pub cuts: Vec<Cut>,
+    /// The layout's pending truncates, at most `CUTS_MAX`.
+    pub truncates: Vec<Cut>,
 }
 
 /// The result of a seal.
@@ -266,8 +268,8 @@ pub struct ViewUpdate {
 pub struct Sealed {
     /// Pinned dirty ranges in bytes of the file, coalesced.
     pub extents: Vec<ByteRange>,
-    /// One past the last byte written under generations ≤ g and not cut before the seal; 0: no
-    /// byte.
+    /// One past the last byte that was written under generations ≤ g and not truncated before the
+    /// seal. 0 if there is no such byte.
     pub high_water: u64,
 }
 
@@ -283,12 +285,12 @@ pub struct JournalBatch {
     pub bytes: AlignedBuf,
     /// Data writes named by these records must be made durable first.
     pub sync_data_first: bool,
-    /// The batch has inline data, which later moves to slots. A caller that keeps `bytes` until
-    /// then doesn't have to read them back.
-    pub inline: bool,
+    /// The batch has in-journal data, which later moves to data blocks. A caller that keeps `bytes`
+    /// until then doesn't have to read them back.
+    pub in_journal: bool,
 }
 
-/// One move of live inline data from the journal to a slot.
+/// One move of live in-journal data from the journal to a data block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelocationMove {
     /// Device offset to read.
@@ -348,8 +350,8 @@ pub struct StoreStats {
     pub capacity_bytes: u64,
     /// Bytes that a write could take now without an eviction.
     pub free_bytes: u64,
-    /// Part of `free_bytes`: remains of groups that other nodes hold now.
-    pub remnant_bytes: u64,
+    /// The part of `free_bytes` that the handover cache uses.
+    pub handover_bytes: u64,
     /// Dirty bytes, counted once per block that only this node holds (pins included).
     pub dirty_bytes: u64,
     /// Clean bytes.
@@ -357,12 +359,12 @@ pub struct StoreStats {
     /// Inodes with pins.
     pub pinned_inodes: u64,
     /// Live bytes inside the journal.
-    pub inline_bytes: u64,
+    pub in_journal_bytes: u64,
     /// Bytes of the journal ring.
     pub journal_bytes: u64,
     /// Bytes of it that are in use.
     pub journal_used_bytes: u64,
-    /// Inodes known (with data or only a floor).
+    /// Known inodes, including those that have only a minimum generation left.
     pub inodes: u64,
     /// Chunks known.
     pub chunks: u64,
@@ -387,9 +389,10 @@ pub struct StoreStats {
 }
 
 impl StoreStats {
-    /// How much of the room for dirty data is used, in thousandths. The larger of two counts:
-    /// blocks, and the index (on the device and in RAM), which many small files fill first. Clean
-    /// data doesn't count, because it is evicted when dirty data needs the space.
+    /// How much of the capacity for dirty data is used, in thousandths. This is the larger of two
+    /// shares: that of the blocks, and that of the index (on the device and in RAM), which many
+    /// small files fill first. Clean data doesn't count, because it is evicted when dirty data
+    /// needs the space.
     pub fn dirty_permille(&self) -> u16 {
         let of = |part: u64, whole: u64| part.saturating_mul(1000) / whole.max(1);
         // Writes leave the other half of the index to pins.

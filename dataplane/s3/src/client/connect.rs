@@ -30,14 +30,14 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{blank::BlankKeys, credentials::Renewed, self_signed};
+use super::{blank::BlankKeys, credentials::RenewingProvider, self_signed};
 use crate::config::BucketConfig;
 
 const REGION_DEFAULT: &str = "us-east-1";
 
 /// How this process reaches S3 and the services that give credentials.
 #[derive(Clone, Debug)]
-pub(super) struct Reach {
+pub(super) struct Connectors {
     pub(super) region: Region,
     pub(super) http: SharedHttpClient,
     /// The S3 server, unless it is AWS's usual one.
@@ -115,7 +115,10 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
             "ebb-configuration",
         )),
         None => {
-            let renewed = Renewed::new(Reach { region, http, endpoint, s3_http }, config.read_only);
+            let renewed = RenewingProvider::new(
+                Connectors { region, http, endpoint, s3_http },
+                config.read_only,
+            );
             sdk.credentials_provider(renewed.clone()).interceptor(renewed)
         }
     };
@@ -125,9 +128,9 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
 /// Refuses requests that must not be sent.
 #[derive(Debug)]
 struct Gate {
-    /// Whatever a caller asks for, the bucket isn't changed (R105).
+    /// If set, every request that would change the bucket is refused (R105).
     read_only: bool,
-    /// Why no request can be sent.
+    /// If set, all requests are refused for this reason.
     unusable: Option<String>,
 }
 
@@ -151,8 +154,8 @@ impl Intercept for Gate {
     }
 }
 
-/// The certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`; else those of the machine.
-/// Also returns those of the bundle one by one.
+/// Loads the certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, or else those of the
+/// machine. Also returns the bundle's certificates as a list.
 async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
     let (setting, path) = match (variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
         (Some(path), _) => ("AWS_CA_BUNDLE", path),

@@ -13,10 +13,10 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Counts(Mutex<State>);
+pub(super) struct Counts(Mutex<RequestStats>);
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct State {
+pub(super) struct RequestStats {
     pub(super) requests: S3Requests,
     /// The last request failed.
     pub(super) is_failing: bool,
@@ -24,11 +24,11 @@ pub(super) struct State {
 }
 
 impl Counts {
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> RequestStats {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts an attempt when it begins: S3 also bills one whose caller has gone.
+    /// Counts an attempt when it begins, because S3 bills it even if the caller stops waiting.
     pub(super) fn sent(&self, op: Operation) {
         use Operation::*;
         let requests = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner).requests;

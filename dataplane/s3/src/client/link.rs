@@ -4,7 +4,7 @@
 //! again. So a *window* limits the bytes in flight to what the link carries in 40 s, and the
 //! timeout of an upload grows with the bytes in flight. Each large upload measures the speed.
 //!
-//! A few small PUTs may be in flight beside a full window, so they wait for no large upload (R146).
+//! A few small PUTs may bypass a full window, so that they wait for no large upload (R146).
 
 use std::{
     sync::{
@@ -18,10 +18,11 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use crate::error::S3Error;
 
-/// The link needs this many seconds for a full window.
+/// The window holds as many bytes as the link carries in this many seconds.
 const WINDOW_S: f64 = 40.0;
-/// Bytes a second that are assumed at first: the window then has one part. And the least ones.
-const SPEED_FIRST: f64 = 420_000.0;
+/// The speed that is assumed at first, in bytes per second: the window then holds one part. The
+/// estimate never falls below [`SPEED_MIN`].
+const SPEED_INITIAL: f64 = 420_000.0;
 const SPEED_MIN: f64 = 50_000.0;
 /// An upload may take this many times as long as expected.
 const SLACK: f64 = 4.0;
@@ -29,46 +30,47 @@ const SLACK: f64 = 4.0;
 const SENDING_SLACK: f64 = 1.5;
 /// Smaller uploads don't wait for the window.
 const TINY_BYTES: u64 = 64 << 10;
-/// Most small PUTs beside the window. With more, a part's share of the link would fall below what
-/// [`SLACK`] allows.
-const BESIDE_MAX: usize = 3;
-/// An upload measures the link, and not the latency, if it has so many bytes or takes so long.
+/// Limit of the small PUTs that bypass the window. With more, a part's share of the link would fall
+/// below what [`SLACK`] allows.
+const BYPASS_MAX: usize = 3;
+/// An upload is used to measure the speed only if it has this many bytes, or takes
+/// [`MEASURES_TIME`]. A shorter one would measure the latency.
 const MEASURES_BYTES: u64 = 1 << 20;
 const MEASURES_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Link {
-    state: Mutex<State>,
+    state: Mutex<LinkState>,
     /// Uploads wait here, in order.
     queue: tokio::sync::Mutex<()>,
     freed: Notify,
-    beside: Semaphore,
+    bypass: Semaphore,
     steps: StepCounter,
 }
 
 impl Default for Link {
     fn default() -> Self {
         let (state, queue, freed, steps) = Default::default();
-        Self { state, queue, freed, beside: Semaphore::new(BESIDE_MAX), steps }
+        Self { state, queue, freed, bypass: Semaphore::new(BYPASS_MAX), steps }
     }
 }
 
 #[derive(Debug)]
-struct State {
+struct LinkState {
     in_flight_bytes: u64,
     bytes_per_s: f64,
     /// When the last large upload began.
     admitted: Instant,
 }
 
-impl Default for State {
+impl Default for LinkState {
     fn default() -> Self {
-        Self { in_flight_bytes: 0, bytes_per_s: SPEED_FIRST, admitted: Instant::now() }
+        Self { in_flight_bytes: 0, bytes_per_s: SPEED_INITIAL, admitted: Instant::now() }
     }
 }
 
-impl State {
-    /// Whether the link can't be expected to have carried the bytes in flight yet.
+impl LinkState {
+    /// Whether the bytes in flight are probably still on their way, at the estimated speed.
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
         now.saturating_duration_since(self.admitted).as_secs_f64() < SENDING_SLACK * expected_s
@@ -87,19 +89,19 @@ impl StepCounter {
     }
 }
 
-/// The bytes of one upload in the window.
-pub(super) struct Share<'a> {
+/// One upload's reservation in the window. It is released when this is dropped.
+pub(super) struct Reservation<'a> {
     link: &'a Link,
     bytes: u64,
-    /// The bytes in flight when the upload began, with its own.
-    among: u64,
+    /// The bytes in flight when the upload began, including its own.
+    in_flight_at_start: u64,
     begun: Instant,
-    /// The permit of an upload beside the window. Such an upload has no bytes in the window.
-    beside: Option<SemaphorePermit<'a>>,
+    /// The permit of an upload that bypasses the window. Such an upload reserves no bytes.
+    bypass: Option<SemaphorePermit<'a>>,
 }
 
 impl Link {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -107,8 +109,9 @@ impl Link {
         self.steps.clone()
     }
 
-    /// Socket buffers and proxies take many megabytes at once, and then the sender sees nothing
-    /// until the reply. So the time that the link needs for those bytes counts as progress, too.
+    /// Returns the counter of progress. Socket buffers and proxies accept many megabytes at once,
+    /// and then the sender sees nothing until the reply. So the time that the link needs for those
+    /// bytes counts as progress, too.
     pub(super) fn steps(&self) -> u64 {
         if self.state().is_sending(Instant::now()) {
             self.steps.step();
@@ -117,7 +120,7 @@ impl Link {
     }
 
     /// Waits until the window has room for an upload.
-    pub(super) async fn admit(&self, bytes: u64) -> Share<'_> {
+    pub(super) async fn admit(&self, bytes: u64) -> Reservation<'_> {
         let _first = if bytes < TINY_BYTES { None } else { Some(self.queue.lock().await) };
         loop {
             if let Some(share) = self.try_admit(bytes) {
@@ -127,47 +130,51 @@ impl Link {
         }
     }
 
-    /// Waits until a small PUT has room in the window, or beside it.
-    pub(super) async fn admit_small(&self, bytes: u64) -> Share<'_> {
+    /// Waits until a small PUT fits into the window, or may bypass it.
+    pub(super) async fn admit_small(&self, bytes: u64) -> Reservation<'_> {
         tokio::select! {
             biased;
             share = self.admit(bytes) => share,
-            Ok(permit) = self.beside.acquire() => {
-                let among = self.state().in_flight_bytes + bytes;
-                Share { link: self, bytes: 0, among, begun: Instant::now(), beside: Some(permit) }
+            Ok(permit) = self.bypass.acquire() => {
+                let in_flight_at_start = self.state().in_flight_bytes + bytes;
+                let (begun, bypass) = (Instant::now(), Some(permit));
+                Reservation { link: self, bytes: 0, in_flight_at_start, begun, bypass }
             }
         }
     }
 
-    fn try_admit(&self, bytes: u64) -> Option<Share<'_>> {
+    fn try_admit(&self, bytes: u64) -> Option<Reservation<'_>> {
         let mut state = self.state();
-        let among = state.in_flight_bytes + bytes;
-        // An upload that is larger than the window goes nearly alone.
+        let in_flight_at_start = state.in_flight_bytes + bytes;
+        // An upload that is larger than the window is admitted when almost nothing else is in
+        // flight.
         let fits = bytes < TINY_BYTES
             || state.in_flight_bytes < MEASURES_BYTES
-            || among as f64 <= state.bytes_per_s * WINDOW_S;
+            || in_flight_at_start as f64 <= state.bytes_per_s * WINDOW_S;
         fits.then(|| {
             let begun = Instant::now();
-            state.in_flight_bytes = among;
+            state.in_flight_bytes = in_flight_at_start;
             if bytes >= TINY_BYTES {
                 state.admitted = begun;
             }
-            Share { link: self, bytes, among, begun, beside: None }
+            Reservation { link: self, bytes, in_flight_at_start, begun, bypass: None }
         })
     }
 }
 
-impl Share<'_> {
+impl Reservation<'_> {
     /// How much longer than another request the upload may take.
     pub(super) fn allowance(&self) -> Duration {
-        Duration::from_secs_f64(SLACK * self.among as f64 / self.link.state().bytes_per_s)
+        Duration::from_secs_f64(
+            SLACK * self.in_flight_at_start as f64 / self.link.state().bytes_per_s,
+        )
     }
 
     /// Records how the upload ended.
     pub(super) fn end(self, error: Option<&S3Error>) {
         self.link.steps.0.1.store(error.is_some(), Ordering::Relaxed);
         self.link.steps.step();
-        if self.beside.is_none() {
+        if self.bypass.is_none() {
             self.measure(self.begun.elapsed(), error.is_none());
         }
     }
@@ -177,19 +184,20 @@ impl Share<'_> {
         let is_slow = took >= MEASURES_TIME;
         let speed = if arrived && (is_slow || self.bytes >= MEASURES_BYTES) {
             // These bytes shared the link for all of the time.
-            self.among.min(state.in_flight_bytes) as f64 / took.as_secs_f64().max(0.001)
+            self.in_flight_at_start.min(state.in_flight_bytes) as f64
+                / took.as_secs_f64().max(0.001)
         } else if is_slow {
-            state.bytes_per_s.min(SPEED_FIRST)
+            state.bytes_per_s.min(SPEED_INITIAL)
         } else {
             return;
         };
         // A tiny upload that was slow says little: S3 may have paused.
-        let least = if self.bytes < TINY_BYTES { SPEED_FIRST } else { SPEED_MIN };
+        let least = if self.bytes < TINY_BYTES { SPEED_INITIAL } else { SPEED_MIN };
         state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
     }
 }
 
-impl Drop for Share<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.link.state().in_flight_bytes -= self.bytes;
         self.link.freed.notify_one();
@@ -233,7 +241,7 @@ mod tests {
         assert!(queued.as_mut().now_or_never().is_none());
         let small = || link.admit_small(1 << 20).now_or_never();
         let passed: Vec<_> = std::iter::from_fn(small).take(100).collect();
-        assert_eq!(passed.len(), BESIDE_MAX);
+        assert_eq!(passed.len(), BYPASS_MAX);
         drop(part);
         assert!(queued.now_or_never().is_some(), "small PUTs keep a part out of the window");
     }

@@ -11,7 +11,7 @@ use aws_sdk_s3::{
 };
 use bytes::Bytes;
 
-use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_sealed};
+use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_kms_encrypted};
 use crate::{
     checksums::{Checksums, Comparison, UNIT_BYTES},
     error::{ErrorKind, S3Error},
@@ -166,7 +166,7 @@ impl Bucket {
         let (mut attempt, mut doubt) = (1, None);
         loop {
             let error =
-                match self.fetch_once((key, etag, size), asked.clone(), length, &mut take).await {
+                match self.fetch_once(key, etag, size, asked.clone(), length, &mut take).await {
                     Ok((taken, None)) => return Ok(taken),
                     // The same bytes twice: the recorded checksums belong to other bytes.
                     Ok((taken, found)) if found == doubt => return Ok(taken),
@@ -195,12 +195,14 @@ impl Bucket {
     /// Returns how many bytes `take` got, and the result of [`GetBody::doubt`].
     async fn fetch_once(
         &self,
-        (key, etag, size): (&str, Option<&Etag>, Option<u64>),
+        key: &str,
+        etag: Option<&Etag>,
+        size: Option<u64>,
         range: Option<Range<u64>>,
         length: u64,
         take: &mut impl FnMut(usize, &[u8]),
     ) -> Result<(u64, Option<u32>), S3Error> {
-        // The checksums of objects of parts are in an object of their own.
+        // The checksums of a multipart object are in a separate object.
         let of_parts =
             etag.filter(|e| e.is_of_parts()).zip(size.filter(|n| *n > SUMMED_PART_BYTES));
         let start = range.as_ref().map_or(0, |r| r.start);
@@ -267,7 +269,7 @@ impl Bucket {
             Err(e) if (e.is_lasting() || e.is_transient()) && !e.message.contains("HTTP 416") => {
                 S3Error { op: refused.op, ..e }
             }
-            // The reason has passed, as with credentials that were renewed meanwhile.
+            // The cause is gone, for example because the credentials were renewed meanwhile.
             _ => S3Error { kind: ErrorKind::Server, ..refused },
         }
     }
@@ -284,7 +286,7 @@ fn etag_may_be_md5(reply: &GetObjectOutput) -> bool {
     ];
     // A checksum with a `-` is of parts, and the SDK does not compare it.
     let compared = sums.iter().flatten().any(|sum| !sum.contains('-'));
-    let by_kms = is_sealed(reply.server_side_encryption());
+    let by_kms = is_kms_encrypted(reply.server_side_encryption());
     let by_customer = reply.sse_customer_algorithm().is_some();
     !(compared || by_kms || by_customer)
 }

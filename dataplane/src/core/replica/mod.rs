@@ -1,11 +1,17 @@
 //! Replication of placement groups (PROTOCOL R41–R48): primary-backup, one stream per member.
 //!
-//! [`lead`] is the primary's side. It sends every mutation of a group to the other members, in
-//! order, and answers only when all members that count have it. [`copy`] brings a member that
-//! missed something up to date, in the same stream. [`follow`] is the member's side. [`full`] has
-//! both sides of a member without space.
+//! A write takes this path:
 //!
-//! The cluster map names the members, and says which of them count. This core only asks for
+//! 1. The primary appends it to its journal. [`lead`] gives it a number, and `ops.rs` tracks it
+//!    until it is answered.
+//! 2. [`lead`] sends it to each other member, in order, in that member's stream.
+//! 3. At the member, [`follow`] appends it in the same order, and replies when it is durable.
+//! 4. When all required members have replied, [`lead`] lets the primary answer the client.
+//!
+//! Each stream begins with a [`copy`], which brings the member up to date. [`full`] has both sides
+//! of the case that a member has no space.
+//!
+//! The cluster map names the members, and says which of them are in sync. This core only requests
 //! changes, in its report.
 
 pub(crate) mod copy;
@@ -20,7 +26,7 @@ use std::collections::VecDeque;
 
 /// The state of both sides.
 pub(crate) struct Replication<B> {
-    pub(crate) leads: HashMap<PgId, lead::Lead<B>>,
+    pub(crate) terms: HashMap<PgId, lead::PrimaryTerm<B>>,
     pub(crate) follows: HashMap<PgId, follow::Follow<B>>,
     /// Requests that name a newer map than this core has, and all requests after them.
     pub(crate) early: VecDeque<follow::Early<B>>,
@@ -31,18 +37,18 @@ pub(crate) struct Replication<B> {
     /// Unanswered requests of streams, by core.
     pub(crate) in_flight: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
-    pub(crate) silent: HashMap<CoreRef, lead::Silent>,
+    pub(crate) silent: HashMap<CoreRef, lead::UnreachablePeer>,
     /// The newest record of each group that this core appended in a role that it no longer has.
     pub(crate) last: HashMap<PgId, ebb_store::Ticket>,
-    /// Tickets of mutations that other members must have too: the group, the lead's id, and the
-    /// mutation's number.
+    /// Tickets of mutations that other members must have too: the group, the primary term's id, and
+    /// the mutation's number.
     pub(crate) shipped: HashMap<ebb_store::Ticket, (PgId, u64, u64)>,
 }
 
 impl<B> Default for Replication<B> {
     fn default() -> Self {
         Self {
-            leads: HashMap::default(),
+            terms: HashMap::default(),
             follows: HashMap::default(),
             early: VecDeque::new(),
             orphans: Vec::new(),
@@ -58,10 +64,10 @@ impl<B> Default for Replication<B> {
 impl<B> Replication<B> {
     /// Whether there is work that no completion will start.
     pub(crate) fn has_work(&self) -> bool {
-        let broken = |l: &lead::Lead<B>| l.members.values().any(|m| m.stream.is_none());
+        let broken = |l: &lead::PrimaryTerm<B>| l.members.values().any(|m| m.stream.is_none());
         !self.copies.is_empty()
             || !self.early.is_empty()
             || self.follows.values().any(follow::Follow::waits)
-            || self.leads.values().any(broken)
+            || self.terms.values().any(broken)
     }
 }

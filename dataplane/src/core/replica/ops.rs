@@ -16,13 +16,13 @@ pub(super) enum Touches {
     Chunk(InodeId, ChunkIndex),
     /// A flush's result.
     Scope(InodeId),
-    /// All mutations from before this lead: the other members may lack any of them until they are
-    /// copied.
+    /// All mutations from before this primary term. The other members may lack any of them until
+    /// they are copied.
     Everything,
 }
 
 impl Touches {
-    /// The place to look at when something was copied.
+    /// The key under which a completed copy finds this mutation.
     fn place(self) -> Option<(InodeId, Option<ChunkIndex>)> {
         match self {
             Self::Nothing | Self::Everything => None,
@@ -40,7 +40,7 @@ struct Op {
 
 /// The mutations that an event may have settled.
 #[derive(Clone, Debug)]
-pub(super) enum Look {
+pub(super) enum Candidates {
     All,
     Numbers(RangeInclusive<u64>),
     Chunk(InodeId, ChunkIndex),
@@ -48,7 +48,7 @@ pub(super) enum Look {
     Scope(InodeId),
 }
 
-/// The mutations of one lead.
+/// The mutations of one primary term.
 #[derive(Debug)]
 pub(super) struct Ops {
     next: u64,
@@ -60,7 +60,7 @@ pub(super) struct Ops {
 }
 
 impl Ops {
-    /// Number 0 stands for all mutations from before this lead.
+    /// Number 0 stands for all mutations from before this term.
     pub(super) fn new() -> Self {
         let before = Op { touches: Touches::Everything, waiters: Vec::new() };
         Self { next: 1, durable: 0, open: BTreeMap::from([(0, before)]), places: BTreeSet::new() }
@@ -117,7 +117,7 @@ impl Ops {
         self.open.get(&number).is_some_and(|op| !op.waiters.is_empty())
     }
 
-    /// Takes the matching waiters for the mutations from before this lead.
+    /// Takes the matching waiters for the mutations from before this term.
     pub(super) fn take_early(&mut self, takes: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let Some(op) = self.open.get_mut(&0) else { return Vec::new() };
         let (early, rest) = std::mem::take(&mut op.waiters).into_iter().partition(takes);
@@ -130,23 +130,23 @@ impl Ops {
         self.open.values_mut().flat_map(|op| std::mem::take(&mut op.waiters)).collect()
     }
 
-    /// Removes the mutations in `look` that are durable here and `everywhere`, and returns their
+    /// Removes those `candidates` that are durable here and `everywhere`, and returns their
     /// waiters, oldest first.
     pub(super) fn settle(
         &mut self,
-        look: &Look,
+        candidates: &Candidates,
         everywhere: impl Fn(u64, Touches) -> bool,
     ) -> Vec<Waiter> {
         let durable = self.durable;
         let of = |from, to| self.places.range(from..=to).map(|at: &(_, _, u64)| at.2);
-        let mut may: Vec<u64> = match look {
-            Look::All => self.open.range(..=durable).map(|op| *op.0).collect(),
-            Look::Numbers(r) if r.is_empty() => Vec::new(),
-            Look::Numbers(r) => self.open.range(r.clone()).map(|op| *op.0).collect(),
-            Look::Chunk(inode, chunk) => {
+        let mut may: Vec<u64> = match candidates {
+            Candidates::All => self.open.range(..=durable).map(|op| *op.0).collect(),
+            Candidates::Numbers(r) if r.is_empty() => Vec::new(),
+            Candidates::Numbers(r) => self.open.range(r.clone()).map(|op| *op.0).collect(),
+            Candidates::Chunk(inode, chunk) => {
                 of((*inode, Some(*chunk), 0), (*inode, Some(*chunk), durable)).collect()
             }
-            Look::Scope(inode) => {
+            Candidates::Scope(inode) => {
                 let last = ChunkIndex(u32::MAX);
                 of((*inode, None, 0), (*inode, Some(last), u64::MAX)).collect()
             }
@@ -197,13 +197,13 @@ mod tests {
         let mut ops = Ops::new();
         let (a, b) = (ops.push(Touches::Chunk(A, CHUNK)), ops.push(Touches::Nothing));
         assert!(ops.wait(a, read(1)).is_ok() && ops.wait(b, read(2)).is_ok());
-        assert!(ops.settle(&Look::Numbers(a..=b), all).is_empty());
+        assert!(ops.settle(&Candidates::Numbers(a..=b), all).is_empty());
         assert_eq!(ops.newest_of(A, CHUNK), None, "readers see only durable writes");
         ops.durable(a);
         assert_eq!(ops.newest_of(A, CHUNK), Some(a));
-        assert_eq!(ids(&ops.settle(&Look::Numbers(a..=b), all)), [1]);
+        assert_eq!(ids(&ops.settle(&Candidates::Numbers(a..=b), all)), [1]);
         ops.durable(b);
-        assert_eq!(ids(&ops.settle(&Look::All, all)), [2]);
+        assert_eq!(ids(&ops.settle(&Candidates::All, all)), [2]);
         assert_eq!((ops.open_below(b), ops.newest_of(A, CHUNK)), (None, None));
         assert!(ops.wait(a, read(3)).is_err(), "it was settled before");
     }
@@ -225,9 +225,9 @@ mod tests {
         }
         // A copy of the chunk that was made before its second write.
         let held = |n: u64, _: Touches| n < numbers[4];
-        assert_eq!(ids(&ops.settle(&Look::Chunk(A, CHUNK), held)), [numbers[0]]);
+        assert_eq!(ids(&ops.settle(&Candidates::Chunk(A, CHUNK), held)), [numbers[0]]);
         assert_eq!(ops.newest_of(A, CHUNK), Some(numbers[4]));
-        let settled = ops.settle(&Look::Scope(A), all);
+        let settled = ops.settle(&Candidates::Scope(A), all);
         assert_eq!(ids(&settled), [numbers[1], numbers[3], numbers[4]]);
         assert_eq!(ops.open_below(u64::MAX), Some(numbers[2]), "another inode's");
         assert!(ops.is_open(0), "the copy settles nothing from before the lead");
