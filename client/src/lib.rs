@@ -8,8 +8,16 @@
 //!   close-to-open consistency. It has all that FUSE needs, but none of FUSE's types.
 //! - [`path`]: functions on whole files by path, for the command line.
 //!
-//! Each folder imports only those before it: `base`, `journal`, `known`, `connection`, `open`,
-//! `calls`, `paths`.
+//! A write takes this path. Each folder imports only the folders below it in the list.
+//!
+//! 1. `paths` resolves a path to an inode. A mount skips this step.
+//! 2. `calls` has the public methods. [`FileSystem::write`] finds the open file by its handle.
+//! 3. `open` copies the bytes into the inode's buffer, sends them to a data node, and commits the
+//!    new size at the close.
+//! 4. `connection` carries these requests, and has the session and the cluster map.
+//! 5. `known` caches the attributes in the replies, under leases.
+//! 6. `journal` keeps a copy of all unacknowledged work, in case a mount's server dies.
+//! 7. `base` has the errors, limits and counters that all steps use.
 //!
 //! Invariants kept here: I2 and I5 (writes carry the generation of a live grant; refused ones are
 //! repeated only under a new grant), I7 (each change and each data write has one session and
@@ -32,6 +40,7 @@ pub use base::error::ClientError;
 pub use base::figures::{Figures, Requests};
 pub use calls::advise::{Advice, Reader};
 pub use calls::fs::FileSystem;
+pub use calls::nameless::NewFile;
 pub use calls::takeover::Takeover;
 pub use connection::cluster::Cluster;
 pub use ebb_dataplane_protocol::{Body, InodeId};

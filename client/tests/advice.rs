@@ -14,18 +14,18 @@ const MIB: u64 = 1 << 20;
 /// A file that is only in S3, opened for reading, and its bytes.
 async fn cold(cluster: &TestCluster, fs: &FileSystem, len: u64) -> (FileHandle, Vec<u8>) {
     let mut rng = StdRng::seed_from_u64(len);
-    let body: Vec<u8> = (0..len).map(|_| rng.random()).collect();
+    let content: Vec<u8> = (0..len).map(|_| rng.random()).collect();
     let bucket = Bucket::connect(cluster.s3.bucket_config("tide")).await;
-    bucket.put("f", body.clone(), &Metadata::new(), &Condition::None).await.expect("a put");
+    bucket.put("f", content.clone(), &Metadata::new(), &Condition::None).await.expect("a put");
     // A fault that does nothing counts the requests.
     cluster.s3.faults().add(Fault::every(Operation::Get, FaultKind::Delay { ms: 0 }).on_key("f"));
     let inode = fs.resolve(b"f").await.expect("the file").inode;
-    (fs.open(inode, OpenFlags::default()).await.expect("an open").handle, body)
+    (fs.open(inode, OpenFlags::default()).await.expect("an open").handle, content)
 }
 
-async fn check(fs: &FileSystem, handle: FileHandle, body: &[u8], at: u64, len: u64) {
+async fn check(fs: &FileSystem, handle: FileHandle, content: &[u8], at: u64, len: u64) {
     let read = fs.read(handle, at, len).await.expect("a read");
-    assert!(read[..] == body[at as usize..(at + len) as usize], "{len} bytes at {at}");
+    assert!(read[..] == content[at as usize..(at + len) as usize], "{len} bytes at {at}");
 }
 
 async fn sum(cluster: &TestCluster, of: impl Fn(&CoreStats) -> u64) -> u64 {
@@ -43,11 +43,11 @@ async fn cached(cluster: &TestCluster, bytes: u64) {
 async fn random_advice_turns_readahead_off() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.fs("reader").await;
-    let (file, body) = cold(&cluster, &fs, 16 * MIB).await;
+    let (file, content) = cold(&cluster, &fs, 16 * MIB).await;
     fs.advise(file, 0..0, Advice::Random).expect("advice");
     // At the start of the file, and near each other: without advice, a sequential reader.
     for at in [0, 12 * KIB, 5 * MIB, 6 * MIB, 9 * MIB] {
-        check(&fs, file, &body, at, 4 * KIB).await;
+        check(&fs, file, &content, at, 4 * KIB).await;
     }
     cached(&cluster, 4 * 256 * KIB).await;
     assert_eq!(cluster.s3.faults().struck(), 4);
@@ -58,9 +58,9 @@ async fn random_advice_turns_readahead_off() {
 async fn sequential_advice_fetches_the_next_bytes_ahead() {
     let cluster = TestCluster::start(2).await;
     let fs = cluster.fs("reader").await;
-    let (file, body) = cold(&cluster, &fs, 32 * MIB).await;
+    let (file, content) = cold(&cluster, &fs, 32 * MIB).await;
     fs.advise(file, 0..0, Advice::Sequential).expect("advice");
-    check(&fs, file, &body, 9 * MIB + 5, 4 * KIB).await;
+    check(&fs, file, &content, 9 * MIB + 5, 4 * KIB).await;
     until("the window after the first read is there", || async {
         (sum(&cluster, |c| c.clean_bytes).await >= 8 * MIB).then_some(())
     })
@@ -77,7 +77,7 @@ async fn sequential_advice_fetches_the_next_bytes_ahead() {
         (asked().await == before).then_some(before)
     })
     .await;
-    check(&fs, file, &body, 10 * MIB, MIB).await;
+    check(&fs, file, &content, 10 * MIB, MIB).await;
     until("the nodes were asked", || async { (asked().await == before + 1).then_some(()) }).await;
     cluster.stop().await;
 }
@@ -86,8 +86,8 @@ async fn sequential_advice_fetches_the_next_bytes_ahead() {
 async fn will_need_advice_fetches_its_range_ahead() {
     let cluster = TestCluster::start(2).await;
     let fs = cluster.fs("reader").await;
-    // This read is past the first run, so it is in another group.
-    let (file, body) = cold(&cluster, &fs, 80 * MIB + 77).await;
+    // This read is past the first stripe, so it is in another group.
+    let (file, content) = cold(&cluster, &fs, 80 * MIB + 77).await;
     let (start, end) = (60 * MIB + 5, 75 * MIB + 123);
     fs.advise(file, start..end, Advice::WillNeed).expect("advice");
     // The nodes fetch pieces of 256 KiB.
@@ -102,8 +102,8 @@ async fn will_need_advice_fetches_its_range_ahead() {
     cluster.s3.faults().clear();
     cluster.s3.faults().add(Fault::every(Operation::Get, FaultKind::SlowDown));
     fs.advise(file, 0..0, Advice::Random).expect("advice");
-    check(&fs, file, &body, start, end - start).await;
-    check(&fs, file, &body, 80 * MIB, 77).await;
+    check(&fs, file, &content, start, end - start).await;
+    check(&fs, file, &content, 80 * MIB, 77).await;
     assert!(fetched <= 20, "the nodes fetched large pieces: {fetched}");
     fs.release(file).await.expect("a release");
     let late = fs.advise(file, 0..1, Advice::WillNeed);

@@ -114,7 +114,7 @@ async fn a_walk_shows_each_change_that_has_returned() {
                 }
                 3 => {
                     let set = SetAttr { size: Some(5), ..SetAttr::default() };
-                    fs.setattr(inode, set).await.expect("cut");
+                    fs.setattr(inode, set).await.expect("a truncate");
                     tree.entry(path).or_default().truncate(5);
                 }
                 4 => {
@@ -188,7 +188,8 @@ async fn a_token_gets_nothing_ahead_that_it_may_not_read() {
     let team = Team::start(1).await;
     let (bob, own) = (team.fs("bob").await, team.inode("users/bob/f").await);
     let shared = team.inode("shared/f").await;
-    // A session's first open brings nothing: the log must first say that it borrows files.
+    // A session's first open brings nothing ahead: the log must first say that the session may have
+    // open leases.
     fetch(&bob, own, &[]).await;
     assert_eq!(fetch(&bob, own, &[shared]).await.ahead.len(), 1);
     for path in ["users/ada/f", "users/ada", "users", "/"] {

@@ -85,8 +85,8 @@ async fn an_append_goes_to_the_end_after_another_client_moved_it() {
     append(&a, &mine, "a3\n").await;
     a.fsync(mine.handle).await.expect("an fsync");
     assert_eq!(lines(&b, "log").await, ["a1", "b1", "a2", "longer", "a3"]);
-    let cut = OpenFlags { truncate: true, ..WRITE };
-    let theirs = b.open(inode, cut).await.expect("an open");
+    let truncate = OpenFlags { truncate: true, ..WRITE };
+    let theirs = b.open(inode, truncate).await.expect("an open");
     b.release(theirs.handle).await.expect("a close");
     append(&a, &mine, "a4\n").await;
     a.release(mine.handle).await.expect("a close");

@@ -1,6 +1,7 @@
-//! Small files whose bytes travel with their names (docs/PROTOCOL.md, R142 and R143).
+//! Small files whose bytes are sent with their names, as inline data (docs/PROTOCOL.md, R142 and
+//! R143).
 
-use crate::common::TestCluster;
+use crate::common::{TestCluster, new_file};
 use crate::library::connect;
 use crate::queued::at_once;
 use crate::tokens::Team;
@@ -25,8 +26,8 @@ async fn mkdir(fs: &FileSystem, path: &str) -> Attr {
 
 /// Puts the file `n`, without a wait.
 pub(crate) async fn put(fs: &FileSystem, dir: &Attr, n: usize, length: usize) -> Attr {
-    let (name, how) = (n.to_string(), (Replace::Any, false));
-    fs.put_small((dir, name.as_bytes()), (0o644, OWNER), bytes(n, length), how).await.expect("put")
+    let (name, new) = (n.to_string(), new_file(OWNER, Replace::Any));
+    fs.put_small(dir, name.as_bytes(), bytes(n, length), new, false).await.expect("put")
 }
 
 /// Puts files until one stays in the queue. Returns their number.
@@ -115,7 +116,7 @@ async fn a_get_finds_the_clients_own_unsent_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_body_is_read_and_stored_without_a_data_node() {
+async fn inline_data_is_read_and_stored_without_a_data_node() {
     let cluster = TestCluster::start(0).await;
     let fs = cluster.leased_fs("writer").await;
     let job = fs.cluster().begin_job("job", JobHints::default(), Duration::ZERO).await;
@@ -131,7 +132,7 @@ async fn a_body_is_read_and_stored_without_a_data_node() {
 
 /// Each kind of change, before the first flush. Then the bytes come from a node, and from S3.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn writes_and_cuts_go_on_top_of_a_body() {
+async fn writes_and_truncates_go_on_top_of_inline_data() {
     let cluster = TestCluster::start(1).await;
     let (fs, plain) = (cluster.leased_fs("writer").await, cluster.fs("plain").await);
     let (dir, length, mut all) = (mkdir(&fs, "d").await, Body::BYTES_MAX - 99, Vec::new());
@@ -139,10 +140,10 @@ async fn writes_and_cuts_go_on_top_of_a_body() {
         let (attr, mut want) = (put(&fs, &dir, n, length).await, bytes(n, length));
         fs.sync_all().await.expect("synced");
         assert!(fs.read_inode(&attr).await.expect("read") == want);
-        let cuts: &[usize] = [&[][..], &[5_000], &[100, 9_000], &[0]][n % 4];
-        for &size in cuts {
+        let sizes: &[usize] = [&[][..], &[5_000], &[100, 9_000], &[0]][n % 4];
+        for &size in sizes {
             let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
-            plain.setattr(attr.inode, set).await.expect("cut");
+            plain.setattr(attr.inode, set).await.expect("a truncate");
             want.resize(size, 0);
         }
         if let Some(at) = [None, Some(4_090), Some(length + 10)][n % 3] {
@@ -231,22 +232,22 @@ async fn queued_files_outlive_their_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_put_is_synced_after_the_last_flush_of_a_shutdown() {
     let cluster = TestCluster::start(1).await;
-    let patience = Duration::from_secs(5);
-    let config = Config { patience, ..Config::default() };
+    let timeout = Duration::from_secs(5);
+    let config = Config { patience: timeout, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     let (dir, operator) = (mkdir(&fs, "d").await, cluster.connect("operator").await);
     fill_queue(&fs, &dir, 10).await;
     fs.sync_all().await.expect("synced");
-    let down = || operator.admin(AdminCall::Shutdown { abandon: false }, patience * 12);
+    let down = || operator.admin(AdminCall::Shutdown { abandon: false }, timeout * 12);
     while !matches!(down().await.expect("a report"), AdminReply::Flushed(r) if r.remaining == 0) {}
-    let late = fs.put_small((&dir, b"late"), (0o644, OWNER), vec![1], (Replace::Any, false)).await;
+    let late = fs.put_small(&dir, b"late", vec![1], new_file(OWNER, Replace::Any), false).await;
     println!("the put: {late:?}");
     assert!(late.is_err() || fs.sync_all().await.is_err());
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_tokens_largest_bodies_fit_its_requests() {
+async fn a_tokens_largest_inline_files_fit_its_requests() {
     let team = Team::start(2).await;
     let fs = team.fs("ada").await;
     let dir = mkdir(&fs, "users/ada/d").await;
@@ -258,9 +259,9 @@ async fn a_tokens_largest_bodies_fit_its_requests() {
     team.cluster.stop().await;
 }
 
-/// A few bodies move with their files. Many are flushed first.
+/// A few inline files move with their data. If there are many, they are flushed first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn bodies_survive_a_move_to_another_shard() {
+async fn inline_files_survive_a_move_to_another_shard() {
     let cluster = TestCluster::start_with_shards(2).await;
     let fs = cluster.leased_fs("writer").await;
     for (files, length) in [(30, 1_000), (100, Body::BYTES_MAX)] {
@@ -279,10 +280,11 @@ async fn bodies_survive_a_move_to_another_shard() {
     cluster.stop().await;
 }
 
-/// Jobs are never flushed, so their bodies reach the limit. Queued files go to the nodes, too.
+/// Jobs are never flushed, so their inline data reaches the limit. Queued files go to the nodes,
+/// too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn beyond_the_limit_of_bodies_no_put_fails() {
-    // The largest put of the library that has a body.
+async fn beyond_the_limit_of_inline_data_no_put_fails() {
+    // The largest put of the library that is sent as inline data.
     const LENGTH: usize = 32 << 10;
     let cluster = TestCluster::start(1).await;
     let client = connect(&cluster, "writer").await;

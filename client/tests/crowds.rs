@@ -1,9 +1,9 @@
 //! Many requests or sessions of one user, and another user who must still be served while they hold
 //! all that they can (R150 to R152). `hogs` has the other tables that users share.
 
-use crate::common::until;
+use crate::common::{new_file, until};
 use crate::hogs::{ada_is_served, send_as};
-use crate::tokens::{PATIENCE, Team};
+use crate::tokens::{TIMEOUT, Team};
 use ebb_client::{ClientError, FileSystem, Owner};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{Body, SessionId};
@@ -59,7 +59,7 @@ async fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
         bob.write_file(b"/users/bob/g", b"new", 0o600, Owner::default()).await.expect("written");
         assert_eq!(team.cluster.status().await.cut_off, []);
     };
-    timeout(PATIENCE, others).await.expect("the others are served");
+    timeout(TIMEOUT, others).await.expect("the others are served");
     crowd.iter().for_each(|calls| calls.abort());
     team.cluster.stop().await;
 }
@@ -71,7 +71,7 @@ async fn one_user_leaves_requests_to_s3_to_the_others() {
     let with_token = Identity::new(team.token("bob").await, Role::Client);
     let crowd = send_as(&team, &with_token, vec![slow; 220]).await;
     let ada = team.fs("ada").await;
-    let read = timeout(PATIENCE, ada.read_file(b"/users/ada/cold")).await;
+    let read = timeout(TIMEOUT, ada.read_file(b"/users/ada/cold")).await;
     assert_eq!(read.expect("her HEAD doesn't wait for his").expect("read"), &b"cold"[..]);
     crowd.abort();
     team.cluster.stop().await;
@@ -88,8 +88,7 @@ async fn a_request_whose_answer_has_come_during_its_wait_is_not_sent_to_s3() {
     for _ in 0..5 {
         crowd.push(team.liar(team.token("bob").await).await);
     }
-    let calls =
-        crowd.iter().flat_map(|bob| (0..200).map(|_| bob.meta.call(&request, PATIENCE * 6)));
+    let calls = crowd.iter().flat_map(|bob| (0..200).map(|_| bob.meta.call(&request, TIMEOUT * 6)));
     for reply in join_all(calls).await {
         assert_eq!(reply.expect("a reply").error(), None);
     }
@@ -103,12 +102,12 @@ async fn a_request_whose_answer_has_come_during_its_wait_is_not_sent_to_s3() {
 async fn a_session_is_renewed_while_many_calls_of_its_client_wait_for_s3() {
     let team = Team::start(1).await;
     let (slow, bob) = (slow_file(&team).await, team.liar(team.token("bob").await).await);
-    let calls = join_all((0..1_000).map(|_| bob.meta.call(&slow, 4 * PATIENCE)));
+    let calls = join_all((0..1_000).map(|_| bob.meta.call(&slow, 4 * TIMEOUT)));
     let renewal = Request::Session(SessionCall::renewal(bob.session));
     let renewed = async {
         let heads = || team.cluster.s3.faults().struck();
         until("the calls wait", || async { (heads() >= 32).then_some(()) }).await;
-        bob.meta.call(&renewal, PATIENCE).await
+        bob.meta.call(&renewal, TIMEOUT).await
     };
     tokio::select! {
         _ = calls => panic!("the calls have ended"),
@@ -118,7 +117,7 @@ async fn a_session_is_renewed_while_many_calls_of_its_client_wait_for_s3() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_whose_bodies_stay_leaves_room_for_others_and_is_named_in_a_warning() {
+async fn a_user_whose_inline_data_stays_leaves_space_for_others_and_is_named_in_a_warning() {
     let team = Team::start(1).await;
     team.cluster.s3.faults().add(Fault::every(Operation::Put, FaultKind::Denied).on_key("/bob/"));
     let (bob, ada) = (team.liar(team.token("bob").await).await, team.fs("ada").await);
@@ -132,7 +131,7 @@ async fn a_user_whose_bodies_stay_leaves_room_for_others_and_is_named_in_a_warni
     assert!(!puts.all(async |put| put != Err(FsError::TooLarge)).await);
     let dir = ada.resolve(b"/users/ada").await.expect("there");
     crate::bodies::put(&ada, &dir, 0, Body::BYTES_MAX).await;
-    assert_eq!(ada.figures().node_writes.count, 0, "her file has a body");
+    assert_eq!(ada.figures().node_writes.count, 0, "her file is inline");
     let warnings = team.cluster.status().await.warnings;
     assert!(warnings.iter().any(|w| w.contains("191 MiB of them for bob")), "{warnings:?}");
     team.cluster.stop().await;
@@ -151,9 +150,8 @@ async fn many_workers_that_queue_their_puts_fill_a_quota_of_names_exactly() {
     }
     let work = async |(fs, dir): &(FileSystem, Attr)| {
         for made in 0_u64.. {
-            let (name, owner) = (made.to_string(), (0o644, Owner::default()));
-            match fs.put_small((dir, name.as_bytes()), owner, vec![1], (Replace::Any, false)).await
-            {
+            let (name, new) = (made.to_string(), new_file(Owner::default(), Replace::Any));
+            match fs.put_small(dir, name.as_bytes(), vec![1], new, false).await {
                 Ok(_) => {}
                 Err(ClientError::Fs(FsError::QuotaExceeded)) => {
                     fs.sync_all().await.expect("no put that has returned is lost");
@@ -192,6 +190,6 @@ async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
         holder.batch(vec![batch::Change::returns(batch::ALL)], Vec::new()).await;
     };
     let both = futures::future::join(bob.mkdir(parent, b"last", mode, Owner::default()), give_back);
-    timeout(PATIENCE, both).await.expect("a recall comes").0.expect("the last name");
+    timeout(TIMEOUT, both).await.expect("a recall comes").0.expect("the last name");
     team.cluster.stop().await;
 }

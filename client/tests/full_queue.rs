@@ -2,11 +2,11 @@
 //! keeps them in the queue.
 
 use crate::bodies::{bytes, check, flush, put};
-use crate::common::{TestCluster, queueing, until};
+use crate::common::{TestCluster, new_file, queueing, until};
 use crate::queued::{OWNER, close, delegate, make, names};
 use crate::relay::{Cut, Relay};
 use crate::shards::{SHARDS, name_in};
-use crate::tokens::{PATIENCE, Team};
+use crate::tokens::{TIMEOUT, Team};
 use ebb_client::{
     Attr, Body, ClientError, Config, FileSystem, InodeId, JobHints, OpenFlags, Replace, SetAttr,
     SystemCall,
@@ -45,8 +45,8 @@ async fn program(fs: &FileSystem, dir: &Attr) {
     let kept = fs.lookup(dir.inode, b"kept").await.expect("there").inode;
     fs.setattr(kept, SetAttr { mode: Some(0o400), ..SetAttr::default() }).await.expect("a chmod");
     fs.unlink(dir.inode, b"old").await.expect("an unlink");
-    fs.mkdir(sub, b"brief", 0o750, OWNER).await.expect("a mkdir");
-    fs.rmdir(sub, b"brief").await.expect("an rmdir");
+    fs.mkdir(sub, b"short-lived", 0o750, OWNER).await.expect("a mkdir");
+    fs.rmdir(sub, b"short-lived").await.expect("an rmdir");
 }
 
 impl Holder {
@@ -57,8 +57,8 @@ impl Holder {
         let (parent, name) = fs.resolve_parent(path.as_bytes()).await.expect("there");
         let dir = fs.mkdir(parent.inode, &name, 0o755, OWNER).await.expect("a mkdir");
         for name in [&b"old"[..], b"kept"] {
-            let how = (Replace::Nothing, true);
-            fs.put_small((&dir, name), (0o644, OWNER), name.to_vec(), how).await.expect("put");
+            let new = new_file(OWNER, Replace::Nothing);
+            fs.put_small(&dir, name, name.to_vec(), new, true).await.expect("put");
         }
         flush(&fs).await;
         Self { fs, relay, dir, path, files: 0 }
@@ -67,8 +67,10 @@ impl Holder {
     /// A client that has done `work` after it was cut off. If only replies are lost, the log has
     /// its first batch. On a slow machine a delegation may end too early: then a new client tries.
     pub(crate) async fn cut_off<T>(
-        (cluster, parent): (&TestCluster, &str),
-        (config, cut): (Config, Cut),
+        cluster: &TestCluster,
+        parent: &str,
+        config: Config,
+        cut: Cut,
         work: impl AsyncFn(&FileSystem, &Attr) -> T,
     ) -> (Self, T) {
         until("changes join the queue", || async {
@@ -78,11 +80,11 @@ impl Holder {
             let done = unconstrained(work(&it.fs, &it.dir)).now_or_never();
             let arrival = || until("the batch arrives", || it.made_in_log(cluster));
             if let Some(done) = done
-                && (cut != Cut::LosesReplies || timeout(PATIENCE / 6, arrival()).await.is_ok())
+                && (cut != Cut::LosesReplies || timeout(TIMEOUT / 6, arrival()).await.is_ok())
             {
                 return Some((it, done));
             }
-            it.relay.mend();
+            it.relay.restore();
             let _ = it.fs.close().await;
             None
         })
@@ -93,7 +95,7 @@ impl Holder {
     async fn made_in_log(&self, cluster: &TestCluster) -> Option<()> {
         let query = Query::Lookup { parent: self.dir.inode, name: b"sub".into(), ahead: 0 };
         let request = Request::Query { session: self.fs.cluster().session(), query };
-        match cluster.meta_client().call(&request, PATIENCE).await.ok()? {
+        match cluster.meta_client().call(&request, TIMEOUT).await.ok()? {
             Response::Query(Ok(QueryReply::Attr(_) | QueryReply::Leased(Some(_), _))) => Some(()),
             _ => None,
         }
@@ -107,12 +109,12 @@ impl Holder {
             let waits = |n: &usize| put(fs, dir, *n, Body::BYTES_MAX).now_or_never().is_none();
             (1..20).find(waits).unwrap_or(20)
         };
-        let (it, files) = Self::cut_off((cluster, parent), (queueing(), cut), fill).await;
+        let (it, files) = Self::cut_off(cluster, parent, queueing(), cut, fill).await;
         Self { files, ..it }
     }
 
     async fn sync(&self) {
-        self.relay.mend();
+        self.relay.restore();
         self.fs.sync_names().await.expect("no change is lost");
     }
 
@@ -192,14 +194,14 @@ async fn a_call_by_inode_finds_another_clients_queued_chmod_and_unlink() {
         inodes
     };
     for case in 0..3 {
-        let how = (queueing(), Cut::DelaysRequests);
-        let (holder, (kept, old)) = Holder::cut_off((&cluster, ""), how, work).await;
+        let (config, cut) = (queueing(), Cut::DelaysRequests);
+        let (holder, (kept, old)) = Holder::cut_off(&cluster, "", config, cut, work).await;
         if case == 0 {
             assert_eq!(holder.holds_up(other.getattr(kept)).await.expect("there").mode, 0o400);
             continue;
         }
         let flags = OpenFlags { write: case == 1, ..OpenFlags::default() };
-        // A removed file stays for a moment, if files may be lent (R59).
+        // A removed file stays for a moment, if sessions may have open leases (R59).
         let links = holder.holds_up(other.open(old, flags)).await.map(|file| file.attr.nlink);
         assert!(matches!(links, Ok(0) | Err(ClientError::Fs(FsError::Stale))), "{links:?}");
     }
@@ -231,26 +233,27 @@ async fn a_full_queue_outlives_its_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_batch_in_doubt_brings_back_nothing_that_another_client_has_removed() {
     let cluster = TestCluster::start_hidden().await;
-    let (other, how) = (cluster.fs("other").await, (queueing(), Cut::LosesReplies));
-    let (holder, ()) = Holder::cut_off((&cluster, ""), how, program).await;
+    let (other, config, cut) = (cluster.fs("other").await, queueing(), Cut::LosesReplies);
+    let (holder, ()) = Holder::cut_off(&cluster, "", config, cut, program).await;
     cluster.end_session(holder.fs.cluster().session()).await;
     other.remove_tree(holder.dir.inode, b"sub").await.expect("removed");
-    holder.relay.mend();
+    holder.relay.restore();
     holder.fs.sync_names().await.expect("the log knows the batch");
     assert!(!names(&other, holder.dir.inode).await.contains("sub"));
     cluster.stop().await;
 }
 
-/// The reader has both files on loan, so the log knows of neither open (R59).
+/// The reader has both files open under a lease, so the log knows of neither open (R59).
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_late_unlink_spares_a_file_only_while_another_client_reads_it() {
     let cluster = TestCluster::start_hidden().await;
-    let (reader, how) = (cluster.leased_fs("reader").await, (queueing(), Cut::DelaysRequests));
+    let (reader, config, cut) =
+        (cluster.leased_fs("reader").await, queueing(), Cut::DelaysRequests);
     let unlink = async |fs: &FileSystem, dir: &Attr| {
         fs.unlink(dir.inode, b"old").await.expect("an unlink");
         fs.unlink(dir.inode, b"kept").await.expect("an unlink");
     };
-    let (holder, ()) = Holder::cut_off((&cluster, ""), how, unlink).await;
+    let (holder, ()) = Holder::cut_off(&cluster, "", config, cut, unlink).await;
     cluster.end_session(holder.fs.cluster().session()).await;
     let open = async |name: &[u8]| {
         let inode = reader.lookup(holder.dir.inode, name).await.expect("still there").inode;
@@ -276,17 +279,18 @@ async fn a_late_unlink_spares_a_file_only_while_another_client_reads_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn after_a_lost_put_each_change_and_each_sync_fails() {
     let cluster = TestCluster::start_hidden().await;
-    let (other, how) = (cluster.fs("other").await, (Config::default(), Cut::DelaysRequests));
+    let (other, config, cut) = (cluster.fs("other").await, Config::default(), Cut::DelaysRequests);
     let puts =
         async |fs: &FileSystem, dir: &Attr| [put(fs, dir, 0, 9).await, put(fs, dir, 1, 9).await];
-    let (Holder { fs, relay, path, .. }, _) = Holder::cut_off((&cluster, ""), how, puts).await;
+    let (Holder { fs, relay, path, .. }, _) =
+        Holder::cut_off(&cluster, "", config, cut, puts).await;
     cluster.end_session(fs.cluster().session()).await;
     other.remove_tree(ROOT, &path.as_bytes()[1..]).await.expect("removed");
     let dir = other.mkdir(ROOT, b"theirs", 0o755, OWNER).await.expect("a mkdir");
     let theirs = put(&other, &dir, 0, 20).await;
-    relay.mend();
+    relay.restore();
     let success = fs.mkdir(dir.inode, b"_SUCCESS", 0o755, OWNER).await.map(drop);
-    let later = fs.put_small((&dir, b"later"), (0o644, OWNER), vec![], (Replace::Any, false)).await;
+    let later = fs.put_small(&dir, b"later", vec![], new_file(OWNER, Replace::Any), false).await;
     for result in [success, later.map(drop), fs.sync_all().await, fs.sync_all().await] {
         assert!(matches!(result, Err(ClientError::ChangesLost(_))), "{result:?}");
     }
@@ -301,7 +305,7 @@ async fn a_mount_reports_a_loss_in_its_directory_although_another_program_got_th
     let holder = Holder::full(&team.cluster, "/users/bob", Cut::DelaysRequests).await;
     team.cluster.end_session(holder.fs.cluster().session()).await;
     team.change(Change::Limit { path: "users/bob".into(), bytes: Some(999), names: None }).await;
-    holder.relay.mend();
+    holder.relay.restore();
     let mkdir = |dir| SystemCall::new(1, false).run(holder.fs.mkdir(dir, b"done", 0o755, OWNER));
     mkdir(ROOT).await.expect_err("the files don't fit");
     until("the mount goes on", || async { mkdir(ROOT).await.ok() }).await;
@@ -312,14 +316,15 @@ async fn a_mount_reports_a_loss_in_its_directory_although_another_program_got_th
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_open_file_outlives_its_session_although_another_client_takes_its_name() {
     let cluster = TestCluster::start_hidden().await;
-    let (other, how) = (cluster.fs("other").await, (queueing(), Cut::DelaysRequests));
+    let (other, config, cut) = (cluster.fs("other").await, queueing(), Cut::DelaysRequests);
     let create = async |fs: &FileSystem, dir: &Attr| make(fs, dir.inode, "f").await.handle;
-    let (Holder { fs, relay, dir, .. }, file) = Holder::cut_off((&cluster, ""), how, create).await;
+    let (Holder { fs, relay, dir, .. }, file) =
+        Holder::cut_off(&cluster, "", config, cut, create).await;
     fs.write(file, 0, b"ours").await.expect("buffered");
     cluster.end_session(fs.cluster().session()).await;
     let theirs = make(&other, dir.inode, "f").await;
     close(&other, &theirs).await;
-    relay.mend();
+    relay.restore();
     fs.fsync(file).await.expect("synced");
     let ours = other.getattr(fs.inode_of(file).expect("open")).await.expect("there");
     assert_eq!(other.read_inode(&ours).await.expect("read"), "ours");
@@ -407,8 +412,8 @@ async fn no_rename_makes_the_key_of_a_queued_file_too_long() {
     other.mkdir(ROOT, b"top", 0o755, OWNER).await.expect("made");
     let work =
         async |fs: &FileSystem, dir: &Attr| close(fs, &make(fs, dir.inode, &long).await).await;
-    let how = (queueing(), Cut::DelaysRequests);
-    let (holder, ()) = Holder::cut_off((&cluster, "top"), how, work).await;
+    let (config, cut) = (queueing(), Cut::DelaysRequests);
+    let (holder, ()) = Holder::cut_off(&cluster, "top", config, cut, work).await;
     let moved = holder.holds_up(other.rename(ROOT, b"top", deep, b"top", 0)).await;
     assert_eq!(moved.expect_err("the key is too long").errno(), libc::ENAMETOOLONG);
     cluster.stop().await;
@@ -420,7 +425,7 @@ async fn a_shutdown_stores_a_full_queue() {
     let operator = cluster.connect("operator").await;
     let holder = Holder::full(&cluster, "", Cut::DelaysRequests).await;
     let down = until("all is stored", || async {
-        let reply = operator.admin(AdminCall::Shutdown { abandon: false }, 2 * PATIENCE).await;
+        let reply = operator.admin(AdminCall::Shutdown { abandon: false }, 2 * TIMEOUT).await;
         matches!(reply.expect("a report"), AdminReply::Flushed(r) if r.remaining == 0).then_some(())
     });
     holder.holds_up(down).await;
@@ -440,7 +445,7 @@ async fn a_full_queue_becomes_durable_while_s3_is_down() {
     cluster.s3.faults().clear();
     until("all is stored", || async {
         let call = AdminCall::Flush { inode: ROOT, wait: true };
-        let reply = holder.fs.cluster().admin(call, PATIENCE).await;
+        let reply = holder.fs.cluster().admin(call, TIMEOUT).await;
         matches!(reply, Ok(AdminReply::Flushed(r)) if r.remaining == 0).then_some(())
     })
     .await;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 const OWNER: Owner = Owner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const ROUNDS: u64 = 300;
 /// Size of a segment, which is sent as soon as it is full.
 const PIECE: usize = 4096;
@@ -52,7 +52,7 @@ async fn a_handle_closed_while_another_writes_costs_no_write() {
     let flushing = tokio::spawn(async move {
         while !over.load(Ordering::Relaxed) {
             let call = AdminCall::Flush { inode, wait: true };
-            other.cluster().admin(call, PATIENCE).await.expect("a flush");
+            other.cluster().admin(call, TIMEOUT).await.expect("a flush");
         }
     });
     write_and_close(&fs, inode).await.expect("no error");
@@ -156,7 +156,7 @@ async fn attributes_set_during_the_last_close_stay() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn synced_data_is_on_the_nodes_before_it_is_committed() {
     let cluster = TestCluster::start(1).await;
-    let config = Config { write_age_max: PATIENCE, ..Config::default() };
+    let config = Config { write_age_max: TIMEOUT, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     // Each of its reads goes to the node.
     let config = Config { keeps_small_files: false, ..Config::default() };
@@ -214,7 +214,10 @@ async fn an_extension_grows_a_file_that_another_client_has_truncated() {
     let (fs, other) = (cluster.fs("extends").await, cluster.fs("truncates").await);
     let inode = fs.write_file(b"f", &[7; 2 * PIECE], 0o644, OWNER).await.expect("a file").inode;
     let handle = fs.open(inode, WRITE).await.expect("an open").handle;
-    other.setattr(inode, SetAttr { size: Some(1), ..SetAttr::default() }).await.expect("a cut");
+    other
+        .setattr(inode, SetAttr { size: Some(1), ..SetAttr::default() })
+        .await
+        .expect("a truncate");
     fs.extend(handle, 3).await.expect("an extension");
     fs.release(handle).await.expect("a close");
     assert_eq!(other.read_file(b"f").await.expect("a read")[..], [7, 0, 0]);

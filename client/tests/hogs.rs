@@ -1,7 +1,7 @@
 //! A user who takes all that it can get, and another one who must still be served (R122, R123).
 
 use crate::common::{TestCluster, until};
-use crate::tokens::{Liar, PATIENCE, Team, WRITE};
+use crate::tokens::{Liar, TIMEOUT, Team, WRITE};
 use bytes::Bytes;
 use ebb_client::{FileSystem, JobHints, Owner};
 use ebb_dataplane_protocol::auth::Role;
@@ -66,7 +66,7 @@ async fn one_user_gets_three_quarters_of_the_sessions_and_the_jobs() {
     team.change(Change::Revoke("bob".into())).await;
     assert_eq!(team.cluster.status().await.jobs.capacity_bytes, 0, "not those of a revoked user");
     let ada = team.fs("ada").await;
-    ada.cluster().begin_job("hers", JobHints::default(), PATIENCE).await.expect("begun");
+    ada.cluster().begin_job("hers", JobHints::default(), TIMEOUT).await.expect("begun");
     team.cluster.stop().await;
 }
 
@@ -88,8 +88,8 @@ async fn one_user_gets_three_quarters_of_the_connections_and_clients_leave_some_
         let connect = async |lane| {
             let of_token = || Identity::new(token.clone(), Role::Client);
             let identity = liar.map_or_else(of_token, |liar| liar.identity(lane));
-            let connection = Connection::connect(&address, &identity, PATIENCE).await.ok()?;
-            connection.ping(PATIENCE).await.ok().map(|_| connection)
+            let connection = Connection::connect(&address, &identity, TIMEOUT).await.ok()?;
+            connection.ping(TIMEOUT).await.ok().map(|_| connection)
         };
         let tries = futures::stream::iter(0..size * 7 / 8).map(connect).buffer_unordered(8);
         let got: Vec<Connection> = tries.filter_map(std::future::ready).collect().await;
@@ -101,8 +101,8 @@ async fn one_user_gets_three_quarters_of_the_connections_and_clients_leave_some_
     let connect = async |role| {
         let identity = Identity::new(team.cluster.key.clone(), role);
         let connection =
-            Connection::connect(&team.cluster.address, &identity, PATIENCE).await.ok()?;
-        connection.ping(PATIENCE).await.ok().map(|_| connection)
+            Connection::connect(&team.cluster.address, &identity, TIMEOUT).await.ok()?;
+        connection.ping(TIMEOUT).await.ok().map(|_| connection)
     };
     while let Some(connection) = connect(Role::Client).await {
         held[0].push(connection);
@@ -135,7 +135,7 @@ fn request(
 async fn present(core: &Connection, opened: &Opened) {
     let header = Header { inode: opened.attr.inode, ..Header::request(Opcode::Present, 0) };
     let grant = codec::encode(&opened.grant).into();
-    core.call_ok(header, grant, Bytes::new(), PATIENCE).await.expect("its own grant");
+    core.call_ok(header, grant, Bytes::new(), TIMEOUT).await.expect("its own grant");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,12 +172,13 @@ async fn replies_that_are_never_read_leave_a_core_slots_for_others() {
     team.cluster.stop().await;
 }
 
-/// Writes the start of a file. The numbers: the write's sequence, and the first without an answer.
+/// Writes the start of a file. `below` is the first sequence number without a reply.
 async fn write(
     core: &Connection,
     map: &ClusterMap,
     file: &Opened,
-    (sequence, below): (u64, u64),
+    sequence: u64,
+    below: u64,
     bytes: usize,
 ) -> Status {
     let (header, context) = request(map, file, Opcode::Write, bytes as u32);
@@ -210,10 +211,10 @@ async fn bytes_that_are_never_committed_stop_the_grants() {
     let files = reserve(&bob, dir, 4).await.expect("they are empty");
     for (sequence, file) in (1..).zip(&files) {
         present(&core, file).await;
-        assert_eq!(write(&core, &map, file, (sequence, 0), 1 << 20).await, Status::Ok);
+        assert_eq!(write(&core, &map, file, sequence, 0, 1 << 20).await, Status::Ok);
     }
     let is_refused = async || reserve(&bob, dir, 1).await.err() == Some(FsError::QuotaExceeded);
-    until("the census sees them", || async { is_refused().await.then_some(()) }).await;
+    until("the usage scan sees them", || async { is_refused().await.then_some(()) }).await;
     ada_is_served(&team).await;
     let handles = files.iter().map(|file| file.handle).collect();
     bob.op(Op::Release { handles }).await.expect("released");
@@ -249,7 +250,7 @@ async fn a_session_that_keeps_a_recalled_delegation_ends() {
         bob.read_file(b"/users/bob/f").await.expect("other volumes don't wait");
         bob.read_file(b"/shared/d/f").await.expect("after the session's end")
     };
-    tokio::time::timeout(2 * PATIENCE, futures::future::join(renew, read)).await.expect("it ends");
+    tokio::time::timeout(2 * TIMEOUT, futures::future::join(renew, read)).await.expect("it ends");
     team.cluster.stop().await;
 }
 
@@ -300,7 +301,7 @@ async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
 async fn a_file_that_stays_open_after_its_job_is_still_paid_for() {
     let team = Team::start(1).await;
     let (honest, bob) = (team.fs("bob").await, team.liar(team.token("bob").await).await);
-    let job = honest.cluster().begin_job("j", JobHints::default(), PATIENCE).await.expect("begun");
+    let job = honest.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun");
     let path = format!("{}/f", job.path());
     honest
         .write_file(path.as_bytes(), &vec![9; 1 << 20], 0o600, Owner::default())
@@ -352,14 +353,14 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
     let dirty = async |team: &Team| team.cluster.status().await.nodes[0].cores[0].dirty_bytes;
     team.operator
         .cluster()
-        .admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }, PATIENCE)
+        .admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }, TIMEOUT)
         .await
         .expect("flushed");
     let write_it = async |team: &Team, sequence, bytes| {
         let (core, map) =
             (team.core(&bob.identity(0)).await.ok()?, team.cluster.status().await.map);
         present(&core, &file).await;
-        (write(&core, &map, &file, (sequence, sequence), bytes).await == Status::Ok).then_some(())
+        (write(&core, &map, &file, sequence, sequence, bytes).await == Status::Ok).then_some(())
     };
     until("the first write", || write_it(&team, 1, 1 << 20)).await;
     until("the leader sees it", || async { (dirty(&team).await >= 1 << 20).then_some(()) }).await;
@@ -372,7 +373,7 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
         let core = team.cluster.status().await.nodes[0].cores.first().cloned()?;
         (core.write_bytes >= 2 << 20 && core.dirty_bytes == 0).then_some(())
     };
-    until("the census finds it", has_gone).await;
+    until("the usage scan finds it", has_gone).await;
     team.cluster.stop().await;
 }
 
@@ -386,7 +387,7 @@ async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
     let (session, sequence, answered_below) = (bob.session, Sequence(4_097), Sequence(0));
     let (dropped, kept) = (Vec::new(), Vec::new());
     let one_more = Request::Mutate { session, sequence, answered_below, op: op(), dropped, kept };
-    let reply = bob.meta.call(&one_more, PATIENCE).await.expect("a reply");
+    let reply = bob.meta.call(&one_more, TIMEOUT).await.expect("a reply");
     assert!(matches!(reply.error(), Some(FsError::Again { .. })), "{reply:?}");
     team.cluster.stop().await;
 }
@@ -405,7 +406,7 @@ async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session()
     let others = others.buffer_unordered(64).all(async |done| done.is_ok());
     tokio::select! {
         biased;
-        made = bob.imply(dir, b"e", (0o777, Owner::default())) => panic!("{made:?}"),
+        made = bob.imply(dir, b"e", 0o777, Owner::default()) => panic!("{made:?}"),
         are_done = others => assert!(are_done),
     }
     team.cluster.stop().await;
@@ -421,12 +422,12 @@ pub(crate) async fn send_as(
     identity: &Identity,
     requests: Vec<Request>,
 ) -> JoinHandle<Vec<Response>> {
-    let connection = Connection::connect(&team.cluster.address, identity, PATIENCE).await;
+    let connection = Connection::connect(&team.cluster.address, identity, TIMEOUT).await;
     let (connection, (begun, has_begun)) =
         (connection.expect("connected"), tokio::sync::oneshot::channel());
     let replies = tokio::spawn(async move {
-        let replies = join_all(requests.iter().map(|request| connection.meta(request, PATIENCE)));
-        let ping = async { begun.send(connection.ping(PATIENCE).await.is_ok()) };
+        let replies = join_all(requests.iter().map(|request| connection.meta(request, TIMEOUT)));
+        let ping = async { begun.send(connection.ping(TIMEOUT).await.is_ok()) };
         let (replies, _) = tokio::join!(biased; tokio::task::unconstrained(replies), ping);
         replies.into_iter().map(|reply| reply.expect("a reply")).collect()
     });
@@ -486,19 +487,19 @@ async fn keep_lease(liar: Liar, file: InodeId, tasks: &mut JoinSet<()>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_whose_files_are_leased_do_not_hold_up_the_end_of_others() {
     let team = Team::start(1).await;
-    let (mut sessions, mut keepers) = (Vec::new(), JoinSet::new());
+    let (mut sessions, mut renewals) = (Vec::new(), JoinSet::new());
     for user in ["bob"; 50].into_iter().chain(["ada"]) {
         let (token, dir) = (team.token(user).await, team.inode(&format!("users/{user}")).await);
         let liar = team.liar(token.clone()).await;
         reserve(&liar, dir, 128).await.expect("reserved");
         let file = reserve(&liar, dir, 1).await.expect("reserved")[0].attr.inode;
-        keep_lease(team.liar(token).await, file, &mut keepers).await;
+        keep_lease(team.liar(token).await, file, &mut renewals).await;
         sessions.push(liar);
     }
     // One after the other, each would wait for about a second.
     let ends =
         sessions.iter().map(|liar| liar.call(Request::Session(SessionCall::Close(liar.session))));
-    tokio::time::timeout(PATIENCE / 2, join_all(ends)).await.expect("they end together");
+    tokio::time::timeout(TIMEOUT / 2, join_all(ends)).await.expect("they end together");
     team.cluster.stop().await;
 }
 
@@ -507,16 +508,16 @@ async fn a_lease_on_one_users_job_holds_up_no_job_of_another() {
     let team = Team::start(1).await;
     let (ada, bob) = (team.fs("ada").await, team.fs("bob").await);
     let begin = async |fs: &FileSystem| {
-        fs.cluster().begin_job("j", JobHints::default(), PATIENCE).await.expect("begun")
+        fs.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun")
     };
     // His lease ends most of a second after the recall. A slow machine needs several tries.
     for tries in 1.. {
-        let (his, mut keeper) = (begin(&bob).await, JoinSet::new());
+        let (his, mut renewal) = (begin(&bob).await, JoinSet::new());
         let liar = team.liar(team.token("bob").await).await;
-        keep_lease(liar, team.inode(&his.path()).await, &mut keeper).await;
+        keep_lease(liar, team.inode(&his.path()).await, &mut renewal).await;
         bob.cluster().end_job(his.number).await.expect("ended");
         // The recall comes when the leader removes the directory.
-        keeper.join_next().await.expect("it ends at the recall").expect("no panic");
+        renewal.join_next().await.expect("it ends at the recall").expect("no panic");
         let recalled = Instant::now();
         let job = begin(&ada).await;
         ada.resolve(job.path().as_bytes()).await.expect("her directory");
@@ -541,7 +542,7 @@ async fn a_core_forgets_the_writes_of_a_session_that_has_ended() {
         join_all(files.iter().map(|file| present(&core, file))).await;
         let mut taken = 0;
         for first in (1..1_000).step_by(50) {
-            let writes = (first..).zip(&files).map(|(n, file)| write(&core, &map, file, (n, 0), 1));
+            let writes = (first..).zip(&files).map(|(n, file)| write(&core, &map, file, n, 0, 1));
             taken += join_all(writes).await.iter().filter(|status| **status == Status::Ok).count();
         }
         (bob, taken)
@@ -577,7 +578,7 @@ async fn one_users_locks_and_remembered_replies_are_limited() {
         let (sequence, answered_below) = (Sequence(sequence), Sequence(answered_below));
         let (session, dropped, kept) = (liar.session, Vec::new(), Vec::new());
         let request = Request::Mutate { session, sequence, answered_below, op, dropped, kept };
-        match liar.meta.call(&request, PATIENCE).await.expect("a reply") {
+        match liar.meta.call(&request, TIMEOUT).await.expect("a reply") {
             Response::Op(reply) => reply.map(drop),
             _ => Ok(()),
         }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 const OWNER: Owner = Owner { uid: 5, gid: 6 };
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn file(fs: &FileSystem, dir: InodeId, name: &str) -> InodeId {
     let file = fs.create(dir, name.as_bytes(), 0o640, OWNER, NEW).await.expect("a create");
@@ -36,25 +36,25 @@ async fn cached_metadata_needs_no_request() {
     let dir = other.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
     let inode = file(&other, dir, "f").await;
     let fs = cluster.leased_fs("remembers").await;
-    let look = async || {
+    let look_up = async || {
         assert_eq!(fs.lookup(dir, b"f").await.expect("there").inode, inode);
         assert_eq!(fs.getattr(inode).await.expect("there").mode, 0o640);
         assert_eq!(fs.resolve(b"/d/f").await.expect("there").inode, inode);
     };
-    look().await;
+    look_up().await;
     let before = fs.cluster().lease_counts();
     // Longer than a lease, so the client must have renewed it.
     let begun = Instant::now();
-    let mut looks = 0;
+    let mut lookups = 0;
     while begun.elapsed() < LEASE * 2 {
-        look().await;
-        looks += 1;
+        look_up().await;
+        lookups += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let after = fs.cluster().lease_counts();
-    assert!(looks > 100, "{looks} looks");
-    assert_eq!(after.misses, before.misses, "{looks} looks asked: {before:?}, {after:?}");
-    assert_eq!(after.hits - before.hits, looks * 4);
+    assert!(lookups > 100, "{lookups} look-ups");
+    assert_eq!(after.misses, before.misses, "{lookups} look-ups asked: {before:?}, {after:?}");
+    assert_eq!(after.hits - before.hits, lookups * 4);
     // Listed entries are cached, too.
     for n in 0..30 {
         file(&other, dir, &format!("l{n}")).await;
@@ -65,7 +65,7 @@ async fn cached_metadata_needs_no_request() {
     for e in &listed {
         assert_eq!(fs.lookup(dir, &e.name).await.expect("there"), e.attr);
     }
-    assert_eq!(fs.cluster().lease_counts().misses, before.misses, "{} looks", listed.len());
+    assert_eq!(fs.cluster().lease_counts().misses, before.misses, "{} look-ups", listed.len());
     // A missing name is cached only for a while, because another tool may add it to the bucket.
     assert!(is_absent(fs.lookup(dir, b"g").await));
     let before = fs.cluster().lease_counts();
@@ -156,16 +156,16 @@ async fn a_change_is_seen_at_once() {
 }
 
 /// A client without the library, which can ignore recalls.
-struct Odd {
+struct RawClient {
     meta: MetaClient,
     session: SessionId,
 }
 
-impl Odd {
+impl RawClient {
     async fn new(cluster: &TestCluster) -> Self {
         let meta = cluster.meta_client();
         let open = SessionCall::Open { client: 9, label: "odd".into() };
-        match meta.call(&Request::Session(open), PATIENCE).await.expect("an answer") {
+        match meta.call(&Request::Session(open), TIMEOUT).await.expect("an answer") {
             Response::Session(Ok(SessionReply::Opened { session, .. })) => Self { meta, session },
             other => panic!("{other:?}"),
         }
@@ -173,15 +173,15 @@ impl Odd {
 
     async fn watch(&self, watch: Watch) -> Watched {
         let call = Request::Session(SessionCall::Watch(self.session, watch));
-        match self.meta.call(&call, PATIENCE).await.expect("an answer") {
+        match self.meta.call(&call, TIMEOUT).await.expect("an answer") {
             Response::Session(Ok(SessionReply::Watched(answer))) => answer,
             other => panic!("{other:?}"),
         }
     }
 
-    async fn look(&self, inode: InodeId) -> QueryReply {
+    async fn look_up(&self, inode: InodeId) -> QueryReply {
         let query = Request::Query { session: self.session, query: Query::GetAttr(inode) };
-        match self.meta.call(&query, PATIENCE).await.expect("an answer") {
+        match self.meta.call(&query, TIMEOUT).await.expect("an answer") {
             Response::Query(Ok(reply)) => reply,
             other => panic!("{other:?}"),
         }
@@ -193,17 +193,17 @@ impl Odd {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_client_that_ignores_a_recall_delays_others_once() {
     let cluster = TestCluster::start(0).await;
-    let (fs, third) = (cluster.fs("changes").await, cluster.fs("looks").await);
+    let (fs, third) = (cluster.fs("changes").await, cluster.fs("reader").await);
     let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
     let (inode, free) = (file(&fs, dir, "f").await, file(&fs, dir, "g").await);
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
-    let odd = Odd::new(&cluster).await;
-    let answer = odd.watch(Watch { epoch: 0, call: 1, forgotten: 0, ..Watch::default() }).await;
+    let raw = RawClient::new(&cluster).await;
+    let answer = raw.watch(Watch { epoch: 0, call: 1, forgotten: 0, ..Watch::default() }).await;
     assert_eq!((answer.lease_ms, answer.recalled.len()), (LEASE.as_millis() as u32, 0));
-    let told = odd.look(inode).await;
+    let told = raw.look_up(inode).await;
     assert!(matches!(told, QueryReply::Leased(Some(_), l) if l.epoch == answer.epoch), "{told:?}");
     // The lease starts again here, and is not extended later.
-    odd.watch(Watch { epoch: answer.epoch, call: 2, forgotten: 0, ..Watch::default() }).await;
+    raw.watch(Watch { epoch: answer.epoch, call: 2, forgotten: 0, ..Watch::default() }).await;
     let begun = Instant::now();
     let changing = tokio::spawn({
         let fs = fs.clone();
@@ -217,7 +217,7 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     let stubborn = until("the recall", || {
         call += 1;
         let watch =
-            odd.watch(Watch { epoch: answer.epoch, call, forgotten: 0, ..Watch::default() });
+            raw.watch(Watch { epoch: answer.epoch, call, forgotten: 0, ..Watch::default() });
         async {
             let answer = watch.await;
             (answer.recalled == [inode]).then_some(answer)
@@ -225,7 +225,7 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     })
     .await;
     let again = Watch { epoch: answer.epoch, call: call + 1, forgotten: 0, ..Watch::default() };
-    let again = odd.watch(again).await;
+    let again = raw.watch(again).await;
     assert_eq!((again.lease_ms, &again.recalled), (0, &stubborn.recalled));
     assert!(!changing.is_finished(), "the change returned before the cache was dropped");
     // Look-ups of other inodes get a reply. Look-ups of this inode wait, and then see the change.
@@ -238,14 +238,14 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     assert_eq!(third.getattr(inode).await.expect("there").mode, 0o600);
     let waited = begun.elapsed();
     let took = changing.await.expect("no panic");
-    println!("a chmod waited {took:?}, a look {waited:?}");
+    println!("a chmod waited {took:?}, a look-up {waited:?}");
     for took in [took, waited] {
         assert!(took > LEASE / 2 && took < LEASE * 3, "{took:?}");
     }
     let begun = Instant::now();
     fs.setattr(inode, mode(0o640)).await.expect("a chmod");
     assert!(begun.elapsed() < LEASE / 2, "delayed a second time: {:?}", begun.elapsed());
-    let late = odd
+    let late = raw
         .watch(Watch { epoch: answer.epoch, call: call + 2, forgotten: 0, ..Watch::default() })
         .await;
     assert_ne!(late.epoch, answer.epoch, "its old leases are void");
@@ -260,14 +260,14 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
     let dir = fs.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("a mkdir").inode;
     let inode = file(&fs, dir, "f").await;
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
-    let odd = Odd::new(&cluster).await;
+    let raw = RawClient::new(&cluster).await;
     let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, ..Watch::default() };
     let mut took = Vec::new();
     for round in 0..20u32 {
-        let answer = odd.watch(watch.clone()).await;
+        let answer = raw.watch(watch.clone()).await;
         let (epoch, call, forgotten) = (answer.epoch, watch.call + 1, answer.through);
         watch = Watch { epoch, call, forgotten, ..Watch::default() };
-        odd.look(inode).await;
+        raw.look_up(inode).await;
         let begun = Instant::now();
         let changing = async {
             fs.setattr(inode, mode(0o600 + round)).await.expect("a chmod");
@@ -276,7 +276,7 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
         let forgetting = async {
             // On a busy machine the change may come later than the first reply.
             let answer = loop {
-                let answer = odd.watch(watch.clone()).await;
+                let answer = raw.watch(watch.clone()).await;
                 watch.call += 1;
                 if !answer.recalled.is_empty() {
                     break answer;
@@ -285,7 +285,7 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
             };
             assert_eq!(answer.recalled, [inode], "{round}");
             watch.forgotten = answer.through;
-            odd.watch(watch.clone()).await;
+            raw.watch(watch.clone()).await;
             watch.call += 1;
         };
         let (change, ()) = tokio::join!(changing, forgetting);
@@ -301,13 +301,13 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_session_that_is_none_gets_no_lease() {
     let cluster = TestCluster::start(0).await;
-    let odd = Odd { session: SessionId(77), ..Odd::new(&cluster).await };
+    let raw = RawClient { session: SessionId(77), ..RawClient::new(&cluster).await };
     let call = SessionCall::Watch(
-        odd.session,
+        raw.session,
         Watch { epoch: 0, call: 1, forgotten: 0, ..Watch::default() },
     );
-    let answer = odd.meta.call(&Request::Session(call), PATIENCE).await.expect("an answer");
+    let answer = raw.meta.call(&Request::Session(call), TIMEOUT).await.expect("an answer");
     assert!(matches!(answer, Response::Session(Err(FsError::SessionExpired))), "{answer:?}");
-    assert!(matches!(odd.look(InodeId::ROOT).await, QueryReply::Attr(_)));
+    assert!(matches!(raw.look_up(InodeId::ROOT).await, QueryReply::Attr(_)));
     cluster.stop().await;
 }

@@ -66,7 +66,7 @@ async fn an_open_for_reading_is_no_entry_in_the_log() {
     // A flush between open and read would make the reader ask for a new grant.
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
     other.cluster().admin(call, Duration::from_secs(60)).await.expect("a flush");
-    let fs = cluster.leased_fs("borrower").await;
+    let fs = cluster.leased_fs("reader").await;
     let before = cluster.count("mutations").await;
     let handles = open(&fs, &files).await;
     check(&fs, &handles).await;
@@ -87,7 +87,7 @@ async fn an_unlinked_file_stays_readable_while_it_is_open() {
     let files = make(&other, FILES).await;
     let call = AdminCall::Flush { inode: files[0], wait: true };
     other.cluster().admin(call, Duration::from_secs(30)).await.expect("a flush");
-    let fs = cluster.leased_fs("borrower").await;
+    let fs = cluster.leased_fs("reader").await;
     let handles = open(&fs, &files).await;
     // The file is open twice here. The two opens don't depend on each other.
     let again = open(&fs, &files[..FILES / 2]).await;
@@ -125,7 +125,7 @@ async fn an_open_that_meets_an_unlink_is_a_file_or_none() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let files = make(&other, FILES).await;
-    let fs = cluster.leased_fs("borrower").await;
+    let fs = cluster.leased_fs("reader").await;
     let unlinks = async {
         for no in 0..FILES {
             other.unlink(InodeId::ROOT, &name(no)).await.expect("an unlink");
@@ -157,7 +157,7 @@ async fn an_ended_session_keeps_no_file_open() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let files = make(&other, 20).await;
-    let fs = cluster.leased_fs("borrower").await;
+    let fs = cluster.leased_fs("reader").await;
     open(&fs, &files).await;
     // This closes no file. A client that went on would open them again, in a new session.
     fs.cluster().close().await.expect("the session ends");
@@ -175,7 +175,7 @@ async fn a_locked_file_has_a_handle_in_the_log() {
     let cluster = TestCluster::start(1).await;
     let other = cluster.fs("other").await;
     let files = make(&other, 1).await;
-    let fs = cluster.leased_fs("borrower").await;
+    let fs = cluster.leased_fs("reader").await;
     let (first, second) = (open(&fs, &files).await[0], open(&fs, &files).await[0]);
     let lock = Lock { mode: LockMode::Shared, start: 0, end: u64::MAX, owner: 1, pid: 1 };
     fs.lock(first, lock, false).await.expect("a lock");

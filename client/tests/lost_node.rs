@@ -66,7 +66,7 @@ async fn two(cluster: &TestCluster) -> (ClusterMap, NodeId, NodeId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn clean_files_are_served_by_a_stand_in_and_dirty_ones_wait_until_they_are_given_up() {
+async fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_are_given_up() {
     let mut cluster = TestCluster::start(2).await;
     let (map, lost, other) = two(&cluster).await;
     let fs = cluster.fs("client").await;
@@ -96,7 +96,7 @@ async fn clean_files_are_served_by_a_stand_in_and_dirty_ones_wait_until_they_are
     clean.retain(|c| !dirty.contains(&c.2));
     assert!(clean.len() > 6);
 
-    let status = cluster.stand_in(lost, other).await;
+    let status = cluster.replace_node(lost, other).await;
     let mut waiting: Vec<PgId> = status.map.groups_of(lost).map(|g| g.0).collect();
     waiting.sort_unstable();
     assert!(dirty.iter().all(|pg| waiting.contains(pg)), "{waiting:?}");
@@ -104,7 +104,7 @@ async fn clean_files_are_served_by_a_stand_in_and_dirty_ones_wait_until_they_are
     let text = format!("ebb node abandon {lost}");
     assert!(status.warnings.iter().any(|w| w.contains(&text)), "{:?}", status.warnings);
     for (name, byte, _) in &clean {
-        let seen = fs.read_file(name.as_bytes()).await.expect("a read through the stand-in");
+        let seen = fs.read_file(name.as_bytes()).await.expect("a read through the replacement");
         assert!(seen == vec![*byte; LEN], "{name}");
     }
     let config_short = Config { patience: Duration::from_secs(2), ..Config::default() };
@@ -190,7 +190,7 @@ async fn an_unanswered_write_of_a_lost_node_is_an_error_and_not_applied_again() 
     .await;
 
     cluster.lose_node(lost).await;
-    cluster.stand_in(lost, other_node).await;
+    cluster.replace_node(lost, other_node).await;
     let theirs = other.open(file.attr.inode, WRITE).await.expect("an open");
     other.write(theirs.handle, 0, &[b'b'; LEN]).await.expect("buffered");
     other.fsync(theirs.handle).await.expect("an fsync");
@@ -212,7 +212,7 @@ async fn an_unanswered_write_of_a_lost_node_is_an_error_and_not_applied_again() 
 
 /// I5, R26: a node comes back after its groups have moved to another one, and then gets them again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_node_that_comes_back_serves_nothing_of_groups_that_got_a_stand_in() {
+async fn a_node_that_comes_back_serves_nothing_of_groups_that_got_a_replacement() {
     let mut cluster = TestCluster::start(2).await;
     let (map, lost, other) = two(&cluster).await;
     let fs = cluster.fs("client").await;
@@ -225,7 +225,7 @@ async fn a_node_that_comes_back_serves_nothing_of_groups_that_got_a_stand_in() {
     }
     flush(&cluster).await;
     let config = cluster.lose_node(lost).await;
-    cluster.stand_in(lost, other).await;
+    cluster.replace_node(lost, other).await;
     // Old grants and handles can be used at the new node.
     for (i, f) in files.iter().enumerate() {
         fs.write(f.handle, 100, &[b'x'; 100]).await.expect("a write");

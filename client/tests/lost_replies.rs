@@ -51,8 +51,8 @@ async fn a_write_asked_again_after_a_truncate_does_not_regrow_the_file() {
     let file = create(&writer).await;
     let asking = write_and_lose(&cluster, &writer, &file).await;
     let theirs = open(&other).await;
-    let cut = SetAttr { size: Some(1000), ..SetAttr::default() };
-    other.setattr(theirs.attr.inode, cut).await.expect("a truncate");
+    let truncate = SetAttr { size: Some(1000), ..SetAttr::default() };
+    other.setattr(theirs.attr.inode, truncate).await.expect("a truncate");
     cluster.rules.release(writer.cluster().session());
     asking.await.expect("no error in the writer");
     let reader = cluster.fs("reader").await;
@@ -177,7 +177,7 @@ async fn a_change_whose_answer_was_lost_with_its_session_is_not_made_again() {
     );
     let close = Request::Session(SessionCall::Close(session));
     operator.call(&close, Duration::from_secs(10)).await.expect("closed");
-    relay.mend();
+    relay.restore();
 
     let result = asking.await.expect("no panic");
     assert!(matches!(result, Err(ClientError::OutcomeLost(_))), "{result:?}");

@@ -100,10 +100,10 @@ impl Run {
 
     fn range(&mut self) -> (u64, usize) {
         if self.is_alone && self.rng.random_bool(0.7) {
-            // It fits into a body.
+            // The range fits into inline data.
             return (self.rng.random_range(0..3) * 2_000, self.rng.random_range(1..9_000));
         }
-        // Offsets near the borders of blocks, segments, chunks and runs.
+        // Offsets near the borders of blocks, segments, chunks and stripes.
         let border = [0u64, 4096, 64 << 10, 4 << 20, 16 << 20][self.rng.random_range(0..5)];
         let at =
             border.saturating_sub(self.rng.random_range(0..5000)) + self.rng.random_range(0..5000);
@@ -115,8 +115,8 @@ impl Run {
             return self.mkdir_or_rmdir().await;
         }
         for dir in self.dirs.values().filter(|dir| self.is_alone && !self.fs.is_delegated(**dir)) {
-            self.fs.symlink(*dir, b"brief", b"x", OWNER).await.expect("a link");
-            self.fs.unlink(*dir, b"brief").await.expect("an unlink");
+            self.fs.symlink(*dir, b"short-lived", b"x", OWNER).await.expect("a link");
+            self.fs.unlink(*dir, b"short-lived").await.expect("an unlink");
         }
         match self.rng.random_range(0..100) {
             0..10 => self.create().await,
@@ -132,7 +132,7 @@ impl Run {
             78..82 => self.mkdir_or_rmdir().await,
             82..91 => self.set_attributes().await,
             91..93 => self.list().await,
-            93..96 if !self.is_alone => self.look_on().await,
+            93..96 if !self.is_alone => self.check_from_other_client().await,
             _ => self.stat().await,
         }
     }
@@ -400,7 +400,7 @@ impl Run {
     }
 
     /// A file that is no longer open must be the same for all clients.
-    async fn look_on(&mut self) {
+    async fn check_from_other_client(&mut self) {
         let Some((inode, file)) = self.any_named().await else { return };
         if self.open.iter().any(|o| o.inode == inode) {
             return;

@@ -177,15 +177,15 @@ async fn a_name_that_another_client_adds_to_my_directory_is_seen_at_once() {
     cluster.stop().await;
 }
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// The data and the commit each have the full timeout. The rest is for a slow machine.
 const ENDS: Duration = Duration::from_secs(15);
 
-async fn impatient(cluster: &TestCluster, segment_bytes: usize) -> FileSystem {
+async fn with_short_timeout(cluster: &TestCluster, segment_bytes: usize) -> FileSystem {
     // Only the calls of the test commit.
     let write_age_max = Duration::from_secs(3_600);
-    let config = Config { patience: PATIENCE, segment_bytes, write_age_max, ..Config::default() };
-    FileSystem::new(&cluster.connect_with("impatient", config).await)
+    let config = Config { patience: TIMEOUT, segment_bytes, write_age_max, ..Config::default() };
+    FileSystem::new(&cluster.connect_with("short timeout", config).await)
 }
 
 async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenedFile {
@@ -207,10 +207,9 @@ async fn ends<T>(what: &str, call: impl Future<Output = Result<T, ClientError>>)
 async fn a_new_file_is_closed_in_time_when_nothing_answers() {
     let cluster = TestCluster::start_hidden().await;
     let config =
-        Config { patience: PATIENCE, write_age_max: Duration::from_secs(3_600), ..queueing() };
+        Config { patience: TIMEOUT, write_age_max: Duration::from_secs(3_600), ..queueing() };
     let create = async |fs: &FileSystem, dir: &Attr| make(fs, dir.inode, "f").await;
-    let (holder, file) =
-        Holder::cut_off((&cluster, ""), (config, Cut::LosesRequests), create).await;
+    let (holder, file) = Holder::cut_off(&cluster, "", config, Cut::LosesRequests, create).await;
     let fs = holder.fs;
     fs.write(file.handle, 0, b"content").await.expect("buffered");
     cluster.stop().await;
@@ -232,7 +231,7 @@ async fn many_writes_of_a_file_fail_in_the_time_of_one() {
     // Some are within the grant's limit, and some far beyond it.
     for at in [0, 1 << 33] {
         let cluster = TestCluster::start(1).await;
-        let fs = impatient(&cluster, SEGMENT).await;
+        let fs = with_short_timeout(&cluster, SEGMENT).await;
         let file = make(&fs, InodeId::ROOT, "f").await;
         fs.write(file.handle, 0, b"a grant").await.expect("buffered");
         fs.fsync(file.handle).await.expect("durable");
@@ -249,7 +248,7 @@ async fn many_writes_of_a_file_fail_in_the_time_of_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn many_fsyncs_of_a_file_fail_in_the_time_of_one() {
     let cluster = TestCluster::start(1).await;
-    let fs = impatient(&cluster, 1 << 20).await;
+    let fs = with_short_timeout(&cluster, 1 << 20).await;
     let file = make(&fs, InodeId::ROOT, "f").await;
     fs.write(file.handle, 0, b"content").await.expect("buffered");
     fs.sync_data(file.handle).await.expect("on the node");

@@ -13,7 +13,7 @@ async fn begin() -> (TestCluster, Client, Job) {
     (cluster, client, job)
 }
 
-/// Blocks of each file: too many for a body, so it is on a node.
+/// Blocks of each file: too many for inline data, so the file is on a node.
 const BLOCKS: u64 = 9;
 
 fn content_of(path: &str) -> Vec<u8> {

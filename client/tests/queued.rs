@@ -1,7 +1,7 @@
 //! Files that a client creates without a request (docs/PROTOCOL.md, R49 and R143). Neither its own
 //! user nor other clients may notice that.
 
-use crate::common::{TestCluster, queueing, until};
+use crate::common::{TestCluster, new_file, queueing, until};
 use ebb_client::{
     Attr, ClientError, Config, FileSystem, InodeId, Lock, LockMode, OpenFlags, OpenedFile, Owner,
     Replace, SetAttr,
@@ -40,7 +40,7 @@ pub(crate) async fn at_once<T>(call: impl Future<Output = T>) -> (T, bool) {
 /// Makes and removes a file until the directory is delegated. Leaves an empty queue.
 pub(crate) async fn delegate(fs: &FileSystem, dir: &Attr) {
     until("a delegation", || async {
-        let put = fs.put_small((dir, b"x"), (0o644, OWNER), vec![], (Replace::Nothing, false));
+        let put = fs.put_small(dir, b"x", vec![], new_file(OWNER, Replace::Nothing), false);
         put.await.expect("a put");
         fs.unlink(dir.inode, b"x").await.expect("an unlink");
         fs.sync_names().await.expect("synced");
@@ -155,8 +155,8 @@ async fn its_maker_never_notices_that_a_file_is_queued() {
                 assert_eq!(removed.expect_err("the directory is not empty").errno(), 39);
             }
             7 => {
-                let cut = SetAttr { size: Some(2), ..SetAttr::default() };
-                assert_eq!(fs.setattr(inode, cut).await.expect("cut").size, 2);
+                let truncate = SetAttr { size: Some(2), ..SetAttr::default() };
+                assert_eq!(fs.setattr(inode, truncate).await.expect("a truncate").size, 2);
                 assert_eq!(fs.read(file.handle, 0, 10).await.expect("read"), "12");
             }
             8 => {
@@ -354,7 +354,7 @@ async fn another_client_removes_locks_and_writes_a_file_that_is_open_without_a_h
         } else if case == 1 {
             fs.lock(file.handle, lock, false).await.expect("free");
         } else if case == 2 {
-            // The file has its body, and is still open.
+            // The file has its inline data, and is still open.
             fs.flush(file.handle).await.expect("a close");
         }
         let theirs = other.create(dir, name.as_bytes(), 0o600, OWNER, WRITE).await.expect("opened");
@@ -371,7 +371,7 @@ async fn another_client_removes_locks_and_writes_a_file_that_is_open_without_a_h
     cluster.stop().await;
 }
 
-/// A file grows beyond a body and beyond its first grant, and is read back.
+/// A file grows beyond the limit of inline data and beyond its first grant, and is read back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_large_queued_file_is_written_and_read_like_any_other() {
     let cluster = TestCluster::start(1).await;

@@ -1,7 +1,7 @@
 //! Open files show the changes of other clients (docs/PROTOCOL.md, R153), although their reader
 //! asks for no attributes.
 
-use crate::common::{TestCluster, until};
+use crate::common::{TestCluster, new_file, until};
 use crate::queued::OWNER;
 use ebb_client::{FileSystem, InodeId, OpenFlags, Replace, SetAttr};
 use std::sync::Arc;
@@ -11,8 +11,8 @@ const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: fa
 
 async fn put(fs: &FileSystem, name: &str, size: usize) -> InodeId {
     let root = fs.getattr(InodeId::ROOT).await.expect("the root");
-    let (place, bytes) = ((&root, name.as_bytes()), vec![1; size]);
-    let put = fs.put_small(place, (0o644, OWNER), bytes, (Replace::Nothing, true));
+    let new = new_file(OWNER, Replace::Nothing);
+    let put = fs.put_small(&root, name.as_bytes(), vec![1; size], new, true);
     put.await.expect("a put").inode
 }
 
@@ -28,7 +28,7 @@ async fn an_open_file_shows_the_overwrites_appends_and_truncates_of_another_clie
             until(what, || async { (read().await == bytes).then_some(()) }).await;
         };
         let mut bytes = vec![1; size];
-        shows("the body", &bytes).await;
+        shows("the inline data", &bytes).await;
         let writer = other.open(inode, WRITE).await.expect("an open").handle;
         other.write(writer, 0, &[2]).await.expect("a write");
         bytes[0] = 2;

@@ -39,7 +39,7 @@ impl Relay {
         self.cut.send_replace(Some(cut));
     }
 
-    pub(crate) fn mend(&self) {
+    pub(crate) fn restore(&self) {
         self.cut.send_replace(None);
     }
 

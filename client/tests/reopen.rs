@@ -1,5 +1,5 @@
 //! Files that are opened again soon after a close: no entry in the metadata plane's log, no old
-//! data, and no loan after an unlink.
+//! data, and no open lease after an unlink.
 
 use crate::common::{TestCluster, until};
 use ebb_client::{Config, FileSystem, InodeId, OpenFlags, Owner, XattrMode};
@@ -132,8 +132,8 @@ async fn a_reopen_sees_a_replaced_object_in_time() {
         for round in 0..3 {
             read(&fs, "f").await;
             let theirs = format!("r{round}!!");
-            let body = theirs.clone().into_bytes();
-            let put = bucket.put("f", body, &Metadata::new(), &Condition::None).await;
+            let content = theirs.clone().into_bytes();
+            let put = bucket.put("f", content, &Metadata::new(), &Condition::None).await;
             put.expect("a put");
             let put = Instant::now();
             until("the other tool's content", || async {

@@ -1,5 +1,5 @@
-//! Delegated names and lent files, while renames take them from one metadata shard to another
-//! (docs/SHARDS.md, R95; docs/PROTOCOL.md, R143).
+//! Delegated names and files that are open under a lease, while renames take them from one metadata
+//! shard to another (docs/SHARDS.md, R95; docs/PROTOCOL.md, R143).
 
 use crate::common::{TestCluster, until};
 use crate::library::connect;
@@ -55,9 +55,9 @@ async fn the_maker_of_a_directory_sees_names_that_it_got_in_another_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_lent_file_stays_when_it_is_unlinked_in_another_shard() {
+async fn a_file_open_under_a_lease_stays_when_it_is_unlinked_in_another_shard() {
     let cluster = TestCluster::start_with_shards(SHARDS).await;
-    let (fs, other) = (cluster.leased_fs("borrower").await, cluster.fs("other").await);
+    let (fs, other) = (cluster.leased_fs("reader").await, cluster.fs("other").await);
     for shard in 0..SHARDS {
         let [first, second, third] = [0, 1, 2].map(|n| name_in(shard + n, "f"));
         let file = make(&other, ROOT, &first).await;

@@ -1,5 +1,5 @@
-//! A client dies, and a successor goes on with its journal (PROTOCOL R131 to R133). These tests
-//! have the kernel's part: they repeat the call that had not returned.
+//! A client dies, and the next one continues with its journal (PROTOCOL R131 to R133). These tests
+//! play the kernel's part: they repeat the call that had not returned.
 
 use crate::common::{TestCluster, queueing, until};
 use crate::queued::{at_once, delegate, filling, names};
@@ -75,13 +75,13 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         22 | 40 => fs.write(file, 0, b"unsynced").await?,
         24 => k.dir = fs.mkdir(dir, b"sub", 0o755, OWNER).await?.inode,
         25 => k.file = create(b"f").await?,
-        26 => fs.write(file, 0, b"body").await?,
+        26 => fs.write(file, 0, b"data").await?,
         30 => _ = fs.setattr(inode, SetAttr { uid: Some(3), ..SetAttr::default() }).await?,
-        31 => k.file = create(b"brief").await?,
+        31 => k.file = create(b"short-lived").await?,
         33 | 37 => fs.sync_names().await?,
-        34 => fs.unlink(dir, b"brief").await?,
-        35 => _ = fs.mkdir(dir, b"brief", 0o755, OWNER).await?,
-        36 => fs.rmdir(dir, b"brief").await?,
+        34 => fs.unlink(dir, b"short-lived").await?,
+        35 => _ = fs.mkdir(dir, b"short-lived", 0o755, OWNER).await?,
+        36 => fs.rmdir(dir, b"short-lived").await?,
         38 => _ = fs.symlink(dir, b"link", b"f", OWNER).await?,
         41 => _ = fs.setattr(dir, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?,
         _ => _ = fs.getattr(dir).await?,
@@ -204,7 +204,7 @@ async fn die_after(
 
 async fn check_queued_calls(other: &FileSystem, name: &str, k: Kernel) {
     assert_eq!(Vec::from_iter(names(other, k.dir).await), ["f", "link", "open"], "{name}");
-    for (file, bytes) in [("f", "body"), ("open", "unsynced")] {
+    for (file, bytes) in [("f", "data"), ("open", "unsynced")] {
         let read = other.read_file(format!("{name}/sub/{file}").as_bytes()).await;
         assert_eq!(read.expect("a file"), bytes, "{name}");
     }
@@ -261,7 +261,7 @@ async fn each_queued_call_takes_effect_once_at_whichever_write_the_client_dies()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_successor_does_not_apply_a_write_again_whose_reply_was_lost() {
+async fn the_next_server_does_not_apply_a_write_again_whose_reply_was_lost() {
     let cluster = TestCluster::start_behind_proxies(1).await;
     let (client, other, rules) =
         (Client::of(&cluster), cluster.fs("other").await, cluster.rules.clone());
@@ -293,7 +293,7 @@ async fn a_successor_does_not_apply_a_write_again_whose_reply_was_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_successor_whose_session_has_expired_reports_lost_files_and_locks() {
+async fn the_next_server_reports_lost_files_and_locks_if_the_session_has_expired() {
     let cluster = TestCluster::start(1).await;
     let (client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
     let work = async move |fs: FileSystem, _| {
@@ -326,7 +326,7 @@ async fn a_successor_whose_session_has_expired_reports_lost_files_and_locks() {
 
 /// The kernel has given a new open file the owner of a closed one, whose release is late (R74).
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_successor_ends_the_locks_of_a_closed_file_whose_owner_has_locked_again() {
+async fn the_next_server_ends_the_locks_of_a_closed_file_whose_owner_has_locked_again() {
     let cluster = TestCluster::start(1).await;
     let (client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
     let (flags, part) = (OpenFlags { exclusive: false, ..NEW }, Lock { end: 9, ..LOCK });

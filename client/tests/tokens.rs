@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 const ROOT: InodeId = InodeId::ROOT;
 pub(crate) const WRITE: OpenMode = OpenMode { write: true, truncate: false };
 
@@ -57,7 +57,7 @@ impl Team {
     }
 
     pub(crate) async fn change(&self, change: Change) {
-        self.operator.cluster().admin(AdminCall::Change(change), PATIENCE).await.expect("changed");
+        self.operator.cluster().admin(AdminCall::Change(change), TIMEOUT).await.expect("changed");
     }
 
     pub(crate) async fn share(&self, right: Option<Right>) {
@@ -65,7 +65,7 @@ impl Team {
     }
 
     pub(crate) async fn token(&self, user: &str) -> Token {
-        match self.operator.cluster().admin(AdminCall::Token(user.into()), PATIENCE).await {
+        match self.operator.cluster().admin(AdminCall::Token(user.into()), TIMEOUT).await {
             Ok(AdminReply::Token(text)) => Token::of_text(&text).expect("a token"),
             other => panic!("{other:?}"),
         }
@@ -95,7 +95,7 @@ impl Team {
         let meta = MetaClient::new(vec![self.cluster.address.clone()], identity);
         let client = CLIENTS.fetch_add(1, Ordering::Relaxed).into();
         let open = Request::Session(SessionCall::Open { client, label: "liar".into() });
-        match meta.call(&open, PATIENCE).await.expect("a reply") {
+        match meta.call(&open, TIMEOUT).await.expect("a reply") {
             Response::Session(Ok(SessionReply::Opened { session, pass, shards, .. })) => {
                 meta.set_shard_count(shards);
                 let pass = Credential::from(token).for_data(pass);
@@ -111,7 +111,7 @@ impl Team {
     /// A connection to the data node.
     pub(crate) async fn core(&self, identity: &Identity) -> Result<Connection, RpcError> {
         let node = &self.cluster.status().await.map.nodes[0];
-        Connection::connect(&format!("{}:{}", node.host, node.ports[0]), identity, PATIENCE).await
+        Connection::connect(&format!("{}:{}", node.host, node.ports[0]), identity, TIMEOUT).await
     }
 }
 
@@ -120,7 +120,7 @@ async fn renew(meta: MetaClient, sessions: Weak<Mutex<Vec<SessionId>>>) {
     let mut tick = tokio::time::interval(Duration::from_secs(8));
     while let Some(all) = sessions.upgrade().map(|all| all.lock().expect("no panic").clone()) {
         let one =
-            async |id| drop(meta.call(&Request::Session(SessionCall::renewal(id)), PATIENCE).await);
+            async |id| drop(meta.call(&Request::Session(SessionCall::renewal(id)), TIMEOUT).await);
         futures::future::join_all(all.into_iter().map(one)).await;
         tick.tick().await;
     }
@@ -137,7 +137,7 @@ pub(crate) struct Liar {
 impl Liar {
     pub(crate) async fn call(&self, request: Request) -> Response {
         until("a final reply", || async {
-            match self.meta.call(&request, PATIENCE).await.expect("a reply") {
+            match self.meta.call(&request, TIMEOUT).await.expect("a reply") {
                 Response::Op(Err(FsError::Again { .. })) => None,
                 Response::Query(Err(FsError::Again { .. })) => None,
                 response => Some(response),
@@ -297,8 +297,8 @@ async fn a_user_sees_the_way_to_their_volumes_and_nothing_else() {
         assert_eq!(names(&bob, "/").await, ["shared", "users"]);
         assert_eq!(names(&bob, "/users").await, ["bob"]);
         let own = bob.resolve(b"/users/bob").await.expect("there").inode;
-        let users = bob.parent(own).await.expect("made up").inode;
-        assert_eq!(bob.parent(users).await.expect("made up").inode, ROOT);
+        let users = bob.parent(own).await.expect("synthetic").inode;
+        assert_eq!(bob.parent(users).await.expect("synthetic").inode, ROOT);
         assert_eq!(bob.read_file(b"/shared/f").await.expect("shared"), &b"old"[..]);
         for i in 0..200 {
             let path = format!("/users/bob/{i}");
@@ -313,14 +313,14 @@ async fn a_user_sees_the_way_to_their_volumes_and_nothing_else() {
         assert_eq!(errno(bob.mkdir(users, b"bob", 0o777, owner).await), Some(libc::EEXIST));
         // Jobs are volumes, too.
         let ada = team.fs("ada").await;
-        let job = bob.cluster().begin_job("j", JobHints::default(), PATIENCE).await.expect("begun");
+        let job = bob.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun");
         let file = format!("{}/f", job.path());
         bob.write_file(file.as_bytes(), b"job", 0o666, owner).await.expect("his own");
         assert_eq!(names(&bob, "/.ebb/jobs").await, [job.name()]);
         assert_eq!(names(&ada, "/.ebb/jobs").await, [""; 0]);
         assert_eq!(errno(ada.read_file(file.as_bytes()).await), Some(libc::ENOENT));
         assert_eq!(errno(ada.cluster().end_job(job.number).await), Some(libc::ENOENT));
-        assert_eq!(errno(ada.cluster().hold_job(job.number, PATIENCE).await), Some(libc::ENOENT));
+        assert_eq!(errno(ada.cluster().hold_job(job.number, TIMEOUT).await), Some(libc::ENOENT));
         bob.cluster().end_job(job.number).await.expect("his own");
         team.cluster.stop().await;
     }
@@ -504,9 +504,9 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
         assert!(matches!(bob.op(set).await, Err(FsError::Denied(_))), "{name}");
     }
     // An owner gives rights. Taking one would end the other's sessions.
-    let lent =
+    let narrowed =
         team.token("ada").await.narrow(Caveat::Volumes(vec!["shared".into()])).expect("valid");
-    let kept = team.liar(lent).await.admin(share("shared", "bob", Some(Right::Write))).await;
+    let kept = team.liar(narrowed).await.admin(share("shared", "bob", Some(Right::Write))).await;
     assert!(matches!(kept, Err(FsError::Denied(_))), "the right would outlive the token");
     ada.admin(share("shared", "bob", Some(Right::Write))).await.expect("her own");
     assert!(matches!(ada.admin(share("shared", "bob", None)).await, Err(FsError::Denied(_))));
@@ -541,7 +541,7 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
         // Not even with the parent's grant.
         let core = team.core(&child.identity(0)).await.expect("its own pass");
         let present = Header { inode: file, ..Header::request(Opcode::Present, 0) };
-        let reply = core.call(present, codec::encode(&grant).into(), Bytes::new(), PATIENCE).await;
+        let reply = core.call(present, codec::encode(&grant).into(), Bytes::new(), TIMEOUT).await;
         assert_ne!(reply.expect("a reply").header.status, Status::Ok);
     }
     parent.op(Op::Regrant { handle, write: true, write_end: 0 }).await.expect("still open");
@@ -566,7 +566,7 @@ async fn forged_tokens_and_tokens_at_the_wrong_port_are_refused() {
     let identity = Identity::new(token, Role::Client);
     assert!(team.core(&Identity { session: bob.session, ..identity.clone() }).await.is_err());
     let meta =
-        async |identity| Connection::connect(&team.cluster.address, &identity, PATIENCE).await;
+        async |identity| Connection::connect(&team.cluster.address, &identity, TIMEOUT).await;
     assert!(meta(bob.identity(0)).await.is_err());
     for role in [Role::Meta, Role::Data, Role::Controller] {
         assert!(meta(Identity { role, ..identity.clone() }).await.is_err());

@@ -440,7 +440,8 @@ async fn file_in(
         }
         let mut inode = file.attr.inode;
         if replaces {
-            let named = fs.name_file(file.handle, (parent, name), (mode, owner), Replace::Any);
+            let new = ebb_client::NewFile { mode, owner, replace: Replace::Any };
+            let named = fs.name_file(file.handle, parent, name, new);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
         // After the data, because writes would change the times. The commit at the close sends
@@ -493,10 +494,11 @@ async fn replace_with_special(
     meta: &std::fs::Metadata,
 ) -> ebb_client::Result<Attr> {
     let owner = Owner { uid: meta.uid(), gid: meta.gid() };
-    match fs.mknod(parent, name, special, meta.mode(), owner).await {
+    let (kind, device) = special;
+    match fs.mknod(parent, name, kind, device, meta.mode(), owner).await {
         Err(e) if e.errno() == nix::libc::EEXIST => {
             fs.unlink(parent, name).await?;
-            fs.mknod(parent, name, special, meta.mode(), owner).await
+            fs.mknod(parent, name, kind, device, meta.mode(), owner).await
         }
         other => other,
     }

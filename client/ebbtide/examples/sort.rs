@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 const WORKERS: u64 = 4;
 const NUMBERS: u64 = 250_000;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -65,7 +65,7 @@ async fn work(client: &Client, dir: &str, own: u64) -> Result<()> {
     let mut mine = Vec::new();
     for from in 0..WORKERS {
         let part = format!("{dir}/{own}/{from}");
-        client.wait_for(&part, PATIENCE).await?;
+        client.wait_for(&part, TIMEOUT).await?;
         mine.extend(client.get(&part).await?.chunks(8).map(<[u8]>::to_vec));
     }
     mine.sort_unstable();

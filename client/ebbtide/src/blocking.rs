@@ -84,8 +84,8 @@ impl Client {
     }
 
     /// See [`crate::Client::wait_for`].
-    pub fn wait_for(&self, path: &str, patience: Duration) -> Result<Meta> {
-        self.runtime.block_on(self.client.wait_for(path, patience))
+    pub fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
+        self.runtime.block_on(self.client.wait_for(path, timeout))
     }
 
     /// All entries of a directory. See [`crate::Client::list`].

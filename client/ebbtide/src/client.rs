@@ -6,7 +6,7 @@ use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use ebb_client::{
-    Attr, ClientError, Cluster, DirEntry, FileKind, FileSystem, InodeId, Owner, Replace,
+    Attr, ClientError, Cluster, DirEntry, FileKind, FileSystem, InodeId, NewFile, Owner, Replace,
 };
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
@@ -128,8 +128,8 @@ impl Client {
         })))
     }
 
-    /// The file system by inode. An error after the close, and in a forked child: the parent's
-    /// connections aren't the child's.
+    /// The file system by inode. Fails after the close, and in a forked child, which must not use
+    /// its parent's connections.
     pub(crate) fn fs(&self) -> Result<&FileSystem> {
         let why = match (self.0.pid == std::process::id(), self.0.is_closed.load(Ordering::Acquire))
         {
@@ -166,9 +166,9 @@ impl Client {
             let put = async {
                 if size <= SMALL_BYTES_MAX {
                     let (dir, name) = self.place(path).await?;
-                    let (owner, when) = ((MODE, self.0.owner), (how.replace(), how.sync));
+                    let new = NewFile { mode: MODE, owner: self.0.owner, replace: how.replace() };
                     let put =
-                        self.fs()?.put_small((&dir, &name), owner, parts.concat(), when).await;
+                        self.fs()?.put_small(&dir, &name, parts.concat(), new, how.sync).await;
                     let attr = put.map_err(|e| how.refused(path, e))?;
                     progress(attr.size);
                     return Ok(Meta::new(trimmed(path).to_owned(), &attr));
@@ -220,16 +220,16 @@ impl Client {
         Ok(Meta::new(trimmed(path).to_owned(), &attr))
     }
 
-    /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `patience`.
+    /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `timeout`.
     ///
     /// The parent directory need not exist yet. Waiting costs few requests. While servers don't
     /// reply, the call may take longer: see [`Config::patience`]. A file that is written through a
     /// mount exists before it is complete.
-    pub async fn wait_for(&self, path: &str, patience: Duration) -> Result<Meta> {
+    pub async fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
         let (begun, mut pause) = (Instant::now(), WAIT_MIN);
         loop {
             match self.stat(path).await {
-                Err(e) if e.kind() == ErrorKind::NotFound && begun.elapsed() < patience => {}
+                Err(e) if e.kind() == ErrorKind::NotFound && begun.elapsed() < timeout => {}
                 result => return result,
             }
             tokio::time::sleep(pause).await;
@@ -392,7 +392,7 @@ impl Client {
     pub async fn rename_with(&self, from: &str, to: &str, if_absent: bool) -> Result<()> {
         let (fs, on) = (self.fs()?, Error::on(from));
         let (dir, name) = fs.resolve_parent(from.as_bytes()).await.map_err(&on)?;
-        // Before directories are created for nothing.
+        // Checks the source first, so that no directories are created for a rename that fails.
         fs.lookup(dir.inode, &name).await.map_err(&on)?;
         let (new_dir, new_name) = self.place(to).await?;
         let flags = if if_absent { RENAME_NOREPLACE } else { 0 };

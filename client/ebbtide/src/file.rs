@@ -4,7 +4,7 @@ use crate::client::{Client, Put};
 use crate::meta::Meta;
 use crate::{Error, Result};
 use bytes::{Buf, Bytes};
-use ebb_client::{Advice, ClientError, FileHandle, InodeId};
+use ebb_client::{Advice, ClientError, FileHandle, InodeId, NewFile};
 use std::io::SeekFrom;
 use std::ops::Range;
 use std::pin::Pin;
@@ -17,8 +17,8 @@ pub(crate) const PIECE: usize = 4 << 20;
 /// Permission bits of new files.
 pub(crate) const MODE: u32 = 0o644;
 
-/// A call that began in a poll.
-type Doing<T> = ReusableBoxFuture<'static, Result<T>>;
+/// A call that one poll has begun, and later polls continue.
+type PendingCall<T> = ReusableBoxFuture<'static, Result<T>>;
 
 /// An open file, with tokio's `AsyncRead` and `AsyncSeek`. If the file is replaced, this still
 /// reads the old one.
@@ -28,7 +28,7 @@ pub struct Reader {
     at: u64,
     /// Bytes that were read, and not taken yet.
     rest: Bytes,
-    reading: Option<Doing<Bytes>>,
+    reading: Option<PendingCall<Bytes>>,
 }
 
 /// A handle that is closed when this is dropped.
@@ -119,7 +119,12 @@ impl AsyncRead for Reader {
             let (at, length) = (this.at, (buf.remaining() as u64).clamp(64 << 10, 1 << 20));
             let (file, path) = (&this.file, &this.meta.path);
             let reading = this.reading.get_or_insert_with(|| {
-                Doing::new(read(file.client.clone(), file.handle, path.clone(), at..at + length))
+                PendingCall::new(read(
+                    file.client.clone(),
+                    file.handle,
+                    path.clone(),
+                    at..at + length,
+                ))
             });
             let read = ready!(reading.poll(cx));
             this.reading = None;
@@ -164,9 +169,9 @@ pub struct Writer {
     name: Vec<u8>,
     how: Put,
     written: u64,
-    /// A write that waits for room in the buffer.
-    doing: Option<Doing<()>>,
-    flushing: Option<Doing<()>>,
+    /// A write that waits for space in the buffer.
+    writing: Option<PendingCall<()>>,
+    flushing: Option<PendingCall<()>>,
 }
 
 impl std::fmt::Debug for Writer {
@@ -182,8 +187,8 @@ impl Writer {
         let file = fs.begin_file(&dir, &name).await.map_err(on)?;
         let path = path.trim_matches('/').to_owned();
         let file = Opened { client: client.clone(), handle: file.handle, path };
-        let (doing, flushing) = (None, None);
-        Ok(Self { file, dir: dir.inode, name, how, written: 0, doing, flushing })
+        let (writing, flushing) = (None, None);
+        Ok(Self { file, dir: dir.inode, name, how, written: 0, writing, flushing })
     }
 
     /// Writes all of `data` at the current position, and moves past it. Returns when this client
@@ -204,14 +209,14 @@ impl Writer {
     /// Waits until a data node has all bytes, then makes the file appear at its path. See [`Put`]
     /// for conditions and durability.
     pub async fn finish(mut self) -> Result<Meta> {
-        if let Some(doing) = self.doing.take() {
-            doing.await?;
+        if let Some(writing) = self.writing.take() {
+            writing.await?;
         }
         let fs = self.file.client.fs()?.clone();
         let (handle, owner) = (self.file.handle, self.file.client.0.owner);
         let refused = |e| self.how.refused(&self.file.path, e);
-        let (place, how) = ((self.dir, self.name.as_slice()), self.how.replace());
-        let attr = fs.name_file(handle, place, (MODE, owner), how).await.map_err(refused)?;
+        let new = NewFile { mode: MODE, owner, replace: self.how.replace() };
+        let attr = fs.name_file(handle, self.dir, &self.name, new).await.map_err(refused)?;
         Ok(Meta::new(self.file.path.clone(), &attr))
     }
 }
@@ -235,9 +240,9 @@ impl AsyncWrite for Writer {
         data: &[u8],
     ) -> Poll<std::io::Result<usize>> {
         let this = self.get_mut();
-        if let Some(doing) = &mut this.doing {
-            let done = ready!(doing.poll(cx));
-            this.doing = None;
+        if let Some(writing) = &mut this.writing {
+            let done = ready!(writing.poll(cx));
+            this.writing = None;
             done?;
         }
         let data = &data[..data.len().min(PIECE)];
@@ -247,7 +252,7 @@ impl AsyncWrite for Writer {
             // The buffer is full. The next call waits for this write.
             let (fs, handle, at) = (fs.clone(), this.file.handle, this.written);
             let (data, path) = (Bytes::copy_from_slice(data), this.file.path.clone());
-            this.doing = Some(Doing::new(async move {
+            this.writing = Some(PendingCall::new(async move {
                 fs.write(handle, at, &data).await.map_err(Error::on(&path))
             }));
         }
@@ -259,10 +264,10 @@ impl AsyncWrite for Writer {
         let this = self.get_mut();
         let (client, handle) = (this.file.client.clone(), this.file.handle);
         let path = this.file.path.clone();
-        let before = &mut this.doing;
+        let before = &mut this.writing;
         let flushing = this.flushing.get_or_insert_with(|| {
             let before = before.take();
-            Doing::new(async move {
+            PendingCall::new(async move {
                 if let Some(before) = before {
                     before.await?;
                 }

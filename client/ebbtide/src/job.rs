@@ -37,7 +37,7 @@ impl Client {
     ///
     /// The label has 1 to 64 ASCII letters, digits, `.`, `_` or `-`, and need not be unique. Hints
     /// limit nothing; pass `JobHints::default()` if you have none. With
-    /// [`JobHints::latency_sensitive`], files are in memory if there is room: puts are faster, and
+    /// [`JobHints::latency_sensitive`], files are in memory if they fit: puts are faster, and
     /// a reboot of the data node loses them.
     pub async fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let begun = self.fs()?.cluster().begin_job(label, hints, Duration::ZERO).await;
@@ -81,9 +81,10 @@ impl Job {
 
     /// Ends the job. When this returns, its path is gone; its files are removed in the background.
     pub async fn end(self) -> Result<()> {
-        // The number alone may be another job's: in a later cluster, or after `Client::job_at`.
+        // Checks that the directory exists, because the number alone may be another job's: in a
+        // later cluster, or after `Client::job_at`.
         self.client.stat(&self.dir).await?;
-        // Afterwards the names of the last puts would be refused, and count as lost.
+        // Queued puts are sent first. After the job's end they would be refused, and count as lost.
         let _ = self.client.fs()?.sync_names().await;
         let ended = self.client.fs()?.cluster().end_job(self.number).await;
         ended.map_err(Error::on(&self.dir))

@@ -36,6 +36,11 @@
 //! - A process needs one [`Client`]. Its clones share connections, caches and buffers, which take
 //!   less than 200 MiB. After a fork, the child must connect again.
 
+// A put takes this path through the files: `config.rs` finds the cluster, and `client.rs` connects
+// to it. `client.rs` creates missing directories, and sends a small file with its name. A larger
+// file goes through the `Writer` of `file.rs`. The result is a `Meta` (`meta.rs`) or an `Error`
+// (`error.rs`). `job.rs` and `take.rs` build on these calls, and `blocking.rs` wraps them all.
+
 pub mod blocking;
 mod client;
 mod config;

@@ -48,7 +48,7 @@ impl Client {
         // The caller was cancelled during the removal.
         let how = Put { if_absent: true, sync: true, ..Put::default() };
         if let Err(e) = self.put_with(path, content, how).await {
-            tracing::warn!(path, error = %e, "cannot put a file back that nobody has taken");
+            tracing::warn!(path, error = %e, "cannot put a file back after a cancelled take");
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 impl Shared {
     /// Records an inode that the kernel gets under a name in the node `parent`, and returns its
     /// node.
-    pub(crate) fn node_of(&self, a: &Attr, (parent, name): (u64, &[u8])) -> u64 {
+    pub(crate) fn node_of(&self, a: &Attr, parent: u64, name: &[u8]) -> u64 {
         let node = match name {
             b"." => parent,
             b".." => self.nodes.of(a.inode).pop().unwrap_or(a.inode.number()),
@@ -33,13 +33,14 @@ impl Shared {
     pub(crate) fn entry(
         &self,
         what: &str,
-        (parent, name): (u64, &[u8]),
+        parent: u64,
+        name: &[u8],
         result: Result<Attr>,
         reply: Reply,
     ) {
         match result {
             Ok(a) => {
-                let node = self.node_of(&a, (parent, name));
+                let node = self.node_of(&a, parent, name);
                 let sending = self.kernel.begin_reply(&a);
                 let name_ttl = sending.name_ttl(InodeId::of_number(parent), name, a.inode);
                 reply.ok(&Body::default().entry(&Entry {
@@ -105,8 +106,8 @@ impl Shared {
         }
     }
 
-    /// Completes an open. If the open truncated the file for a user without the right to keep them,
-    /// also removes the set-user-ID and set-group-ID bits.
+    /// Completes an open. With `ends_privileges`, also removes the set-user-ID and set-group-ID
+    /// bits: the open has truncated the file for a user who may not keep them.
     pub(crate) async fn opened(
         &self,
         file: Result<OpenedFile>,
@@ -149,6 +150,6 @@ impl Shared {
 }
 
 /// The attributes, if the inode has not been removed.
-pub(crate) fn with_a_name(a: Attr) -> Result<Attr> {
+pub(crate) fn unless_unlinked(a: Attr) -> Result<Attr> {
     if a.nlink == 0 { Err(ClientError::Stale) } else { Ok(a) }
 }

@@ -1,8 +1,8 @@
 //! The requests that have no reply yet, and the signals that end them (docs/PROTOCOL.md, R131).
 //!
-//! The kernel reports only that some signal has come, and only the first one. Few programs expect
-//! EINTR from a call on a file, and many get SIGCHLD or SIGURG all the time. So the caller's
-//! pending signals are read from /proc, until the request has its reply.
+//! The kernel's interrupt doesn't say which signal has come, and only the first signal is reported.
+//! Few programs expect EINTR from a call on a file, and many get SIGCHLD or SIGURG all the time. So
+//! the mount polls the caller's pending signals in /proc, until the request has its reply.
 
 use crate::convert::{caches, errno};
 use crate::kernel::{Device, Operation, RESENT, Request};
@@ -12,29 +12,31 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 /// Interval at which the signals of an interrupted caller are read.
-const LOOK: Duration = Duration::from_millis(20);
-/// Interval at which the callers of direct reads and writes are looked at.
-const LOOK_AT_DIRECT: Duration = Duration::from_millis(250);
-/// A signal that asks a program to stop ends only a call that is so old.
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which the signals of callers of direct reads and writes are read.
+const DIRECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A signal that asks a program to stop ends a call only after the call has run for this time.
 const STOP_AFTER: Duration = Duration::from_millis(100);
-/// The same for an alarm and a user's signal; and for a close with any signal,
+/// The same delay for SIGALRM, SIGUSR1 and SIGUSR2. Also the delay before a signal ends a close,
 /// because a killed program's writes should be committed when its parent learns of its end.
 const OTHER_AFTER: Duration = Duration::from_secs(1);
-/// The same for a caller in another PID namespace, such as a pod. Its signal may be harmless, so a
-/// call outlasts a fail-over and the start of a node.
+/// The same delay for a caller in another PID namespace, such as a pod, whose signals can't be
+/// read. The signal may be harmless, so the delay covers a failover and the start of a node.
 const UNKNOWN_AFTER: Duration = Duration::from_secs(20);
 /// How long an interrupted call waits to learn whether its change was made. Then it gets EIO.
-const CANCEL_PATIENCE: Duration = Duration::from_millis(500);
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
-    /// The kernel starts this call again if the program wants that.
+    /// A lock. After EINTR, the kernel restarts this call if the program wants that.
     Lock,
     Close,
-    /// A read into the kernel's pages. Its failure would be a bad address for a mapping's user.
+    /// A read into the page cache. If it failed, a program that maps the file would get a memory
+    /// fault.
     Pages,
-    /// With O_DIRECT. The kernel reports no signal, and not even SIGKILL ends its wait.
+    /// A read or write with O_DIRECT. The kernel reports no signal, and not even SIGKILL ends its
+    /// wait.
     Direct,
     Other,
 }
@@ -54,7 +56,7 @@ pub(crate) struct Connection {
     pending: Mutex<HashMap<u64, Pending>>,
 }
 
-/// The duty to answer a request. If it is dropped, the request gets EIO.
+/// The reply that a request is still owed. If it is dropped unsent, the request gets EIO.
 #[derive(Debug)]
 pub(crate) struct Reply {
     connection: Arc<Connection>,
@@ -98,7 +100,7 @@ impl Connection {
     /// Interrupts direct reads and writes in place of the kernel, as long as the connection exists.
     pub(crate) async fn interrupt_direct(connection: Weak<Self>) {
         loop {
-            tokio::time::sleep(LOOK_AT_DIRECT).await;
+            tokio::time::sleep(DIRECT_POLL_INTERVAL).await;
             let Some(own) = connection.upgrade() else { return };
             let waits = |p: &Pending| p.wait == Wait::Direct && p.began.elapsed() >= STOP_AFTER;
             let waiting: Vec<_> = own
@@ -117,8 +119,9 @@ impl Connection {
         }
     }
 
-    /// Takes the interrupt of a request, and returns the work that may end it. `None`: the request
-    /// has its reply, or another thread is about to record it.
+    /// Handles the interrupt of a request. Returns a future that ends the request if the signal
+    /// calls for that. `None`: the request has its reply, or another thread has not recorded it
+    /// yet.
     pub(crate) fn interrupt(
         self: &Arc<Self>,
         unique: u64,
@@ -129,7 +132,7 @@ impl Connection {
             let is_pending = || connection.pending().contains_key(&unique);
             let mut is_ended = wait == Wait::Lock;
             while !is_ended {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
                 if !is_pending() {
                     return;
                 }
@@ -138,9 +141,10 @@ impl Connection {
             }
             let Some(had_no_effect) = call.upgrade().map(|call| call.interrupt()) else { return };
             if !had_no_effect {
-                // The kernel starts a wait for a lock again, so its result can be waited for.
+                // Waits for the cancel's result. A call for a lock waits as long as no signal ends
+                // it, because the kernel would restart it anyway.
                 while is_pending() && {
-                    tokio::time::sleep(CANCEL_PATIENCE).await;
+                    tokio::time::sleep(CANCEL_TIMEOUT).await;
                     wait == Wait::Lock && ends_after(signals_of(thread), Wait::Other).is_none()
                 } {}
             }
@@ -152,8 +156,8 @@ impl Connection {
     }
 }
 
-/// The signals that wait for a thread, each as the bit of its number minus one. `None` if the
-/// thread is in another namespace.
+/// A thread's pending signals that are not blocked, as a mask: bit 0 is signal 1. `None` if the
+/// thread is in another PID namespace.
 fn signals_of(thread: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     let mask = |name: &str| {
@@ -163,8 +167,8 @@ fn signals_of(thread: u32) -> Option<u64> {
     Some((mask("SigPnd:")? | mask("ShdPnd:")?) & !mask("SigBlk:")?)
 }
 
-/// The age from which these signals end a call. `None`: they don't. A signal that ends its process
-/// is pending as SIGKILL.
+/// The age of a call from which these signals end it. `None`: they never do. Any signal that kills
+/// its process is pending as SIGKILL.
 fn ends_after(signals: Option<u64>, wait: Wait) -> Option<Duration> {
     use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
     let Some(signals) = signals else { return Some(UNKNOWN_AFTER) };
@@ -180,7 +184,7 @@ fn ends_after(signals: Option<u64>, wait: Wait) -> Option<Duration> {
 }
 
 impl Reply {
-    /// `false`: the kernel doesn't wait for this reply any more.
+    /// Sends the reply. `false`: the kernel doesn't wait for it any more.
     pub(crate) fn send(&mut self, result: Result<&[u8], i32>) -> bool {
         self.is_sent = true;
         self.connection.device.reply(self.unique, result)

@@ -6,7 +6,7 @@
 
 use crate::connection::Reply;
 use crate::kernel::{Entry, Listing};
-use crate::notes::Noted;
+use crate::notes::MountRecord;
 use crate::shim::Shared;
 use crate::stats::Call;
 use ebb_client::{Attr, DirEntry, FileKind, InodeId, KnownPart, Note, Result};
@@ -25,39 +25,50 @@ pub(crate) struct DirStream {
     first: Option<u64>,
     page: Vec<DirEntry>,
     end: bool,
-    /// The names of `page`: a successor goes on after the last one that the kernel has taken.
+    /// The names of `page` in the journal. The next server continues after the last name that the
+    /// kernel has taken.
     note: Option<Note>,
 }
 
 impl DirStream {
-    /// A stream of an earlier process. A page may begin at each name that it had.
+    /// Restores a stream of an earlier process. A new page may begin after any of the saved names.
     pub(crate) fn inherited(first: u64, names: &[u8], note: Note) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
         Self { starts: (first..).zip(names).collect(), note: Some(note), ..Self::default() }
     }
 
     /// The entries from a position to the end of its page; empty at the end of the directory.
-    async fn from(&mut self, s: &Shared, of: (InodeId, u64), position: u64) -> Result<&[DirEntry]> {
+    async fn entries_from(
+        &mut self,
+        s: &Shared,
+        dir: InodeId,
+        stream: u64,
+        position: u64,
+    ) -> Result<&[DirEntry]> {
         let position = position.max(FIRST);
         let mut first = match self.first.filter(|first| *first <= position) {
             Some(first) => first,
             None => {
                 self.starts.retain(|(first, _)| *first <= position);
                 let (first, after) = self.starts.last().cloned().unwrap_or((FIRST, Vec::new()));
-                self.load(s, of, first, after).await?
+                self.load(s, dir, stream, first, after).await?
             }
         };
         while position >= first + self.page.len() as u64 {
             let Some(last) = self.page.last().filter(|_| !self.end) else { return Ok(&[]) };
-            first = self.load(s, of, first + self.page.len() as u64, last.name.clone()).await?;
+            let next = first + self.page.len() as u64;
+            first = self.load(s, dir, stream, next, last.name.clone()).await?;
         }
         Ok(&self.page[(position - first) as usize..])
     }
 
+    /// Reads the page after the name `after`, whose first entry has the position `first`. Returns
+    /// `first`.
     async fn load(
         &mut self,
         s: &Shared,
-        (inode, stream): (InodeId, u64),
+        inode: InodeId,
+        stream: u64,
         first: u64,
         after: Vec<u8>,
     ) -> Result<u64> {
@@ -69,7 +80,7 @@ impl DirStream {
                 names.extend_from_slice(name);
                 names.push(0);
             }
-            Noted::Page { stream, first, names }
+            MountRecord::Page { stream, first, names }
         });
         if self.starts.last().is_none_or(|(known, _)| *known < first) {
             self.starts.push((first, after));
@@ -92,7 +103,8 @@ impl Shared {
         self: &Arc<Self>,
         node: u64,
         id: u64,
-        (offset, size): (u64, u32),
+        offset: u64,
+        size: u32,
         is_plus: bool,
         reply: Reply,
     ) {
@@ -106,11 +118,11 @@ impl Shared {
                 *stream = DirStream::default();
             }
             let part = async {
-                Ok((s.dots(dir, offset).await?, stream.from(&s, (dir, id), offset).await?))
+                Ok((s.dots(dir, offset).await?, stream.entries_from(&s, dir, id, offset).await?))
             };
             match part.await {
                 Ok((dots, entries)) => {
-                    s.list(node, (&dots, entries), offset, Listing::new(size, is_plus), reply)
+                    s.list(node, &dots, entries, offset, Listing::new(size, is_plus), reply)
                 }
                 Err(e) if s.removed(dir, &e).await.is_some() => drop(reply.ok(&[])),
                 Err(e) => reply.fail("readdir", &e),
@@ -118,7 +130,7 @@ impl Shared {
         });
     }
 
-    /// `.` and `..`, as far as they come from `offset` on.
+    /// Those of `.` and `..` whose position is `offset` or later.
     async fn dots(&self, dir: InodeId, offset: u64) -> Result<Vec<(&'static [u8], InodeId)>> {
         let parent = match self.nodes.parent(dir) {
             _ if offset >= FIRST => return Ok(Vec::new()),
@@ -137,30 +149,30 @@ impl Shared {
     fn list(
         &self,
         node: u64,
-        (dots, entries): (&[(&[u8], InodeId)], &[DirEntry]),
+        dots: &[(&[u8], InodeId)],
+        entries: &[DirEntry],
         offset: u64,
         mut listing: Listing,
         reply: Reply,
     ) {
-        // Keeps notifications back until the kernel has the reply.
+        // Holds invalidations back until the kernel has the reply.
         let (turn, dir, mut next) = (self.kernel.turn(), InodeId::of_number(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();
         for (name, inode) in dots {
-            listing.add((name, after()), (inode.number(), Some(FileKind::Directory)), || None);
+            listing.add(name, after(), inode.number(), Some(FileKind::Directory), || None);
         }
         for DirEntry { name, attr, known } in entries {
             // S3's listing shows no attributes, and not always the kind.
             let kind = (*known != KnownPart::Name).then_some(attr.kind);
             let entry = || {
-                let node =
-                    (*known == KnownPart::Attrs).then(|| self.node_of(attr, (node, name)))?;
+                let node = (*known == KnownPart::Attrs).then(|| self.node_of(attr, node, name))?;
                 let mut ttl = turn.attr_ttl(attr);
                 if !ttl.is_zero() {
                     ttl = ttl.min(turn.name_ttl(dir, name, attr.inode));
                 }
                 Some(Entry { node, attr, name_ttl: ttl, attr_ttl: ttl })
             };
-            if !listing.add((name, after()), (attr.inode.number(), kind), entry) {
+            if !listing.add(name, after(), attr.inode.number(), kind, entry) {
                 break;
             }
         }

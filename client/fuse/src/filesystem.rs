@@ -1,6 +1,6 @@
 //! Answers the kernel's requests.
 
-use crate::answer::with_a_name;
+use crate::answer::unless_unlinked;
 use crate::connection::Reply;
 use crate::convert::{appends, open_flags, special};
 use crate::kernel::{Body, Io, Operation, Request};
@@ -20,7 +20,8 @@ impl Shared {
             Operation::Getattr(file) => self.start(Call::Getattr, reply, async move |s, reply| {
                 let found =
                     s.or_removed(inode, s.fs.getattr(inode).await, &SetAttr::default()).await;
-                // The end of another object must not end a read of the old one without an error.
+                // If the object was replaced, a read of the old one must fail. With the new
+                // object's size, the kernel might report the end of the file instead.
                 let found = found.and_then(|attr| match file {
                     Some(file) if s.fs.is_replaced(file, &attr) => Err(ClientError::Stale),
                     _ => Ok(attr),
@@ -34,28 +35,28 @@ impl Shared {
                 reply.with("readlink", s.fs.readlink(inode).await);
             }),
             Operation::Mknod { mode, device, name } => {
-                self.mknod((node, name.to_vec()), (mode, device), owner, reply);
+                self.mknod(node, name.to_vec(), mode, device, owner, reply);
             }
             Operation::Mkdir { mode, name } => {
                 let name = name.to_vec();
                 self.start(Call::Mkdir, reply, async move |s, reply| {
                     let made =
                         s.fs.in_dirs(&[inode], s.fs.mkdir(inode, &name, mode, owner).await).await;
-                    s.entry("mkdir", (node, &name), made, reply);
+                    s.entry("mkdir", node, &name, made, reply);
                 });
             }
             Operation::Symlink { name, target } => {
                 let (name, target) = (name.to_vec(), target.to_vec());
                 self.start(Call::Symlink, reply, async move |s, reply| {
                     let made = s.fs.symlink(inode, &name, &target, owner).await;
-                    s.entry("symlink", (node, &name), s.fs.in_dirs(&[inode], made).await, reply);
+                    s.entry("symlink", node, &name, s.fs.in_dirs(&[inode], made).await, reply);
                 });
             }
             Operation::Link { file, name } => {
                 let (file, name) = (InodeId::of_number(file), name.to_vec());
                 self.start(Call::Link, reply, async move |s, reply| {
                     let made = s.fs.in_dirs(&[inode], s.fs.link(file, inode, &name).await).await;
-                    s.entry("link", (node, &name), made, reply);
+                    s.entry("link", node, &name, made, reply);
                 });
             }
             Operation::Unlink(name) => {
@@ -76,7 +77,7 @@ impl Shared {
                 });
             }
             Operation::Rename { to, flags, name, new_name } => {
-                self.rename((node, name.to_vec()), (to, new_name.to_vec()), flags, reply);
+                self.rename(node, name.to_vec(), to, new_name.to_vec(), flags, reply);
             }
             Operation::Open { flags, ends_privileges } => {
                 self.start(Call::Open, reply, async move |s, reply| {
@@ -101,7 +102,7 @@ impl Shared {
             }
             Operation::Create { flags, mode, name: None, .. } => {
                 self.start(Call::Tmpfile, reply, async move |s, reply| {
-                    let made = s.fs.create_nameless(inode, mode, owner).await;
+                    let made = s.fs.create_tmpfile(inode, mode, owner).await;
                     s.created("tmpfile", None, s.fs.in_dirs(&[inode], made).await, flags, reply)
                         .await;
                 });
@@ -128,7 +129,8 @@ impl Shared {
                 let (0, Some(end)) = (mode, offset.checked_add(length)) else {
                     return reply.error(libc::EOPNOTSUPP);
                 };
-                // The kernel says only for writes that privileges end. Root stands for CAP_FSETID.
+                // The kernel asks for the removal of set-user-ID bits only in writes. Here they are
+                // removed unless the caller is root, which stands for CAP_FSETID.
                 self.start(Call::Fallocate, reply, async move |s, reply| {
                     reply.done("fallocate", s.extend(inode, file, end, owner.uid != 0).await);
                 });
@@ -151,7 +153,7 @@ impl Shared {
                 self.meter.end(call);
             }
             Operation::Readdir { stream, offset, size, is_plus } => {
-                self.readdir(node, stream, (offset, size), is_plus, reply);
+                self.readdir(node, stream, offset, size, is_plus, reply);
             }
             Operation::Releasedir(stream) => {
                 let call = self.meter.begin(Call::Releasedir);
@@ -185,15 +187,16 @@ impl Shared {
         self.start(Call::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
                 // The kernel has only a file handle of the inode (open_by_handle_at, NFS).
-                b"." => s.fs.getattr(parent).await.and_then(with_a_name),
+                b"." => s.fs.getattr(parent).await.and_then(unless_unlinked),
                 b".." => s.parent(parent).await,
                 name => s.fs.in_dirs(&[parent], s.fs.lookup(parent, name).await).await,
             };
-            s.entry("lookup", (node, &name), found, reply);
+            s.entry("lookup", node, &name, found, reply);
         });
     }
 
-    /// `by_path`: the calling thread, if it has no open file.
+    /// `by_path` is the calling thread if the call names a path, and `None` if it uses an open
+    /// file.
     fn setattr(
         self: &Arc<Self>,
         inode: InodeId,
@@ -225,8 +228,10 @@ impl Shared {
 
     fn mknod(
         self: &Arc<Self>,
-        (node, name): (u64, Vec<u8>),
-        (mode, device): (u32, u32),
+        node: u64,
+        name: Vec<u8>,
+        mode: u32,
+        device: u32,
         owner: Owner,
         reply: Reply,
     ) {
@@ -237,21 +242,23 @@ impl Shared {
         self.start(Call::Mknod, reply, async move |s, reply| {
             let made = async {
                 if let Some(kind) = kind {
-                    return s.fs.mknod(parent, &name, (kind, device), mode, owner).await;
+                    return s.fs.mknod(parent, &name, kind, device, mode, owner).await;
                 }
                 let flags = OpenFlags { write: false, truncate: false, exclusive: true };
                 let file = s.fs.create(parent, &name, mode, owner, flags).await?;
                 s.fs.release(file.handle).await?;
                 Ok(file.attr)
             };
-            s.entry("mknod", (node, &name), s.fs.in_dirs(&[parent], made.await).await, reply);
+            s.entry("mknod", node, &name, s.fs.in_dirs(&[parent], made.await).await, reply);
         });
     }
 
     fn rename(
         self: &Arc<Self>,
-        old: (u64, Vec<u8>),
-        new: (u64, Vec<u8>),
+        node: u64,
+        name: Vec<u8>,
+        new_node: u64,
+        new_name: Vec<u8>,
         flags: u32,
         reply: Reply,
     ) {
@@ -259,36 +266,38 @@ impl Shared {
             return reply.error(libc::EINVAL);
         }
         self.start(Call::Rename, reply, async move |s, reply| {
-            let [from, to] = [old.0, new.0].map(InodeId::of_number);
-            let result = s.fs.rename(from, &old.1, to, &new.1, flags).await;
+            let [from, to] = [node, new_node].map(InodeId::of_number);
+            let result = s.fs.rename(from, &name, to, &new_name, flags).await;
             let result = s.fs.in_dirs(&[from, to], result).await;
             if result.is_ok() {
-                s.follow_rename(old.0, &new).await;
+                s.follow_rename(node, new_node, &new_name).await;
                 if flags & libc::RENAME_EXCHANGE != 0 {
-                    s.follow_rename(new.0, &old).await;
+                    s.follow_rename(new_node, node, &name).await;
                 }
             }
-            s.follow_refusal(&result, from, &old.1).await;
-            s.follow_refusal(&result, to, &new.1).await;
+            s.follow_refusal(&result, from, &name).await;
+            s.follow_refusal(&result, to, &new_name).await;
             reply.done("rename", result);
         });
     }
 
-    /// After ENOTEMPTY the kernel keeps a name that the client has forgotten. The client must know
-    /// it again, or the next change of the name would wait for a recall (R84).
+    /// After ENOTEMPTY the kernel keeps a name that the client has dropped from its cache. This
+    /// look-up caches it again. Otherwise the next change of the name would wait for a recall
+    /// (R84).
     async fn follow_refusal(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
         }
     }
 
-    /// The kernel moves its own entry after a rename. The records of a directory must follow.
-    async fn follow_rename(&self, from: u64, (to, name): &(u64, Vec<u8>)) {
-        let parent = InodeId::of_number(*to);
+    /// After a rename the kernel moves its own entry. If that is a directory, this updates the
+    /// parent of its node.
+    async fn follow_rename(&self, from: u64, to: u64, name: &[u8]) {
+        let parent = InodeId::of_number(to);
         if let Ok(attr) = self.fs.lookup(parent, name).await
             && attr.kind == FileKind::Directory
         {
-            self.nodes.moved(attr.inode, from, *to);
+            self.nodes.moved(attr.inode, from, to);
         }
     }
 
@@ -297,7 +306,7 @@ impl Shared {
     fn write(self: &Arc<Self>, inode: InodeId, io: Io, data: &[u8], reply: Reply) {
         let call = self.meter.begin(Call::Write);
         // Pages written through a mapping have an offset, even if the file is open for appending.
-        let is_append = appends(io.flags) && !io.is_of_cache;
+        let is_append = appends(io.flags) && !io.is_writeback;
         let ends_privileges =
             io.ends_privileges && self.fs.has_privileges(io.file).unwrap_or(false);
         let copy = || match is_append {
@@ -307,7 +316,7 @@ impl Shared {
                 Ok(self.fs.try_write(io.file, io.offset, data)?.map(|unsent| (io.offset, unsent)))
             }
         };
-        // If the buffer has room, this thread copies the data and replies itself.
+        // If the buffer has space, this thread copies the data and replies itself.
         let copied: Option<Result<_>> = Arc::clone(&reply.call).run_here(copy).transpose();
         if let Some(copied) = copied {
             reply.with("write", copied.as_ref().map(|_| Body::size(io.size)).map_err(Clone::clone));

@@ -19,14 +19,16 @@ use std::time::{Duration, Instant};
 const KERNEL_TICK: Duration = Duration::from_millis(20);
 /// Lifetime of a name in the kernel.
 const NAMES: Duration = Duration::from_millis(20);
-/// The lifetime starts when the calling thread continues. That may be so much later than the reply.
+/// A lifetime starts when the calling thread continues. That may be up to this time after the
+/// reply.
 const LATE_MAX: Duration = Duration::from_millis(30);
 /// After another client has changed a directory, its names get no lifetime for this time.
 const SHARED: Duration = Duration::from_secs(5);
 /// Lifetime of attributes in the kernel. A longer one would save little, because a path's names are
-/// looked up more often. A successor doesn't know what the kernel has, so it waits for this time.
+/// looked up more often. The next server doesn't know what the kernel has cached, so it waits for
+/// this time.
 const ATTRIBUTES: Duration = Duration::from_millis(30);
-/// So long after a reply, the kernel uses nothing of it any more.
+/// This long after a reply, all that the kernel has cached from it has expired.
 pub(crate) const CACHED_MAX: Duration = ATTRIBUTES.saturating_add(LATE_MAX);
 /// Limit of directories with a record.
 const DIRECTORIES_MAX: usize = 100_000;
@@ -106,7 +108,7 @@ pub(crate) struct KernelCache {
 /// The files in [`KernelCache::extend`], each with a lock that is held until that has ended.
 type Extensions = HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>;
 
-/// A reply is being sent while this exists.
+/// A guard that is held while a reply is sent. Notifications wait until it is dropped.
 pub(crate) struct Turn<'a> {
     kernel: &'a KernelCache,
     _lock: RwLockReadGuard<'a, ()>,
@@ -240,7 +242,8 @@ impl AttrReply<'_> {
     }
 }
 
-/// It takes no page lock, so it can't wait for a read that this process serves.
+/// Makes the kernel drop an inode's attributes. This takes no page lock, so it can't wait for a
+/// read that this process serves.
 fn forget(connection: &Connection, nodes: &Nodes, inode: InodeId) {
     nodes.of(inode).into_iter().for_each(|node| connection.device.invalidate(node, false));
 }

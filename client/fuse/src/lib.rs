@@ -1,13 +1,23 @@
 //! Mounts an Ebbtide file system through FUSE.
 //!
 //! A thin layer: it turns the kernel's requests into calls of [`ebb_client::FileSystem`], and
-//! results into replies. It has no file-system logic, and only turns errors into numbers. Its state
-//! is the kernel's view: open directory streams, and the attributes that the kernel got last.
+//! results into replies. It has no file-system logic. Its state mirrors the kernel's: open
+//! directory streams, and the attributes that the kernel got last.
+//!
+//! A look-up takes this path:
+//!
+//! 1. A thread of `session.rs` reads the request, and `kernel/` parses it.
+//! 2. `connection.rs` records the request, so that a signal can interrupt it.
+//! 3. `filesystem.rs` picks the library's call, and `shim.rs` starts it and counts it in
+//!    `stats.rs`.
+//! 4. `answer.rs` builds the reply. `nodes.rs` gives the inode its node, `versions.rs` records
+//!    which version the kernel gets, and `kernel_cache.rs` decides how long the kernel may cache
+//!    it.
 //!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
 //!
-//! [`mount`] serves a mount in this process. With a keeper ([`keep`], [`ToKeeper`]) the mount
+//! [`mount`] serves a mount in this process. With a supervisor ([`keep`], [`ToKeeper`]) the mount
 //! outlives the process that serves it.
 
 mod answer;
@@ -32,7 +42,7 @@ mod stats;
 mod versions;
 mod xattr;
 
-pub use keeper::{Handed, Role, ToKeeper, become_keeper, keep, upgrade};
+pub use keeper::{Handover, Role, ToKeeper, become_keeper, keep, upgrade};
 pub use mount::{
     MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
     stop_signal, unmount,

@@ -1,9 +1,10 @@
 //! Reads models ahead, whole and in order, into the kernel's pages (docs/PROTOCOL.md, R135).
 //!
-//! A model's loader maps its file and touches it in leaps. The kernel then asks for one piece at a
-//! time, and each waits for a node or for S3. So a *stream* fetches all blocks of such a file over
-//! many connections, and stores them in the kernel. A read that comes first gets its bytes from the
-//! stream, so each block is fetched once. Then the nodes fetch the model's next shard.
+//! A model's loader maps its file and touches it out of order. The kernel then asks for one piece
+//! at a time, and each piece waits for a node or for S3. So a *stream* fetches all blocks of such a
+//! file over many connections, and stores them in the kernel. A read that is ahead of the stream
+//! gets its bytes from the stream, so each block is fetched once. Afterwards the nodes prefetch the
+//! model's next shard.
 
 use crate::connection::Connection;
 use crate::shim::Shared;
@@ -33,10 +34,10 @@ const SHARDS_MAX: usize = 4_096;
 struct Watched {
     size: u64,
     handles: Vec<FileHandle>,
-    /// The end of the last read, and the number of leaps so far.
+    /// The end of the last read, and the number of large reads out of order so far.
     next: u64,
     leaps: u32,
-    /// It gets one stream, until it is opened with other bytes.
+    /// A stream was tried. The file gets no second one until an open finds that it has changed.
     is_tried: bool,
     stream: Option<Arc<Stream>>,
 }
@@ -44,7 +45,7 @@ struct Watched {
 /// The streams of a mount.
 pub(crate) struct Models {
     files: Mutex<HashMap<InodeId, Watched>>,
-    /// By file: the directory and the name of the shard after it.
+    /// For each shard of a model: the directory and the name of the next shard.
     next_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
     window: Arc<Semaphore>,
     /// The sizes of the files whose streams run.
@@ -60,7 +61,7 @@ struct Block {
 #[derive(Default)]
 struct Blocks {
     in_flight: BTreeMap<u64, Block>,
-    /// All blocks below this one were begun, and so were those in the set.
+    /// All blocks below this number were begun, and so were those in `begun`.
     next: u64,
     begun: BTreeSet<u64>,
 }
@@ -89,7 +90,7 @@ impl Default for Models {
 }
 
 impl Models {
-    /// Takes the name under which the kernel has found a file.
+    /// Records the name under which the kernel has found a file, if it is a shard of a model.
     pub(crate) fn found(&self, a: &Attr, dir: InodeId, name: &[u8]) {
         if let Some(next) = (a.size >= FILE_BYTES_MIN).then(|| next_shard(name)).flatten() {
             let mut shards = lock(&self.next_shards);
@@ -135,7 +136,8 @@ impl Models {
         }
     }
 
-    /// When this returns, no bytes that were fetched before it reach the kernel any more.
+    /// Stops the file's stream. After this returns, no bytes that were fetched earlier reach the
+    /// kernel.
     pub(crate) async fn stop(&self, inode: InodeId) {
         let Some(stream) = lock(&self.files).get(&inode).and_then(|w| w.stream.clone()) else {
             return;
@@ -176,7 +178,8 @@ impl Shared {
         }
         if leaps {
             let s = Arc::clone(self);
-            // It may wait for the page fault that this read is for.
+            // In a blocking thread: reading the process's maps may wait for the page fault that
+            // caused this read.
             tokio::task::spawn_blocking(move || {
                 is_mapped(thread, inode).then(|| s.begin_stream(node, io.file))
             });

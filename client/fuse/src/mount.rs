@@ -4,8 +4,8 @@
 //! [`mount`] also ends when any process unmounts the file system. At `shutdown` it unmounts first,
 //! so that no write can follow the last flush.
 
-use crate::mountinfo::{self, Mounted, Place};
-use crate::session::{Left, Session};
+use crate::mountinfo::{self, MountPlace, Mounted};
+use crate::session::{InheritedState, Session};
 use crate::stats::Meter;
 use ebb_client::{ClientError, FileSystem};
 use nix::errno::Errno;
@@ -86,7 +86,7 @@ pub enum MountError {
     FuseDenied,
     /// The mount point cannot be read.
     #[error("cannot read {path}: {error}")]
-    Look {
+    Inspect {
         /// The mount point.
         path: PathBuf,
         /// The cause.
@@ -133,12 +133,13 @@ pub enum MountError {
 const KIND: &str = "fuse.ebb";
 /// The kernel's readahead. Only root can change it; otherwise it is 128 KiB.
 const READ_AHEAD_KIB: u32 = 1024;
-/// A living server gives its figures sooner, even without its cluster.
+/// A live server returns its stats within this time, even if the cluster doesn't answer.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 /// Time limit for calls in flight when the mount stops.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
-/// How long the queue is sent after an unmount, while the cluster is away.
-const QUEUE_PATIENCE: Duration = Duration::from_secs(3_600);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the server keeps sending queued changes after an unmount, while the cluster is
+/// unreachable.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Resolves at SIGTERM or SIGINT, from this call on. For the `shutdown` of [`mount`].
 pub fn stop_signal() -> impl Future<Output = ()> {
@@ -162,20 +163,20 @@ pub async fn mount(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MountError> {
     let path = prepare(&config.mount_point)?;
-    let mut session =
-        Session::begin(attach(&config, &path)?, &config, Left::default()).map_err(|error| {
-            let _ = unmount(&path);
-            MountError::Mount { path: path.clone(), error }
-        })?;
+    let mut session = Session::begin(attach(&config, &path)?, &config, InheritedState::default())
+        .map_err(|error| {
+        let _ = unmount(&path);
+        MountError::Mount { path: path.clone(), error }
+    })?;
     session.open(&fs);
-    finish(session, &fs, &Place::of(&path), shutdown).await
+    finish(session, &fs, &MountPlace::of(&path), shutdown).await
 }
 
 /// The part of [`mount`] after the start.
 pub(crate) async fn finish(
     mut session: Session,
     fs: &FileSystem,
-    place: &Place,
+    place: &MountPlace,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MountError> {
     let path = place.path();
@@ -193,7 +194,7 @@ pub(crate) async fn finish(
                 }
             };
             tokio::select! {
-                _ = tokio::time::timeout(QUEUE_PATIENCE, sent) => {}
+                _ = tokio::time::timeout(QUEUE_TIMEOUT, sent) => {}
                 () = shutdown => {}
             }
             return end.map_err(failed);
@@ -206,7 +207,7 @@ pub(crate) async fn finish(
     unmounted
         .map_err(|e| MountError::Unmount { path: path.to_owned(), error: io::Error::other(e) })??;
     // An open file keeps the connection. Its program gets ENOTCONN when this process ends.
-    match tokio::time::timeout(STOP_PATIENCE, session.ended()).await {
+    match tokio::time::timeout(STOP_TIMEOUT, session.ended()).await {
         Ok(end) => end.map_err(failed)?,
         Err(_) => {
             tracing::warn!(path = %path.display(), "files are still open; their programs get ENOTCONN from now on")
@@ -232,27 +233,27 @@ pub fn mounts() -> Vec<PathBuf> {
     mount_table().into_iter().map(|(path, _)| path).collect()
 }
 
-/// The same with the kernel's records. It sends no request to a mount.
+/// Like [`mounts`], with each entry of the kernel's mount table. Sends no request to a mount.
 pub fn mount_table() -> Vec<(PathBuf, Mounted)> {
     mountinfo::of_kind(KIND)
 }
 
 /// Checks a mount point, and returns its absolute path. Removes an Ebbtide mount without a process.
 pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
-    let look = |error: io::Error| match error.raw_os_error() {
+    let to_error = |error: io::Error| match error.raw_os_error() {
         Some(libc::ENOENT) => MountError::Missing(point.to_owned()),
         Some(libc::ENOTCONN | libc::ECONNABORTED) => MountError::DeadMount(point.to_owned()),
         Some(libc::ENOTDIR) => MountError::NotDirectory(point.to_owned()),
-        _ => MountError::Look { path: point.to_owned(), error },
+        _ => MountError::Inspect { path: point.to_owned(), error },
     };
     if let Ok(path) = std::path::absolute(point)
         && mounts().contains(&path)
         && is_stuck(&path)
     {
         tracing::info!(path = %path.display(), "ending the mount of a process that died");
-        abort(&Place::of(&path));
+        abort(&MountPlace::of(&path));
     }
-    let path = point.canonicalize().map_err(look)?;
+    let path = point.canonicalize().map_err(to_error)?;
     // The kernel may still have the attributes of a dead mount in its cache, but never a listing.
     let is_dead = || {
         let listed = std::fs::read_dir(&path);
@@ -268,15 +269,15 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
         tracing::info!(path = %path.display(), "removing the mount of a process that died");
         unmount(&path)?;
     }
-    if !std::fs::metadata(&path).map_err(look)?.is_dir() {
+    if !std::fs::metadata(&path).map_err(to_error)?.is_dir() {
         return Err(MountError::NotDirectory(path));
     }
     check_device().map(|()| path)
 }
 
-/// Whether a mount has no keeper, and doesn't answer, because a thread of its dead server waits in
-/// the kernel and keeps the connection open. Silence alone proves nothing: the keeper may be in
-/// another namespace, and its server may wait for the cluster.
+/// Whether a mount hangs because its server is dead and has no supervisor. A thread of the dead
+/// server may wait in the kernel, and keep the connection open. A missing answer alone proves
+/// nothing: the supervisor may be in another namespace, and its server may wait for the cluster.
 fn is_stuck(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
     crate::keeper::find(path).is_none() && crate::keeper::has_dead_orphan() && {
@@ -286,7 +287,7 @@ fn is_stuck(path: &Path) -> bool {
 }
 
 /// Ends a mount's connection, whichever process has its device: all calls fail from now on.
-pub(crate) fn abort(place: &Place) {
+pub(crate) fn abort(place: &MountPlace) {
     let (path, number) = (place.path(), place.device.trim_start_matches("0:"));
     if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err()
         && place.is_there()
@@ -374,7 +375,7 @@ pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
 }
 
 /// Unmounts a mount, unless it was detached.
-pub(crate) fn unmount_own(place: &Place) -> Result<(), MountError> {
+pub(crate) fn unmount_own(place: &MountPlace) -> Result<(), MountError> {
     if place.is_there() { unmount(place.path()) } else { Ok(()) }
 }
 

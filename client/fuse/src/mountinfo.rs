@@ -18,15 +18,15 @@ pub struct Mounted {
     pub(crate) user: Option<u32>,
 }
 
-/// Where a mount was made. Another one may be there by now.
+/// Where a mount was made. Another mount may be at that path by now.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct MountPlace {
     path: OsString,
     /// As in [`Mounted`]. Empty if this process doesn't see the mount.
     pub(crate) device: String,
 }
 
-impl Place {
+impl MountPlace {
     /// The place of the mount that is at an absolute path now.
     pub(crate) fn of(path: &Path) -> Self {
         Self { path: path.into(), device: at(path).map(|m| m.device).unwrap_or_default() }

@@ -1,14 +1,14 @@
 //! The numbers under which the kernel knows directories and files (docs/PROTOCOL.md, R134).
 //!
 //! The kernel has one name for each node of a directory. If a look-up finds the node in another
-//! parent, the kernel moves it there, but only if no rename runs; else the call fails with ESTALE.
-//! So a directory that another client has moved gets a further node. Programs see the same inode
-//! number, and files that are open below the old node stay valid.
+//! parent, the kernel moves it there, but only if no rename runs; otherwise the call fails with
+//! ESTALE. So a directory that another client has moved gets an additional node. Programs see the
+//! same inode number, and files that are open below the old node stay valid.
 //!
-//! All handles of a node share its pages. So a file whose object was replaced gets a further node,
-//! too. That node follows from the file's lineage, and needs no record.
+//! All handles of a node share its pages. So a file whose object was replaced gets an additional
+//! node, too. That node is computed from the file's lineage, and needs no record.
 
-use crate::notes::{Node, Noted, Notes};
+use crate::notes::{MountRecord, Node, Notes};
 use ebb_client::{Attr, FileKind, InodeId, Note, Stat};
 use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ struct Group {
     note: Option<Note>,
 }
 
-/// See the head of this file.
+/// The nodes of the directories that the kernel knows, by group.
 #[derive(Debug, Default)]
 pub(crate) struct Nodes {
     groups: Mutex<HashMap<u64, Group>>,
@@ -51,7 +51,7 @@ pub(crate) fn file_nodes(inode: InodeId, lineage: Option<Lineage>) -> impl Itera
     numbers(inode).take(lineage.map_or(NODES_MAX, |lineage| lineage.0.max(1) as usize))
 }
 
-/// A successor must find the same group.
+/// A fixed hash, because the next server must find the same group.
 fn group_of(inode: InodeId) -> u64 {
     inode.number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - GROUP_BITS)
 }
@@ -67,7 +67,7 @@ impl Group {
     }
 
     fn save(&mut self, notes: &Notes) {
-        notes.write(&mut self.note, || Noted::Nodes(self.nodes.clone()));
+        notes.write(&mut self.note, || MountRecord::Nodes(self.nodes.clone()));
         self.note.take_if(|_| self.nodes.is_empty());
     }
 }
@@ -125,8 +125,8 @@ impl Nodes {
         group.save(&self.notes);
     }
 
-    /// The kernel has dropped so many look-ups of a node. Returns whether the inode has no node
-    /// left.
+    /// Records that the kernel has dropped so many look-ups of a node. Returns whether the inode
+    /// has no node left.
     pub(crate) fn forget(&self, number: u64, lookups: u64) -> bool {
         let (mut all, inode) = (self.all(), InodeId::of_number(number));
         let Some(group) = all.get_mut(&group_of(inode)) else { return true };
@@ -187,7 +187,8 @@ impl Nodes {
         })
     }
 
-    /// Whether a change through one node of a directory leaves another one as it was.
+    /// Whether a directory has several nodes. Then a change through one node doesn't update the
+    /// kernel's cache of the others.
     pub(crate) fn are_several(&self, inode: InodeId) -> bool {
         self.all().get(&group_of(inode)).is_some_and(|group| group.of(inode).count() > 1)
     }

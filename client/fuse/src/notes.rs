@@ -1,5 +1,5 @@
-//! What the mount itself keeps in the journal, for a successor. A change of the encoding needs a
-//! new [`ebb_client::JOURNAL_FORMAT`].
+//! What the mount itself keeps in the journal, for the next server. A change of the encoding needs
+//! a new [`ebb_client::JOURNAL_FORMAT`].
 
 use ebb_client::{InodeId, Journal, Note, Stat};
 use ebb_dataplane_protocol::{VolumeId, codec};
@@ -15,15 +15,16 @@ pub(crate) struct Node {
     pub(crate) parent: u64,
     /// Replies with this node that the kernel has not forgotten.
     pub(crate) lookups: u64,
-    /// What `fstat` shows once the directory is removed. No other place knows it then.
+    /// The last attributes, for an `fstat` after the directory is removed. The cluster no longer
+    /// has them then.
     pub(crate) last: Stat,
     pub(crate) volume: VolumeId,
 }
 
 #[derive(Debug, Archive, Serialize, Deserialize)]
-pub(crate) enum Noted {
-    /// The page of an open directory: the position of its first name, and its names, after the name
-    /// before them. Each ends with a NUL.
+pub(crate) enum MountRecord {
+    /// The current page of an open directory. `first` is the position of its first entry. `names`
+    /// has the name before the page, and then the page's names. Each name ends with a NUL.
     Page { stream: u64, first: u64, names: Vec<u8> },
     /// The nodes of some directories.
     Nodes(Vec<Node>),
@@ -38,7 +39,7 @@ pub(crate) struct Notes(pub(crate) Option<Arc<Journal>>);
 
 impl Notes {
     /// Writes a note, or replaces it.
-    pub(crate) fn write(&self, note: &mut Option<Note>, noted: impl FnOnce() -> Noted) {
+    pub(crate) fn write(&self, note: &mut Option<Note>, noted: impl FnOnce() -> MountRecord) {
         let Some(journal) = &self.0 else { return };
         let bytes = codec::encode(&noted());
         match note {

@@ -1,13 +1,13 @@
 //! Reads the kernel's requests, also before the cluster has answered.
 //!
-//! A successor first has the kernel send again what its predecessor had read. These requests, and
-//! new ones, wait until the session at the metadata plane is taken over. They can be interrupted
-//! meanwhile, and have the usual timeout.
+//! After a takeover, the server first has the kernel resend the requests that the previous server
+//! had read. These requests, and new ones, wait until the session at the metadata plane is taken
+//! over. They can be interrupted meanwhile, and have the usual timeout.
 
 use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT, Request};
 use crate::mount::MountConfig;
-use crate::notes::{Noted, Notes};
+use crate::notes::{MountRecord, Notes};
 use crate::shim::Shared;
 use ebb_client::{FileSystem, InodeId, Note, SystemCall};
 use std::io;
@@ -18,16 +18,17 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, mpsc};
 
-/// Without resend, a note is written when the numbers of requests have grown by this much.
+/// If the kernel can't resend requests, the unanswered ones are noted in the journal each time the
+/// request numbers have grown by this much.
 const NOTE_EVERY: u64 = 1 << 14;
 /// For tests: with this variable the mount behaves as on a kernel without resend.
 const NO_RESEND: &str = "EBB_FUSE_NO_RESEND";
 
 /// What an earlier process has left for the mount.
 #[derive(Default)]
-pub(crate) struct Left {
+pub(crate) struct InheritedState {
     pub(crate) notes: Notes,
-    pub(crate) noted: Vec<(Noted, Note)>,
+    pub(crate) noted: Vec<(MountRecord, Note)>,
     /// The journal says which requests have had their effects.
     pub(crate) has_session: bool,
 }
@@ -35,7 +36,7 @@ pub(crate) struct Left {
 /// A connection to the kernel that is being served.
 pub(crate) struct Session {
     server: Arc<Server>,
-    noted: Vec<(Noted, Note)>,
+    noted: Vec<(MountRecord, Note)>,
     /// Each thread reports its end here.
     ends: mpsc::Receiver<io::Result<()>>,
 }
@@ -54,12 +55,18 @@ struct Server {
 }
 
 impl Session {
-    /// Starts the threads. When it returns, all requests of an earlier process wait here.
-    pub(crate) fn begin(device: OwnedFd, config: &MountConfig, left: Left) -> io::Result<Self> {
-        let Left { notes, mut noted, has_session } = left;
+    /// Starts the threads that read requests. When this returns, all unanswered requests of an
+    /// earlier process have been read again.
+    pub(crate) fn begin(
+        device: OwnedFd,
+        config: &MountConfig,
+        state: InheritedState,
+    ) -> io::Result<Self> {
+        let InheritedState { notes, mut noted, has_session } = state;
         let device = Device::new(device);
         let can_resend = std::env::var_os(NO_RESEND).is_none() && device.resend();
-        let requests = noted.extract_if(.., |(n, _)| matches!(n, Noted::Requests { .. })).next();
+        let requests =
+            noted.extract_if(.., |(n, _)| matches!(n, MountRecord::Requests { .. })).next();
         let (requests, note) = requests.unzip();
         if !can_resend && has_session {
             fail_unanswered(&device, requests);
@@ -114,11 +121,11 @@ impl Session {
     }
 }
 
-/// Answers each request that an earlier process may have read with EIO. The kernel ignores numbers
-/// that wait for no reply. It counts them up by two.
-fn fail_unanswered(device: &Device, requests: Option<Noted>) {
+/// Answers each request that an earlier process may have read with EIO. The kernel's request
+/// numbers go up in steps of two, and it ignores a reply to a number that waits for none.
+fn fail_unanswered(device: &Device, requests: Option<MountRecord>) {
     let (recent, unanswered) = match requests {
-        Some(Noted::Requests { recent, unanswered }) => (recent, unanswered),
+        Some(MountRecord::Requests { recent, unanswered }) => (recent, unanswered),
         _ => (0, Vec::new()),
     };
     let near = (recent.saturating_sub(NOTE_EVERY).max(2)..recent + 2 * NOTE_EVERY).step_by(2);
@@ -188,23 +195,26 @@ impl Server {
             let mut note = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
             let recent = self.noted_at.fetch_max(recent, Relaxed).max(recent);
             let unanswered = self.connection.unanswered().into_iter().map(|(unique, _)| unique);
-            self.notes
-                .write(&mut note, || Noted::Requests { recent, unanswered: unanswered.collect() });
+            self.notes.write(&mut note, || MountRecord::Requests {
+                recent,
+                unanswered: unanswered.collect(),
+            });
         }
     }
 
-    /// Answers a request when the file system is there, and has the request's file.
+    /// Answers a request after the takeover has ended, and the request's file is open again.
     async fn answer_later(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
         let Some(request) = Request::parse(&bytes) else { return };
-        // These leave something to clean up, even if no caller waits for them.
+        // These requests run even if their caller has given up, because they have something to
+        // clean up.
         let must_run = request.is_resent()
             || matches!(request.operation, Operation::Flush(..) | Operation::Release(_));
-        let (call, patience) = (Arc::clone(&reply.call), ebb_client::Config::default().patience);
+        let (call, timeout) = (Arc::clone(&reply.call), ebb_client::Config::default().patience);
         tokio::select! {
             biased;
             _ = self.shared.wait() => {}
             () = call.interrupted(), if !must_run => return reply.error(libc::EINTR),
-            () = tokio::time::sleep(patience) => {
+            () = tokio::time::sleep(timeout) => {
                 tracing::error!("a call has failed: the cluster has not answered this mount's new process yet");
                 call.interrupt();
                 reply.send(Err(libc::EIO));
@@ -216,7 +226,7 @@ impl Server {
         drop(call);
         let shared = self.shared.wait().await;
         if let Some(file) = request.operation.file().filter(|file| shared.fs.is_orphan(*file)) {
-            let _one = shared.adopting.lock().await;
+            let _guard = shared.adopting.lock().await;
             if let Err(e) = shared.fs.adopt(file, InodeId::of_number(request.node)).await {
                 return reply.fail("reopen", &e);
             }
@@ -225,7 +235,8 @@ impl Server {
     }
 }
 
-/// Returns when these calls have ended, or after a second: a lock may be waited for long.
+/// Returns when these calls have ended, but after a second at the latest, because a call may wait
+/// long for a lock.
 pub(crate) async fn answered(calls: Vec<std::sync::Weak<SystemCall>>) {
     for _ in 0..200 {
         if calls.iter().all(|call| call.strong_count() == 0) {

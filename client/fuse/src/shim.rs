@@ -6,8 +6,8 @@ use crate::kernel_cache::KernelCache;
 use crate::models::Models;
 use crate::mount::MountConfig;
 use crate::nodes::Nodes;
-use crate::notes::{Noted, Notes};
-use crate::stats::{Begun, Call, Meter};
+use crate::notes::{MountRecord, Notes};
+use crate::stats::{Call, Meter, RunningCall};
 use crate::versions::Versions;
 use ebb_client::{FileSystem, InodeId, Note};
 use futures::FutureExt;
@@ -27,7 +27,7 @@ pub(crate) struct Shared {
     pub(crate) versions: Versions,
     pub(crate) models: Models,
     pub(crate) nodes: Arc<Nodes>,
-    /// Threads whose open or truncate was refused once, with its file.
+    /// For each thread whose open or truncate was refused once (R72): the file.
     pub(crate) refused: Mutex<HashMap<u32, InodeId>>,
     streams: Mutex<Streams>,
     pub(crate) next_stream: AtomicU64,
@@ -65,15 +65,15 @@ impl Shared {
     }
 
     /// Takes the notes of an earlier process.
-    pub(crate) fn inherit(&self, noted: Vec<(Noted, Note)>) {
+    pub(crate) fn inherit(&self, noted: Vec<(MountRecord, Note)>) {
         for (noted, note) in noted {
             match noted {
-                Noted::Nodes(nodes) => self.nodes.inherit(&nodes, note),
-                Noted::Page { stream, first, names } => {
+                MountRecord::Nodes(nodes) => self.nodes.inherit(&nodes, note),
+                MountRecord::Page { stream, first, names } => {
                     let inherited = DirStream::inherited(first, &names, note);
                     self.streams().insert(stream, Arc::new(inherited.into()));
                 }
-                Noted::Requests { .. } => {}
+                MountRecord::Requests { .. } => {}
             }
         }
     }
@@ -104,16 +104,16 @@ impl Shared {
     /// Goes on with a call that could not be answered at once.
     pub(crate) fn resume<F: Work>(
         self: &Arc<Self>,
-        call: Begun,
+        call: RunningCall,
         reply: Reply,
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {
         let (meter, system_call) = (Arc::clone(&self.meter), Arc::clone(&reply.call));
-        // Not an async block, which would have room for the future twice.
+        // Not an async block, which would store the future twice.
         self.spawn(|shared| system_call.run(f(shared, reply)).map(move |()| meter.end(call)));
     }
 
-    /// Starts work that is no call of its own.
+    /// Starts background work, which is not counted as a call.
     pub(crate) fn spawn<F: Work>(self: &Arc<Self>, f: impl FnOnce(Arc<Self>) -> F) {
         ebb_client::begin(&self.runtime, f(Arc::clone(self)));
     }

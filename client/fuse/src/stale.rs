@@ -18,7 +18,7 @@ fn is_gone(e: &ClientError) -> bool {
 }
 
 impl Shared {
-    /// From now on the kernel drops the pages of open files that others change (R153).
+    /// From now on the kernel drops the pages of open files that other clients change (R153).
     pub(crate) fn drop_old_pages(self: &Arc<Self>) {
         // The file system outlives the mount, and must not keep its device open.
         let mount = Arc::downgrade(self);
@@ -97,15 +97,16 @@ impl Shared {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last attributes, if the error is about a removed directory that a process still has
-    /// open. One that is only out of reach must not look empty: a backup of it would be empty, too.
+    /// The last attributes of a directory, if the error means that it was removed while a process
+    /// has it open. `None` if the client has only lost access to it. Such a directory must not
+    /// appear empty, because a backup of it would be empty, too.
     pub(crate) async fn removed(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
         let last = self.nodes.removed(inode).filter(|_| is_gone(e))?;
         self.fs.is_in_reach(inode, last.volume).await.ok()?.then_some(last)
     }
 
-    /// The attributes in `found`, or for a removed directory that is still open, the last ones and
-    /// `set`.
+    /// Passes `found` on. For a removed directory that is still open, returns its last attributes
+    /// with `set` applied.
     pub(crate) async fn or_removed(
         &self,
         inode: InodeId,

@@ -1,8 +1,8 @@
-//! Counts and times the kernel's calls, and gives a mount's figures to `ebb stats`.
+//! Counts and times the kernel's calls, and gives a mount's stats to `ebb stats`.
 //!
-//! The figures are the value of an extended attribute that no listing shows. Its name is in
+//! The stats are the value of an extended attribute that no listing shows. Its name is in
 //! `system.`, for which the kernel checks no permission, and so asks for no attributes. Reading it
-//! at the mount point changes no figure, and works while the cluster doesn't answer.
+//! at the mount point changes no counter, and works while the cluster doesn't answer.
 
 use ebb_client::{Figures, FileSystem};
 use serde::{Deserialize, Serialize};
@@ -12,9 +12,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// The extended attribute.
+/// The extended attribute with the stats.
 pub(crate) const XATTR: &str = "system.ebb.stats";
-/// Another one, for tests: `1` at a directory that is delegated to this mount, else `0`.
+/// An extended attribute for tests: `1` at a directory that is delegated to this mount, else `0`.
 pub(crate) const DELEGATED_XATTR: &str = "system.ebb.delegated";
 /// The kernel passes on no larger value.
 const XATTR_BYTES_MAX: usize = 64 << 10;
@@ -46,9 +46,9 @@ calls! {
 pub struct Calls {
     /// Calls that have begun.
     pub count: u64,
-    /// The time of those that have ended, summed, in µs.
+    /// The total time of the calls that have ended, in µs.
     pub total_us: u64,
-    /// Those that have ended, by [`BOUNDS_US`].
+    /// A histogram of the calls that have ended, with the bounds [`BOUNDS_US`].
     pub buckets: [u64; BUCKETS],
 }
 
@@ -77,12 +77,12 @@ impl Calls {
     }
 }
 
-/// The figures of a mount.
+/// The stats of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountStats {
     /// The mount's process.
     pub pid: u32,
-    /// The time that the figures cover, in ms.
+    /// The time that the stats cover, in ms.
     pub elapsed_ms: u64,
     /// The kernel's calls, by their names in FUSE. Kinds without a call are left out.
     pub calls: BTreeMap<String, Calls>,
@@ -96,14 +96,14 @@ pub struct MountStats {
 }
 
 impl MountStats {
-    /// Reads the figures of the mount at a mount point.
+    /// Reads the stats of the mount at a mount point.
     pub fn read(mount_point: &Path) -> io::Result<Self> {
         let mut text = vec![0; XATTR_BYTES_MAX];
         let bytes = rustix::fs::getxattr(mount_point, XATTR, &mut text[..])?;
         Ok(serde_json::from_slice(&text[..bytes])?)
     }
 
-    /// The calls and requests after an earlier reading, and the memory of this one.
+    /// The calls and requests since the `earlier` sample. The memory sizes are those of `self`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let calls = self.calls.iter().map(|(name, calls)| {
@@ -141,17 +141,18 @@ impl Default for Meter {
 /// A call in progress.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Begun(Call, Instant);
+pub(crate) struct RunningCall(Call, Instant);
 
 impl Meter {
-    /// Counts a call. So a program that has its reply finds the call in the figures.
-    pub(crate) fn begin(&self, call: Call) -> Begun {
+    /// Counts a call at its start, so that a program that has its reply finds the call in the
+    /// stats.
+    pub(crate) fn begin(&self, call: Call) -> RunningCall {
         self.counters[call as usize].count.fetch_add(1, Relaxed);
-        Begun(call, Instant::now())
+        RunningCall(call, Instant::now())
     }
 
     /// Records the time of a call.
-    pub(crate) fn end(&self, Begun(call, at): Begun) {
+    pub(crate) fn end(&self, RunningCall(call, at): RunningCall) {
         let (counter, took) = (&self.counters[call as usize], at.elapsed());
         let bucket =
             BOUNDS_US.partition_point(|bound| u128::from(*bound) * 1_000 < took.as_nanos());
@@ -159,7 +160,7 @@ impl Meter {
         counter.buckets[bucket].fetch_add(1, Relaxed);
     }
 
-    /// The figures since the mount began.
+    /// The stats since the mount began.
     pub fn stats(&self, fs: &FileSystem) -> MountStats {
         let used = CALLS.iter().zip(&self.counters).filter(|(_, c)| c.count.load(Relaxed) > 0);
         let calls = used.map(|(call, counter)| {

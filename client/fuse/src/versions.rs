@@ -10,7 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Limit of recorded inodes. Beyond it all records are dropped, which costs a few cache misses.
 const FILES_MAX: usize = 100_000;
-/// Limit of recorded opens of one file. A read through an earlier one doesn't count.
+/// Limit of recorded opens of one file. Beyond it the oldest is dropped, and its reads are not
+/// noticed.
 const OPENS_MAX: usize = 16;
 
 /// Two equal keys mean the same bytes. Each commit, truncate and change by another tool changes the
@@ -23,11 +24,13 @@ fn key(a: &Attr) -> Key {
 
 #[derive(Default)]
 struct Entry {
-    told: Option<Key>,
+    /// The version of the attributes that the kernel got last.
+    sent_attrs: Option<Key>,
     /// The version of the kernel's cached pages; `None` if this client wrote to the file.
     pages: Option<Key>,
-    /// The version that they have when the old ones are gone, and the opens that drop those. The
-    /// kernel does that only after the reply, so another open must not keep them before.
+    /// The version that the pages will have once the old ones are gone, and the opens that make the
+    /// kernel drop the old ones. The kernel does that only after the reply to the open. Until then,
+    /// another open must not keep the pages.
     next_pages: Option<(Key, Vec<FileHandle>)>,
 }
 
@@ -60,7 +63,7 @@ impl Versions {
 
     /// Records the version of attributes that the kernel gets.
     pub(crate) fn record(&self, a: &Attr) {
-        self.with(a.inode, |e| e.told = Some(key(a)));
+        self.with(a.inode, |e| e.sent_attrs = Some(key(a)));
     }
 
     /// Records a write of this client. The kernel's pages then match no known version.
@@ -68,13 +71,13 @@ impl Versions {
         self.with(inode, |e| (e.pages, e.next_pages) = (None, None));
     }
 
-    /// Records an open, at which the file has the attributes `a`. Or a lock, without `file`: then
-    /// the caller drops the pages.
+    /// Records an open, at which the file has the attributes `a`. For a lock, `file` is `None`, and
+    /// the caller drops the pages itself.
     pub(crate) fn opened(&self, a: &Attr, file: Option<FileHandle>, write: bool) -> AtOpen {
         self.with(a.inode, |e| {
             let now = key(a);
             let keep_cache = e.pages == Some(now);
-            let attributes_old = e.told.is_some_and(|told| told != now);
+            let attributes_old = e.sent_attrs.is_some_and(|sent_attrs| sent_attrs != now);
             e.pages.take_if(|_| write || !keep_cache);
             e.next_pages.take_if(|(next, _)| write || *next != now);
             if !write && !keep_cache {

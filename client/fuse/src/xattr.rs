@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wish_at_a_time() {
+    fn create_and_replace_exclude_each_other() {
         assert_eq!(mode(0), Some(XattrMode::Any));
         assert_eq!(mode(libc::XATTR_CREATE), Some(XattrMode::Create));
         assert_eq!(mode(libc::XATTR_CREATE | libc::XATTR_REPLACE), None);

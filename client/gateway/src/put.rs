@@ -88,10 +88,9 @@ impl Tree {
                 true => folders.dir,
                 false => self.make_folders((path.split().0, path.of_bucket)).await?,
             };
-            let (place, owner) = ((dir.inode, name), owner_in(&dir, FileKind::File));
-            match self
-                .in_turn(self.fs.name_object(file.handle, place, owner, (replace, object)))
-                .await
+            let (mode, owner) = owner_in(&dir, FileKind::File);
+            let new = ebb_client::NewFile { mode, owner, replace };
+            match self.in_turn(self.fs.name_object(file.handle, dir.inode, name, new, object)).await
             {
                 // Another request has changed the object, or removed the folder.
                 Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}

@@ -168,8 +168,9 @@ impl Tree {
                 return Err(clash());
             }
             for name in &dirs[above.len()..] {
-                let owner = owner_in(&dir, FileKind::Directory);
-                dir = match self.in_turn(self.fs.imply(dir.inode, name.as_bytes(), owner)).await {
+                let (mode, owner) = owner_in(&dir, FileKind::Directory);
+                let implied = self.fs.imply(dir.inode, name.as_bytes(), mode, owner);
+                dir = match self.in_turn(implied).await {
                     Ok(made) => made,
                     Err(ClientError::Fs(FsError::Exists)) => continue 'again,
                     Err(e) if is_gone(&e) => continue 'again,

@@ -181,7 +181,7 @@ fn check_plain(attributes: &Attributes) -> Result<()> {
     }
 }
 
-/// An object's name is durable when its put returns.
+/// The options for each put. With `sync`, an object's name is durable when its put returns.
 const SYNC: Put = Put { if_absent: false, if_version: None, sync: true };
 
 #[async_trait]
@@ -198,7 +198,7 @@ impl ObjectStore for EbbtideStore {
             PutMode::Create => Put { if_absent: true, ..SYNC },
             PutMode::Update(version) => {
                 let version = version.e_tag.as_deref().map(str::parse).transpose();
-                // An etag of another kind is another version.
+                // An etag that is not one of ours can't match the file's version.
                 let source = "the version isn't one of this store";
                 let path = location.to_string();
                 let version = version.ok().flatten();
@@ -357,7 +357,7 @@ fn existing<T: Send + 'static>(
 #[derive(Debug)]
 struct Upload {
     location: Path,
-    /// `None` after its end.
+    /// `None` after the upload was completed or aborted.
     writer: Option<Arc<Writer>>,
     length: u64,
 }

@@ -1,8 +1,8 @@
 //! Work that starts on the calling thread, and continues as a task of the runtime.
 //!
-//! A FUSE thread is not a worker of the runtime. If it gave each request to the runtime at once, a
-//! worker would wake up only to wait for a reply. So the work is set aside until its first wake.
-//! That happens on the worker that has read the reply, and the work continues there.
+//! A FUSE thread is not a worker of the runtime. If that thread spawned a task for each request, a
+//! worker would wake up only to wait for a reply. So the work is parked until its first wake. The
+//! wake comes from the worker that has read the reply, and the work continues on that worker.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,42 +12,43 @@ use tokio::runtime::Handle;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-enum State {
+enum PollState {
     /// The calling thread is polling the work.
-    Beginning,
-    /// Woken during that poll.
+    Polling,
+    /// The work was woken during that poll.
     Woken,
     /// The work waits for a wake.
-    Aside(Work),
+    Parked(Work),
     /// The work is done, or has become a task of the runtime, which has its own wakers.
     Gone,
 }
 
-struct Begun {
+/// The waker for the first poll. It owns the work while that is parked.
+struct FirstPoll {
     runtime: Handle,
-    state: Mutex<State>,
+    state: Mutex<PollState>,
 }
 
-impl Begun {
+impl FirstPoll {
     /// Sets the next state, and returns the previous one.
-    fn change(&self, to: impl FnOnce(&State) -> State) -> State {
+    fn change(&self, to: impl FnOnce(&PollState) -> PollState) -> PollState {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let next = to(&state);
         std::mem::replace(&mut state, next)
     }
 }
 
-impl Wake for Begun {
+impl Wake for FirstPoll {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
         let was = self.change(|state| match state {
-            State::Beginning | State::Woken => State::Woken,
-            State::Aside(_) | State::Gone => State::Gone,
+            PollState::Polling | PollState::Woken => PollState::Woken,
+            PollState::Parked(_) | PollState::Gone => PollState::Gone,
         });
-        if let State::Aside(work) = was {
+        if let PollState::Parked(work) = was {
             // The first poll as a task replaces all earlier wakers.
             self.runtime.spawn(work);
         }
@@ -59,16 +60,17 @@ impl Wake for Begun {
 pub fn begin(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
     let mut work: Work = Box::pin(work);
-    let begun = Arc::new(Begun { runtime: runtime.clone(), state: Mutex::new(State::Beginning) });
+    let begun =
+        Arc::new(FirstPoll { runtime: runtime.clone(), state: Mutex::new(PollState::Polling) });
     let waker = Waker::from(Arc::clone(&begun));
     if let Poll::Ready(()) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
-        begun.change(|_| State::Gone);
+        begun.change(|_| PollState::Gone);
         return;
     }
     let mut work = Some(work);
     begun.change(|state| match state {
-        State::Beginning => work.take().map_or(State::Gone, State::Aside),
-        _ => State::Gone,
+        PollState::Polling => work.take().map_or(PollState::Gone, PollState::Parked),
+        _ => PollState::Gone,
     });
     if let Some(work) = work {
         runtime.spawn(work);
@@ -88,9 +90,9 @@ mod tests {
     fn a_future_that_need_not_wait_runs_at_once() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let done = Arc::new(AtomicUsize::new(0));
-        let told = Arc::clone(&done);
+        let counter = Arc::clone(&done);
         begin(runtime.handle(), async move {
-            told.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
         });
         assert_eq!(done.load(Ordering::Relaxed), 1);
     }
@@ -107,7 +109,7 @@ mod tests {
             .expect("a runtime");
         let (done, mut all) = mpsc::unbounded_channel();
         let (give, answers) = std::sync::mpsc::channel::<oneshot::Sender<u32>>();
-        let answering = std::thread::spawn(move || {
+        let responder = std::thread::spawn(move || {
             let mut rng = StdRng::seed_from_u64(7);
             for tx in answers {
                 for _ in 0..rng.random_range(0..300) {
@@ -144,6 +146,6 @@ mod tests {
             ended
         });
         assert_eq!(ended, REQUESTS);
-        answering.join().expect("no panic");
+        responder.join().expect("no panic");
     }
 }

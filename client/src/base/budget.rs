@@ -15,8 +15,8 @@ impl Budget {
         Self { limit, used: AtomicUsize::new(0), returned: Notify::new() }
     }
 
-    /// A request larger than the whole budget fits when nothing else is taken, so that no setting
-    /// can block a caller for ever.
+    /// Whether `bytes` more are within the limit. A request larger than the whole budget fits while
+    /// the budget is unused, so that no setting can block a caller for ever.
     fn fits(&self, used: usize, bytes: usize) -> bool {
         used == 0 || used.saturating_add(bytes) <= self.limit
     }
@@ -30,7 +30,7 @@ impl Budget {
             .is_ok()
     }
 
-    /// Takes bytes that are in memory already, whatever the limit is.
+    /// Takes `bytes` even if that exceeds the limit. For data that is in memory already.
     pub(crate) fn take(&self, bytes: usize) {
         self.used.fetch_add(bytes, Ordering::AcqRel);
     }
@@ -45,8 +45,8 @@ impl Budget {
         self.returned.notify_waiters();
     }
 
-    /// Returns when `bytes` are free. Calls `make_room` before each wait.
-    pub(crate) async fn wait_for(&self, bytes: usize, mut make_room: impl FnMut()) {
+    /// Returns when `bytes` are free, without taking them. Calls `free_some` before each wait.
+    pub(crate) async fn wait_for(&self, bytes: usize, mut free_some: impl FnMut()) {
         loop {
             let returned = self.returned.notified();
             tokio::pin!(returned);
@@ -54,7 +54,7 @@ impl Budget {
             if self.fits(self.used(), bytes) {
                 return;
             }
-            make_room();
+            free_some();
             returned.await;
         }
     }

@@ -16,7 +16,8 @@ pub(crate) const SPACE_PATIENCE: Duration = Duration::from_secs(30);
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read-ahead data older than this is fetched again.
 pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(2);
-/// For this long, attributes of files that this client writes come from its memory.
+/// While this client writes a file, it answers `stat` from its own attributes if they are younger
+/// than this.
 pub(crate) const ATTR_AGE_MAX: Duration = Duration::from_secs(1);
 /// Connections per core for writes and large reads. Small reads use one more.
 pub(crate) const LANES: u32 = 2;
@@ -42,18 +43,19 @@ pub struct Config {
     /// Timeout of a call, then it fails with EIO. It must cover a leader change and a node's
     /// restart.
     pub patience: Duration,
-    /// In a directory that only this client works in, creates, closes of small new files, removals
-    /// and changes of attributes return before they are durable (docs/PROTOCOL.md, R143). A mount
-    /// sets this.
+    /// Lets changes in a delegated directory return before they are durable: creates, closes of
+    /// small new files, removals and changes of attributes (docs/PROTOCOL.md, R143). A mount sets
+    /// this.
     pub queues_changes: bool,
-    /// If a leased file is opened again within this time, it is not compared with its S3 object
-    /// again.
+    /// An open compares a file with its S3 object, unless the file is leased and the last
+    /// comparison is younger than this.
     pub compare_age_max: Duration,
     /// Whether the bytes of small files stay in memory after their close, while their leases last.
     /// A mount leaves that to the kernel.
     pub keeps_small_files: bool,
-    /// Whether [`crate::Cluster::close_all`] ends this client. Its list has a lock, which a forked
-    /// child could find held for ever.
+    /// Whether the client is in the process-wide list that [`crate::Cluster::close_all`] closes. A
+    /// program that forks should turn this off: the child could inherit the list's lock while it is
+    /// held.
     pub is_listed: bool,
 }
 

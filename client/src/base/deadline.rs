@@ -4,8 +4,8 @@ use crate::Result;
 use crate::base::error::ClientError;
 use ebb_rpc::awake::Instant;
 
-/// Waits for a lock whose owners may be waiting for servers, until `deadline`.
-pub(crate) async fn turn<T>(
+/// Locks a mutex, or fails at `deadline`. For mutexes that are held while a server is awaited.
+pub(crate) async fn lock_until<T>(
     lock: &tokio::sync::Mutex<T>,
     deadline: Instant,
 ) -> Result<tokio::sync::MutexGuard<'_, T>> {

@@ -66,11 +66,11 @@ pub enum ClientError {
     /// Larger than the largest possible file.
     #[error("file too large")]
     TooLarge,
-    /// An earlier process of this client had writes that it could not hand over.
+    /// An earlier server of this mount has died with writes that it could not hand over.
     #[error("unsynced writes were lost with an earlier process of this mount")]
     UnsyncedLost,
-    /// Changes whose calls had returned could not be made durable. No later change may exist
-    /// without them.
+    /// Queued changes could not be made durable, although their calls had returned. Later changes
+    /// fail, because they may depend on the lost ones.
     #[error("earlier changes may be lost, so later ones fail (a library must connect again): {0}")]
     ChangesLost(String),
     /// A signal ended a wait. The call has had no effect.
@@ -104,7 +104,8 @@ impl ClientError {
         }
     }
 
-    /// Adds the request's id to errors for the operator. The servers' logs have the same id.
+    /// Adds the request's id to the errors that an operator may have to trace. The servers' logs
+    /// have the same id.
     pub(crate) fn of_request(self, id: RequestId) -> Self {
         let named = |why: String| format!("{why} (request {id})");
         match self {
@@ -119,8 +120,8 @@ impl ClientError {
         }
     }
 
-    /// Whether the cluster doesn't let this client in: its key, token or version is wrong. A retry
-    /// helps only after a person or a program has changed that.
+    /// Whether the cluster refuses this client, because its key, token or wire version is wrong. A
+    /// retry helps only after that was corrected.
     pub fn is_shut_out(&self) -> bool {
         matches!(self, Self::WrongKey(_) | Self::WireVersion(_) | Self::Fs(FsError::Denied(_)))
     }

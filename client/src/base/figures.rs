@@ -1,6 +1,7 @@
 //! Counts a client's requests to the leader and to the data nodes, for `ebb stats`.
 //!
-//! Each attempt counts. Requests that only keep the session, its leases and the map alive don't.
+//! Each attempt counts. Requests that only renew the session and its leases, or fetch the cluster
+//! map, are not counted.
 
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,11 +10,11 @@ use std::time::Instant;
 /// Requests of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requests {
-    /// Their number.
+    /// The number of requests.
     pub count: u64,
     /// The time until their replies, summed, in µs.
     pub total_us: u64,
-    /// File data that they carried.
+    /// Bytes of file data that the requests carried.
     pub bytes: u64,
 }
 
@@ -27,25 +28,26 @@ impl Requests {
     }
 }
 
-/// The requests of a client since it connected, and its buffers now.
+/// A client's stats: its requests since it connected, and the current size of its buffers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
-    /// Questions to the leader.
+    /// Queries sent to the leader.
     pub leader_queries: Requests,
     /// Changes sent to the leader.
     pub leader_changes: Requests,
-    /// Reads sent to data nodes. Those of small files that leave together count as one.
+    /// Reads sent to data nodes. Prefetches of small files that are sent together count as one
+    /// read.
     pub node_reads: Requests,
     /// Writes sent to data nodes.
     pub node_writes: Requests,
-    /// Those of the reads for which the node had to fetch data: from S3, or from the node that had
-    /// it before a resize.
+    /// Reads that missed the node's cache. The node fetched the data from S3, or from the node that
+    /// had it before a resize.
     pub s3_reads: Requests,
-    /// Waits for S3 to have a file of a write-through directory.
+    /// Waits for the flush of a write-through file to S3.
     pub s3_stores: Requests,
     /// Look-ups that the cache of names and attributes answered.
     pub metadata_hits: u64,
-    /// Look-ups that it didn't answer.
+    /// Look-ups that missed that cache.
     pub metadata_misses: u64,
     /// Leases and delegations that the leader has recalled, because a call waited for them.
     #[serde(default)]
@@ -55,7 +57,7 @@ pub struct Figures {
     /// Batches with changes whose calls have returned, and which the leader has not confirmed.
     #[serde(default)]
     pub queued_batches: u64,
-    /// Such changes were lost, so changes and syncs fail.
+    /// Whether queued changes were lost, so that later changes and syncs fail.
     #[serde(default)]
     pub has_lost_changes: bool,
     /// Bytes that were read ahead.
@@ -63,7 +65,7 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// The requests after an earlier reading, and the buffers of this one.
+    /// The requests since the `earlier` sample. The buffer sizes are those of `self`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self {
@@ -93,6 +95,7 @@ impl Figures {
     }
 }
 
+/// The atomic counters behind one [`Requests`].
 #[derive(Debug, Default)]
 pub(crate) struct Counter {
     count: AtomicU64,

@@ -1,4 +1,9 @@
-//! Errors, limits, counters, and helpers for tasks.
+//! Errors, limits, counters, and small tools for tasks.
+//!
+//! A call gets its timeout from `config.rs`. On a FUSE thread, `begin.rs` polls the call once
+//! before it becomes a task. The call takes buffer space from a `budget.rs`, and waits for locks no
+//! longer than `deadline.rs` allows. Each request that it sends is counted in `stats.rs`. If the
+//! call fails, `error.rs` says why, and with which errno.
 
 pub(crate) mod begin;
 pub(crate) mod budget;

@@ -7,14 +7,15 @@ use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::open::file::FileHandle;
 use crate::open::inode::OpenInode;
-use crate::open::readahead::{Detector, Pattern};
+use crate::open::readahead::{Pattern, PatternDetector};
 use crate::open::transfer;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::{Arc, PoisonError, Weak};
 
-/// Requests in flight for one range. A node's core works on eight of all clients at a time.
+/// Requests in flight for one range. A node's core runs eight prefetches at a time, for all clients
+/// together.
 const AT_ONCE: usize = 8;
 
 /// How a file will be read.
@@ -53,7 +54,7 @@ impl FileSystem {
         let file = self.file(handle)?;
         let reads = |pattern| {
             let mut detector = file.detector.lock().unwrap_or_else(PoisonError::into_inner);
-            *detector = Detector::of(pattern);
+            *detector = PatternDetector::of(pattern);
         };
         match advice {
             Advice::Normal => reads(Pattern::Unknown),
@@ -61,7 +62,7 @@ impl FileSystem {
             Advice::Random => reads(Pattern::Random),
             Advice::Exactly => {
                 let is_whole = range.start == 0 && range.end >= file.inode.state().size();
-                reads(Pattern::Own(is_whole));
+                reads(Pattern::CallerReadsAhead { to_end: is_whole });
             }
             Advice::WillNeed => will_need(&file.inode, range),
             Advice::DontNeed => {
@@ -88,7 +89,7 @@ impl std::fmt::Debug for Reader {
 impl Reader {
     /// Reads a range; less only at the end of the file.
     pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
-        let detector = Detector::of(Pattern::Own(false)).into();
+        let detector = PatternDetector::of(Pattern::CallerReadsAhead { to_end: false }).into();
         self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await
     }
 

@@ -24,12 +24,12 @@ impl FileSystem {
                 return Ok(appended.offset);
             }
             file.inode.claim_end().await?;
-            if file.inode.state().barrier {
+            if file.inode.state().is_truncating {
                 changed.await;
             } else {
-                // Waits until there is room. Another write may take it before the next attempt.
-                file.inode.take_room(data.len()).await?;
-                file.inode.give_room(data.len());
+                // Waits for buffer space. Another write may take it before the next attempt.
+                file.inode.reserve_buffer(data.len()).await?;
+                file.inode.release_buffer(data.len());
             }
         }
     }

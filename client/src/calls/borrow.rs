@@ -1,11 +1,11 @@
-//! Opens files without a handle in the metadata plane's log ([`crate::open::lent`]), and mostly
-//! without a request (docs/PROTOCOL.md, R59).
+//! Opens files for reading under a lease ([`crate::open::lent`]). Such an open needs no entry in
+//! the metadata plane's log, and mostly no request (docs/PROTOCOL.md, R59).
 
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::known::contents::Content;
-use crate::known::leased::{Loan, Opening};
+use crate::known::leased::{OpenLease, Opening};
 use crate::open::ahead::read_ahead;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
@@ -17,19 +17,21 @@ use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// After so many opens without a read, no bytes are read ahead: the kernel may have them.
+/// After so many opens without a read, small files are not prefetched any more. The kernel probably
+/// has their pages.
 const UNREAD_MAX: u32 = 4;
 
 impl FileSystem {
-    /// Opens a file without an entry in the log. `None`: the file needs a handle.
-    pub(crate) async fn borrow_file(&self, inode: InodeId) -> Result<Option<OpenedFile>> {
+    /// Opens a file under a lease. `None`: the file needs a handle.
+    pub(crate) async fn open_under_lease(&self, inode: InodeId) -> Result<Option<OpenedFile>> {
         let cluster = &self.shared.cluster;
         let (session, epoch) = cluster.session.current();
-        // The grant must have the body, and the open may find another object.
+        // From now on the leader answers for this file, not the delegation: the grant must have the
+        // file's inline data, and the open may find another object.
         cluster.queue().core.forget(inode);
         let unread = self.shared.unread_opens.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster.leased.open(inode, cluster.config.compare_age_max) {
-            Opening::Offered(borrowed) => return Ok(self.enter_lent(*borrowed)),
+            Opening::Cached(leased_open) => return Ok(self.register_leased(*leased_open)),
             Opening::Fetch(ticket, ahead) => (ticket, ahead),
             Opening::NoLease => return Ok(None),
         };
@@ -38,17 +40,17 @@ impl FileSystem {
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => return Ok(None),
             Err(e) => return Err(e),
         };
-        let borrowed = cluster.leased.store_fetched(ticket, &mut fetched);
+        let leased_open = cluster.leased.store_fetched(ticket, &mut fetched);
         if !fetched.ahead.is_empty() && unread < UNREAD_MAX {
-            fetched.ahead.splice(..0, borrowed.iter().map(|own| own.file.clone()));
+            fetched.ahead.splice(..0, leased_open.iter().map(|own| own.file.clone()));
             read_ahead(&self.shared, &fetched.ahead, epoch);
         }
-        Ok(borrowed.and_then(|borrowed| self.enter_lent(borrowed)))
+        Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
     }
 
-    /// Looks a name up and opens its file, with one request. `None`: the cache has the name now, or
-    /// can't have it.
-    pub(crate) async fn borrow_name(
+    /// Looks a name up and opens its file under a lease, with one request. `None`: the caller must
+    /// look the name up and open the file in the usual way. The name may be cached by now.
+    pub(crate) async fn open_name_under_lease(
         &self,
         dir: InodeId,
         name: &[u8],
@@ -56,41 +58,44 @@ impl FileSystem {
         let cluster = &self.shared.cluster;
         let (session, _) = cluster.session.current();
         let query = Query::FetchName { parent: dir, name: name.to_vec() };
-        let is_known = cluster.made_up_path(dir).is_some() || cluster.known(&query).is_some();
+        let is_known =
+            cluster.synthetic_path(dir).is_some() || cluster.cached_reply(&query).is_some();
         if is_known {
             return Ok(None);
         }
-        let asked = cluster.leased.asks();
+        let asked = cluster.leased.begin_query();
         match cluster.query_as(session, query.clone()).await? {
             QueryReply::Fetched(Some(mut fetched)) => {
-                let borrowed = cluster.leased.store_named(asked, (dir, name), &mut fetched);
-                Ok(borrowed.and_then(|borrowed| self.enter_lent(borrowed)))
+                let leased_open = cluster.leased.store_named(asked, dir, name, &mut fetched);
+                Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
             }
             reply => cluster.leased.store(asked, &query, reply).map(|_| None),
         }
     }
 
-    /// All bytes of a file, if the cache has them. An open file may have writes on top.
+    /// All bytes of a file, if the cache has them. `None` for an open file, which may have newer
+    /// writes.
     pub(crate) fn cached_bytes(&self, inode: InodeId) -> Option<Bytes> {
         let (cluster, is_open) = (&self.shared.cluster, self.shared.inode(inode).is_some());
-        let bytes =
-            (!is_open).then(|| cluster.leased.whole(inode, cluster.config.compare_age_max))??;
+        let bytes = (!is_open)
+            .then(|| cluster.leased.small_file_bytes(inode, cluster.config.compare_age_max))??;
         self.shared.unread_opens.store(0, Relaxed);
         Some(bytes)
     }
 
-    /// Makes a local file for a loan. `None`: the loan was recalled, or there is a new leader.
-    fn enter_lent(&self, Borrowed { file, lease, ticket }: Borrowed) -> Option<OpenedFile> {
+    /// Registers an open file for an open lease. `None`: the lease was recalled, or there is a new
+    /// leader.
+    fn register_leased(&self, Borrowed { file, lease, ticket }: Borrowed) -> Option<OpenedFile> {
         let (cluster, id) = (&self.shared.cluster, file.attr.inode);
         let (session, epoch) = cluster.session.current();
         let grant = GrantState::new(file.grant, epoch).ok().filter(|g| g.grant.session == session);
         let Some(grant) = grant else {
-            cluster.leased.end_loan(id);
+            cluster.leased.end_open_lease(id);
             return None;
         };
         let content = match grant.grant.whole_body() {
-            Some(body) => {
-                let content = Content::of_body(&file.attr, body);
+            Some(data) => {
+                let content = Content::of_inline_data(&file.attr, data);
                 if cluster.config.keeps_small_files {
                     cluster.leased.contents.keep(&content);
                 }
@@ -102,17 +107,21 @@ impl FileSystem {
         let inode = self.attach(&file.attr, file.attr.lineage);
         {
             let mut state = inode.state();
-            state.see(&file.attr);
+            state.update_attr(&file.attr);
             state.content = content;
             if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
                 state.grant = Some(Arc::new(grant));
             }
         }
-        let loan = Loan { lease, ticket };
-        let (handle, attr) =
-            self.enter(self.shared.new_file(false), Arc::clone(&inode), Hold::Loan(loan));
-        // First the file is entered, so that a recall finds it, then the loan is checked.
-        if cluster.session.current().1 == epoch && cluster.leased.may_use(&loan, id) {
+        let open_lease = OpenLease { lease, ticket };
+        let (handle, attr) = self.register_file(
+            self.shared.new_file(false),
+            Arc::clone(&inode),
+            Hold::Lease(open_lease),
+        );
+        // The lease is checked only after the file is registered, so that a later recall finds the
+        // file.
+        if cluster.session.current().1 == epoch && cluster.leased.may_use(&open_lease, id) {
             return Some(OpenedFile { handle, attr, created: false });
         }
         let file = self.shared.files().remove(&handle.0);

@@ -1,14 +1,14 @@
 //! Open files: create, open, read, write, flush, fsync, release.
 
 use crate::Result;
-use crate::base::deadline::turn;
+use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::journal::call::{SystemCall, begin_effect, unless_given_up};
+use crate::journal::call::{SystemCall, begin_effect, unless_aborted};
 use crate::journal::saved::{Record, SavedFile};
 use crate::open::append::Claim;
 use crate::open::file::{FileHandle, OpenFile, OpenFlags, OpenedFile, Owner};
-use crate::open::inode::{Hold, OpenInode, Remote};
+use crate::open::inode::{Hold, OpenInode, SessionHandle};
 use crate::open::writer::Unsent;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -33,10 +33,10 @@ impl FileSystem {
         owner: Owner,
         flags: OpenFlags,
     ) -> Result<OpenedFile> {
-        let mut file = match self.opened_earlier() {
+        let mut file = match self.replayed_open() {
             Some(file) => file,
             None if flags.write
-                && let Some(file) = self.queue_create((parent, name), (mode, owner)).await? =>
+                && let Some(file) = self.queue_create(parent, name, mode, owner).await? =>
             {
                 return Ok(file);
             }
@@ -44,9 +44,10 @@ impl FileSystem {
                 self.save_file(Box::pin(self.create_named(parent, name, mode, owner, flags)).await?)
             }
         };
-        // The close of a handle for reading doesn't store a new write-through file.
+        // A new write-through file is flushed here if it is opened for reading, because the close
+        // of such a handle doesn't flush.
         if !flags.write
-            && let Err(e) = self.file(file.handle)?.inode.store_through().await
+            && let Err(e) = self.file(file.handle)?.inode.flush_if_write_through().await
         {
             let _ = self.release(file.handle).await;
             return Err(e);
@@ -85,7 +86,8 @@ impl FileSystem {
             exclusive: flags.exclusive,
             open: OpenMode { write: flags.write, truncate: false },
         };
-        self.opened(self.shared.cluster.mutate(op, None).await?, flags)
+        let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
+        self.opened(reply, epoch, flags)
     }
 
     /// Writes the record of an opened file to the journal.
@@ -108,13 +110,13 @@ impl FileSystem {
     }
 
     /// The file that an earlier process has opened for the current system call.
-    pub(crate) fn opened_earlier(&self) -> Option<OpenedFile> {
-        let (id, created) = SystemCall::current()?.earlier(|earlier| earlier.file.take())?;
+    pub(crate) fn replayed_open(&self) -> Option<OpenedFile> {
+        let (id, created) = SystemCall::current()?.prior_effects(|earlier| earlier.file.take())?;
         let attr = self.file(FileHandle(id)).ok()?.inode.state().effective();
         Some(OpenedFile { handle: FileHandle(id), attr, created })
     }
 
-    /// Opens an existing file. Its attributes are new (close-to-open).
+    /// Opens an existing file. The returned attributes are current (close-to-open consistency).
     pub async fn open(&self, inode: InodeId, flags: OpenFlags) -> Result<OpenedFile> {
         self.open_at(inode, flags, false).await
     }
@@ -126,11 +128,12 @@ impl FileSystem {
     }
 
     async fn open_at(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
-        match self.opened_earlier() {
+        match self.replayed_open() {
             Some(file) => Ok(file),
             None => {
                 let file = self.open_now(inode, flags, append).await?;
-                // No kernel would close a file that the mount has opened for itself.
+                // A file that the mount opens for itself gets no record, because the kernel would
+                // never close it at the next server.
                 Ok(if SystemCall::current().is_some() { self.save_file(file) } else { file })
             }
         }
@@ -140,16 +143,16 @@ impl FileSystem {
         let reads = !flags.write && !flags.truncate;
         let OpenFlags { write, truncate, exclusive: _ } = flags;
         // An earlier close may still be returning the claim to the end.
-        let ending = append.then(|| self.shared.ending(inode));
+        let ending = append.then(|| self.shared.end_claim_lock(inode));
         let ending = match &ending {
-            Some(ending) => Some(turn(ending, self.shared.cluster.deadline()).await?),
+            Some(ending) => Some(lock_until(ending, self.shared.cluster.deadline()).await?),
             None => None,
         };
         let op = match ending {
             Some(_) => Op::Append { inode, handle: None },
             None => Op::Open { inode, open: OpenMode { write, truncate } },
         };
-        if reads && let Some(file) = self.borrow_file(inode).await? {
+        if reads && let Some(file) = self.open_under_lease(inode).await? {
             return Ok(file);
         }
         let known = self.shared.inode(inode).filter(|_| flags.truncate);
@@ -161,35 +164,43 @@ impl FileSystem {
                 }
                 _ => None,
             };
-            let file = self.opened((reply, epoch), flags)?;
+            let file = self.opened(reply, epoch, flags)?;
             if let Some(inode) = self.shared.inode(inode) {
                 let mut state = inode.state();
-                state.end = claim.or(state.end.take());
+                state.end_claim = claim.or(state.end_claim.take());
             }
             return Ok(file);
         };
         // O_TRUNC of a file that this client writes: its earlier writes are sent first.
-        known.raise_barrier().await;
+        known.block_writes().await;
         known.drain().await;
         let result = self.shared.cluster.mutate(op, None).await;
-        let result = result.and_then(|reply| {
-            if let (OpReply::Opened(opened), _) = &reply {
-                known.cut(&opened.attr);
+        let result = result.and_then(|(reply, epoch)| {
+            if let OpReply::Opened(opened) = &reply {
+                known.note_truncate(&opened.attr);
             }
-            self.opened(reply, flags)
+            self.opened(reply, epoch, flags)
         });
-        known.lift_barrier();
+        known.unblock_writes();
         result
     }
 
-    pub(crate) fn opened(&self, reply: (OpReply, u64), flags: OpenFlags) -> Result<OpenedFile> {
-        self.opened_as(self.shared.new_file(flags.write), reply)
+    /// Registers an open file for the reply to an open or a create in the session of `epoch`.
+    pub(crate) fn opened(
+        &self,
+        reply: OpReply,
+        epoch: u64,
+        flags: OpenFlags,
+    ) -> Result<OpenedFile> {
+        self.opened_as(self.shared.new_file(flags.write), reply, epoch)
     }
 
+    /// Like [`Self::opened`], under a given handle.
     pub(crate) fn opened_as(
         &self,
         file: FileHandle,
-        (reply, epoch): (OpReply, u64),
+        reply: OpReply,
+        epoch: u64,
     ) -> Result<OpenedFile> {
         let OpReply::Opened(opened) = reply else {
             return Err(ClientError::Metadata("no handle in the reply".into()));
@@ -197,15 +208,15 @@ impl FileSystem {
         let inode = self.attach(&opened.attr, opened.lineage);
         // If the handle can't be installed (a malformed grant), it ends with the session.
         inode.install(&opened, epoch).inspect_err(|_| self.detach(&inode))?;
-        // For a handle that only reads, the close commits nothing.
-        inode.state().fresh |= opened.created && file.writes();
-        let remote = Remote { handle: opened.handle, epoch, write: file.writes() };
-        let (handle, attr) = self.enter(file, inode, Hold::Handle(remote));
+        // Only a writer's close commits, so only a writer may defer attribute changes.
+        inode.state().is_new |= opened.created && file.writes();
+        let remote = SessionHandle { handle: opened.handle, epoch, write: file.writes() };
+        let (handle, attr) = self.register_file(file, inode, Hold::Handle(remote));
         Ok(OpenedFile { handle, attr, created: opened.created })
     }
 
-    /// Makes a local file for a handle or a loan.
-    pub(crate) fn enter(
+    /// Adds an open file to the tables. Returns its handle and its attributes.
+    pub(crate) fn register_file(
         &self,
         file: FileHandle,
         inode: Arc<OpenInode>,
@@ -229,7 +240,7 @@ impl FileSystem {
         (FileHandle(id), attr)
     }
 
-    /// The open inode of this lineage. Creates it if there is none.
+    /// The open inode of this lineage, with one more open counted. Creates it if there is none.
     pub(crate) fn attach(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
         let mut inodes = self.shared.inodes();
         let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
@@ -240,12 +251,12 @@ impl FileSystem {
             Some(inode) => Arc::clone(inode),
             None => {
                 let number = self.shared.new_number();
-                let fresh = OpenInode::new(Arc::clone(&self.shared), attr.clone(), lineage, number);
-                let fresh = Arc::new(fresh);
-                if let Some(old) = inodes.insert(attr.inode, Arc::clone(&fresh)) {
+                let new = OpenInode::new(Arc::clone(&self.shared), attr.clone(), lineage, number);
+                let new = Arc::new(new);
+                if let Some(old) = inodes.insert(attr.inode, Arc::clone(&new)) {
                     old.mark_stale();
                 }
-                fresh
+                new
             }
         };
         let mut state = inode.state();
@@ -259,6 +270,7 @@ impl FileSystem {
         inode
     }
 
+    /// Undoes an [`Self::attach`]. After the last open, the inode leaves the table.
     pub(crate) fn detach(&self, inode: &Arc<OpenInode>) {
         let mut inodes = self.shared.inodes();
         let mut state = inode.state();
@@ -273,7 +285,7 @@ impl FileSystem {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
         let file = self.file(handle)?;
-        unless_given_up(file.inode.read(&file.detector, offset, len)).await
+        unless_aborted(file.inode.read(&file.detector, offset, len)).await
     }
 
     /// The open file, if it is open for writing and has no unreported failed write.
@@ -310,7 +322,8 @@ impl FileSystem {
         Ok(without_privileges(mode) != mode)
     }
 
-    /// Removes these bits from a file with these attributes. Returns the new attributes.
+    /// Removes the set-user-ID and set-group-ID bits from the file of `attr`. Returns the new
+    /// attributes.
     pub async fn end_privileges(&self, attr: Attr) -> Result<Attr> {
         let mode = without_privileges(attr.mode);
         if mode == attr.mode {
@@ -324,10 +337,10 @@ impl FileSystem {
     /// descriptors, mmap).
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        if !file.write || file.inode.queue_body(false).await.unwrap_or(false) {
+        if !file.write || file.inode.queue_inline_data(false).await.unwrap_or(false) {
             return Ok(());
         }
-        let committed = Self::settle(&file).await;
+        let committed = Self::sync_file(&file).await;
         file.peek_failure()?;
         committed
     }
@@ -335,24 +348,25 @@ impl FileSystem {
     /// Waits until everything written through any handle of the file is durable and committed.
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        file.inode.queue_body(false).await?;
-        file.inode.sync_body().await?;
-        let mut committed = Self::settle(&file).await;
-        if committed.is_ok() && file.inode.state().body_batch.is_some() {
-            // The close of another descriptor may have queued the body meanwhile.
-            committed = file.inode.sync_body().await;
+        file.inode.queue_inline_data(false).await?;
+        file.inode.sync_inline_data().await?;
+        let mut committed = Self::sync_file(&file).await;
+        if committed.is_ok() && file.inode.state().inline_batch.is_some() {
+            // The close of another descriptor may have queued the inline data meanwhile.
+            committed = file.inode.sync_inline_data().await;
         }
-        // The caller of an interrupted fsync would never see the failure.
+        // An interrupted fsync must not take the failure, because its caller would never see it.
         if file.peek_failure().is_err() {
             begin_effect()?;
             file.take_failure()?;
         }
         committed?;
-        // `sync FILE` opens the file for reading, and the reply to such an open doesn't say this.
+        // `sync FILE` opens the file for reading. The reply to such an open doesn't say whether the
+        // file is write-through.
         let must_ask = !file.write && !file.inode.state().is_through;
         if must_ask && self.is_through(file.inode.id).await? {
             file.inode.state().is_through = true;
-            file.inode.store_through().await?;
+            file.inode.flush_if_write_through().await?;
         }
         Ok(())
     }
@@ -365,10 +379,12 @@ impl FileSystem {
         file.take_failure()
     }
 
+    /// Sends and commits all writes. For a write-through file, also waits for the flush to S3.
     #[boxed]
-    async fn settle(file: &OpenFile) -> Result<()> {
+    async fn sync_file(file: &OpenFile) -> Result<()> {
         file.inode.drain().await;
-        // Committed data of a job may be given up (R91), so an earlier commit proves nothing.
+        // Even committed data of a job may be lost with its node (R91). So if there is nothing to
+        // commit, a query checks that the file still exists.
         let must_ask = {
             let state = file.inode.state();
             state.known().in_job && !state.uncommitted()
@@ -377,9 +393,10 @@ impl FileSystem {
         if must_ask {
             file.inode.shared.cluster.query(Query::GetAttr(file.inode.id)).await?;
         }
-        // A file with a failed write must not replace a good object sooner than usual.
+        // After a failed write the file is not flushed early, because it would replace a good
+        // object.
         file.peek_failure()?;
-        file.inode.store_through().await
+        file.inode.flush_if_write_through().await
     }
 
     /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.
@@ -387,21 +404,22 @@ impl FileSystem {
     pub async fn release(&self, handle: FileHandle) -> Result<()> {
         let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
-        if !inode.queue_body(true).await.unwrap_or(false) && inode.state().may_get_body() {
-            // The open tells the metadata plane that no body follows, so that the file is flushed.
+        if !inode.queue_inline_data(true).await.unwrap_or(false) && inode.state().can_inline() {
+            // Getting a handle tells the metadata plane that no inline data follows, so that it
+            // flushes the file.
             let _ = inode.take_handles(self.shared.cluster.deadline()).await;
         }
         inode.drain().await;
-        if inode.state().end.is_some()
+        if inode.state().end_claim.is_some()
             && let Err(e) = inode.return_end().await
         {
             tracing::debug!(inode = inode.id.0, error = %e, "the claim to the file's end ends with the handle");
         }
-        let must_store = file.write && {
+        let must_flush = file.write && {
             let state = inode.state();
-            state.is_through && state.store_asked != Some(state.changes)
+            state.is_through && state.flush_requested_at != Some(state.changes)
         };
-        let stored = if must_store { Self::settle(&file).await } else { Ok(()) };
+        let stored = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());
         if self.shared.locks.has_file(inode.id, file.id) {
             // The next owner of the lock must see what was written under it.
@@ -409,7 +427,7 @@ impl FileSystem {
             self.release_locks(&file).await;
         }
         let result = match committed {
-            Ok(()) => self.release_remote(&file).await,
+            Ok(()) => self.release_handle(&file).await,
             Err(e) => Err(e),
         };
         self.shared.drop_hold(&file);
@@ -426,23 +444,24 @@ impl FileSystem {
         result.and(stored)
     }
 
-    /// Sends the commit that is still due, and ends a local file's handle.
-    async fn release_remote(&self, file: &OpenFile) -> Result<()> {
+    /// Sends the commit that is still due, and releases the file's handle at the metadata plane.
+    async fn release_handle(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.shared.cluster.deadline());
-        if matches!(inode.state().holds.get(&file.id), Some(Hold::Loan(_))) {
-            // A loan is only for reading, so there is nothing to commit.
+        if matches!(inode.state().holds.get(&file.id), Some(Hold::Lease(_))) {
+            // An open lease is only for reading, so there is nothing to commit.
             return Ok(());
         }
-        let _one = turn(&inode.committing, deadline).await?;
+        let _guard = lock_until(&inode.committing, deadline).await?;
         let hold = loop {
             inode.commit_locked(deadline).await?;
-            // After the last close no attribute change may wait: no commit would include it.
+            // Commits until no deferred attribute change is left. After the last close no commit
+            // would include it.
             let mut state = inode.state();
             if state.stale || state.set == SetAttr::default() {
                 break state.holds.remove(&file.id);
             }
         };
-        hold.into_iter().for_each(|hold| self.shared.let_go(inode.id, hold));
+        hold.into_iter().for_each(|hold| self.shared.release_hold(inode.id, hold));
         Ok(())
     }
 
@@ -466,7 +485,7 @@ impl FileSystem {
         let extend = Op::Extend { inode: file.inode.id, size: end };
         let _own = file.inode.own_extension(end);
         if let (OpReply::Attr(attr), _) = self.shared.cluster.mutate(extend, None).await? {
-            file.inode.state().see(&attr);
+            file.inode.state().update_attr(&attr);
         }
         Ok(())
     }

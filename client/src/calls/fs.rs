@@ -75,7 +75,9 @@ impl FileSystem {
             return Err(FsError::NameTooLong.into());
         }
         cluster
-            .wish(|core, now| core.holds(parent).then(|| core.before_look(parent, now))?)
+            .request_delegation(|core, now| {
+                core.holds(parent).then(|| core.before_look(parent, now))?
+            })
             .await?;
         let query =
             Query::Lookup { parent, name: name.to_vec(), ahead: cluster.leased.entries_ahead() };
@@ -88,12 +90,12 @@ impl FileSystem {
             let own = {
                 let state = open.state();
                 let seen = state.attr_at;
-                let rides = state.may_ride()
+                let is_own_current = state.can_defer_attrs()
                     && !state.attr_is_old
                     && seen.elapsed() < ATTR_AGE_MAX
-                    && self.shared.names_stayed_since(seen);
+                    && self.shared.no_name_removed_since(seen);
                 // While this client writes the file, its own attributes are the right ones.
-                rides.then(|| state.effective())
+                is_own_current.then(|| state.effective())
             };
             if let Some(own) = own {
                 return Ok(own);
@@ -102,36 +104,39 @@ impl FileSystem {
         self.shared.getattr(inode).await
     }
 
-    /// How long these attributes surely stay valid. `None` if they are not leased, or if
-    /// other clients may change a file that this one has open. If they become invalid earlier,
+    /// How long these attributes are certain to stay valid. `None` if they are not leased, or if
+    /// the file is open here and other clients may change it. If they become invalid earlier,
     /// [`Self::on_forget`] reports it.
     pub fn lease_on(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.shared.cluster, attr.inode);
-        if cluster.made_up_path(inode).is_some() {
+        if cluster.synthetic_path(inode).is_some() {
             Some(crate::connection::above::AGE_MAX)
         } else if self.shared.inode(inode).is_some() {
-            cluster.lend(inode, |core, _| core.awaits_body(inode))
+            cluster.kernel_ttl(inode, |core, _| core.awaits_body(inode))
         } else {
-            let held = || cluster.lend(inode, |core, now| core.attr(inode, now) == Some(attr));
+            let held =
+                || cluster.kernel_ttl(inode, |core, now| core.attr(inode, now) == Some(attr));
             cluster.leased.lease_on(attr).or_else(held)
         }
     }
 
-    /// How long a name in a directory surely stays valid, if it belongs to that inode.
+    /// How long a name in a directory is certain to stay valid. `None` if the name is not leased,
+    /// or doesn't belong to `inode`.
     pub fn lease_on_name(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
-        match self.shared.cluster.made_up_path(dir) {
+        match self.shared.cluster.synthetic_path(dir) {
             Some(path) => (path != JOBS_PATH).then_some(crate::connection::above::AGE_MAX),
-            None => self.shared.cluster.leased.lease_on_name((dir, name), inode).or_else(|| {
+            None => self.shared.cluster.leased.lease_on_name(dir, name, inode).or_else(|| {
                 self.shared
                     .cluster
-                    .lend(dir, |core, now| core.entry(dir, name, now) == Some(Some(inode)))
+                    .kernel_ttl(dir, |core, now| core.entry(dir, name, now) == Some(Some(inode)))
             }),
         }
     }
 
-    /// Sets a function that is called with inodes whose lease ends ([`Self::lease_on`]), before any
-    /// client learns of the change. After it returns, their attributes must not be used. It returns
-    /// until when names in them may be used. It must not call this file system.
+    /// Adds a callback for inodes whose lease ends ([`Self::lease_on`]). It is called before any
+    /// client learns of the change. When it returns, the inodes' attributes must no longer be in
+    /// use. Its result is the time until which names in these inodes may still be used. The
+    /// callback must not call this file system.
     pub fn on_forget(&self, forget: crate::known::leased::Forget) {
         self.shared.cluster.leased.on_forget(forget);
     }
@@ -142,7 +147,7 @@ impl FileSystem {
         self.shared.add_byte_cache(drop_bytes);
     }
 
-    /// Whether these attributes are of an object that has replaced that of an open file.
+    /// Whether `attr` belongs to a newer object than the one that `handle` has open.
     pub fn is_replaced(&self, handle: FileHandle, attr: &Attr) -> bool {
         self.file(handle).is_ok_and(|file| file.inode.state().is_replaced_by(attr))
     }
@@ -170,15 +175,15 @@ impl FileSystem {
                 open.truncate(set).await?;
                 return Ok(open.state().effective());
             }
-            if open.ride(set) {
+            if open.defer_attrs(set) {
                 let (own, seen) = {
                     let state = open.state();
                     (state.effective(), state.attr_at)
                 };
-                let stayed = self.shared.names_stayed_since(seen);
+                let stayed = self.shared.no_name_removed_since(seen);
                 return if stayed { Ok(own) } else { self.shared.getattr(inode).await };
             }
-            open.ridden().await?;
+            open.wait_for_deferred_attrs().await?;
         }
         match self.queue_set(inode, &set).await? {
             Some(attr) => Ok(attr),
@@ -209,12 +214,12 @@ impl FileSystem {
     }
 
     async fn page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
-        self.shared.cluster.wish(|core, now| core.before_look(dir, now)).await?;
+        self.shared.cluster.request_delegation(|core, now| core.before_look(dir, now)).await?;
         match self.shared.cluster.query(query).await? {
             QueryReply::Page { mut entries, end } => {
                 for entry in &mut entries {
                     if let Some(open) = self.shared.inode(entry.attr.inode) {
-                        open.state().lay_over(&mut entry.attr);
+                        open.state().apply_uncommitted(&mut entry.attr);
                     }
                 }
                 Ok((entries, end))
@@ -233,7 +238,7 @@ impl FileSystem {
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
         let new = New { kind: FileKind::Directory, mode, uid, gid, body: None };
-        if let Some(made) = self.queue_new((parent, name), new).await? {
+        if let Some(made) = self.queue_new(parent, name, new).await? {
             return Ok(made);
         }
         let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
@@ -252,7 +257,7 @@ impl FileSystem {
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
         let new = New { kind: FileKind::Symlink, mode: 0o777, uid, gid, body: Some(target) };
-        if let Some(made) = self.queue_new((parent, name), new).await? {
+        if let Some(made) = self.queue_new(parent, name, new).await? {
             return Ok(made);
         }
         let (name, content, New { kind, mode, .. }) = (name.to_vec(), target.to_vec(), new);
@@ -266,7 +271,8 @@ impl FileSystem {
         &self,
         parent: InodeId,
         name: &[u8],
-        (kind, device): (FileKind, u32),
+        kind: FileKind,
+        device: u32,
         mode: u32,
         owner: Owner,
     ) -> Result<Attr> {
@@ -278,7 +284,7 @@ impl FileSystem {
     }
 
     /// Gives a file or a symbolic link another name (a hard link), or a file of
-    /// [`Self::create_nameless`] its first one. Returns the file's attributes. EPERM for
+    /// [`Self::create_tmpfile`] its first one. Returns the file's attributes. EPERM for
     /// directories, EMLINK past [`LINKS_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names. In
     /// the bucket each name is a separate object.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
@@ -301,17 +307,17 @@ impl FileSystem {
 
     /// Removes a file or a symbolic link. An open file can still be used.
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        if self.queue_removal((parent, name), false).await? {
+        if self.queue_removal(parent, name, false).await? {
             return Ok(());
         }
         let removed = self.shared.op(Op::Unlink { parent, name: name.to_vec() }).await;
-        self.shared.names_went();
+        self.shared.note_name_removed();
         removed
     }
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        if self.queue_removal((parent, name), true).await? {
+        if self.queue_removal(parent, name, true).await? {
             return Ok(());
         }
         self.shared.op(Op::Rmdir { parent, name: name.to_vec() }).await
@@ -329,7 +335,7 @@ impl FileSystem {
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let op = Op::Rename { parent, name, new_parent, new_name, flags };
         let renamed = self.shared.op(op).await;
-        self.shared.names_went();
+        self.shared.note_name_removed();
         renamed
     }
 
@@ -346,11 +352,11 @@ impl FileSystem {
         (self.shared.write_budget.used(), self.shared.read_budget.used())
     }
 
-    /// The requests so far, and the buffers. Sends nothing.
+    /// The client's stats. Sends no request.
     pub fn figures(&self) -> Figures {
         let cluster = &self.shared.cluster;
         let (counters, leases) = (&cluster.counters, cluster.leased.counts());
-        let (queued_batches, has_lost_changes) = cluster.queue().figures();
+        let (queued_batches, has_lost_changes) = cluster.queue().batch_stats();
         Figures {
             leader_queries: counters.leader_queries.read(),
             leader_changes: counters.leader_changes.read(),

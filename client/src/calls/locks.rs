@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Pause between the requests of a caller that can't wait at the leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Unlocks a whole file.
+/// The request that unlocks a whole file.
 fn nothing(owner: u64) -> Lock {
     Lock { owner, start: 0, end: u64::MAX, mode: LockMode::Unlock, pid: 0 }
 }
@@ -48,7 +48,8 @@ impl FileSystem {
         if lock.mode != LockMode::Unlock {
             committed.clone()?;
         }
-        // An earlier process may have got the lock for this call. Then no interrupt may end it.
+        // An earlier process may have got the lock for this call, and then an interrupt must not
+        // fail the call. So the first attempt runs as a call that no interrupt reaches.
         let mut is_held = false;
         if let Some(call) = SystemCall::current().filter(|call| call.is_repeated) {
             let once = Box::pin(self.try_lock(&file, lock, false));
@@ -78,7 +79,7 @@ impl FileSystem {
         let deadline = self.shared.cluster.deadline();
         // A session's locks on a file end with its last handle in the log.
         inode.take_handles(deadline).await?;
-        let remote = inode.live_remote(false, deadline).await?;
+        let remote = inode.live_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
         let cluster = &self.shared.cluster;
         let send = || cluster.mutate_until(op, Some(remote.epoch), deadline, Some(LOCKED));
@@ -114,9 +115,10 @@ impl FileSystem {
             _ => _ = self.note_lock(file, locker),
         }
         if answer.is_ok() {
-            inode.state().locked = Some(remote.epoch);
+            inode.state().lock_epoch = Some(remote.epoch);
         }
-        // A killed program doesn't wait for this request, so its release may have overtaken it.
+        // A killed program doesn't wait for this request, so the release of its file may have come
+        // first.
         if self.file(FileHandle(file.id)).is_err() {
             self.release_locks(file).await;
             return Err(ClientError::BadHandle);
@@ -124,7 +126,7 @@ impl FileSystem {
         answer.map(drop)
     }
 
-    /// Notes a lock that may exist, also in the journal.
+    /// Records that a lock may exist, also in the journal.
     fn note_lock(&self, file: &OpenFile, locker: Locker) -> Note {
         let record = Record::Locker { file: locker.file, owner: locker.owner };
         let entry = || Some(self.shared.cluster.journal.as_ref()?.add(&record));
@@ -145,9 +147,10 @@ impl FileSystem {
         self.lock(handle, nothing(owner), false).await.map(drop)
     }
 
-    /// Reports that a descriptor was closed that may have been the last one of an open file. Its
-    /// last close ends the locks that don't belong to a process (flock, F_OFD_SETLK). Until
-    /// [`Self::release`], other clients that try to lock the file wait for a moment.
+    /// Reports the close of a descriptor that may be the last one of an open file (R74). The last
+    /// close ends the locks that belong to the open file (flock, F_OFD_SETLK), but the kernel
+    /// reports it late. So until [`Self::release`], another client's attempt to lock the file waits
+    /// for a moment instead of failing.
     pub async fn closing(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let inode = file.inode.id;
@@ -163,7 +166,8 @@ impl FileSystem {
         let op = Op::ReleaseLocks { inode, file: file.id };
         let (cluster, (_, epoch)) = (&self.shared.cluster, self.shared.cluster.session.current());
         if cluster.mutate(op.clone(), None).await.is_err_and(|error| error.is_outage()) {
-            // The session may outlive the outage, and other handles would keep the locks.
+            // Retries in the background. The session may outlive the outage, and the locks would
+            // stay as long as the file has other handles.
             let cluster = Arc::downgrade(cluster);
             tokio::spawn(async move {
                 while let Some(cluster) = cluster.upgrade().filter(|c| !c.session.is_closed())

@@ -1,4 +1,14 @@
 //! The calls of [`crate::FileSystem`], by inode and by handle.
+//!
+//! A create begins in `files.rs`. In a delegated directory, `queued.rs` decides it without a
+//! request; elsewhere it is sent to the leader. Either way `files.rs` registers the open file, and
+//! passes its writes and its close on to [`crate::open`].
+//!
+//! - `fs.rs`: look-ups, attributes and directories. `xattr.rs`: extended attributes.
+//! - `leased_open.rs`: opens for reading that need no handle. `advise.rs`: hints about reads.
+//! - `append.rs` and `locks.rs`: O_APPEND and file locks.
+//! - `tmpfile.rs`, `put.rs` and `object.rs`: files that appear complete, in one step.
+//! - `takeover.rs`: restores the open files of a mount's server that has died.
 
 pub(crate) mod advise;
 pub(crate) mod append;

@@ -1,4 +1,4 @@
-//! Files that get their name after their bytes (docs/PROTOCOL.md, R50).
+//! Tmpfiles: files that are written first, and get their name afterwards (docs/PROTOCOL.md, R50).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -12,51 +12,66 @@ use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::shards::{of_inode, of_place};
 use ebb_metaplane_protocol::{FsError, Op};
 
-/// How often a new file follows its directory to another metadata shard.
+/// Limit of copies that are made of a new file whose directory keeps moving to other metadata
+/// shards.
 const COPIES_MAX: usize = 8;
 
+/// How a file that appears in one step is created.
+#[derive(Clone, Copy, Debug)]
+pub struct NewFile {
+    /// Permission bits.
+    pub mode: u32,
+    /// User and group.
+    pub owner: Owner,
+    /// Which existing file of the same name it may replace.
+    pub replace: Replace,
+}
+
 impl FileSystem {
-    /// Creates a file for [`Self::name_file`], and opens it for writing. Until it has its name, no
-    /// other client can see it. If the handle is released before that, the file is removed. It may
-    /// also get its name in a directory that is made as `name` later.
+    /// Creates a tmpfile for [`Self::name_file`], and opens it for writing. Until it has a name, no
+    /// other client can see it. If the handle is released before that, the file is removed.
+    ///
+    /// The file will be named `name` in `dir`, or will be below a directory of that name that is
+    /// created later. This decides its metadata shard.
     pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
-        self.reserve(Purpose::of(dir), (dir.inode, name)).await
+        self.reserve(Purpose::of(dir), dir.inode, name).await
     }
 
     /// Gives a file of [`Self::begin_file`] its name, after everything written is durable. Other
-    /// clients see the complete file at once, in the place of an existing one if `replace` allows
-    /// it. Returns the file's attributes. The name is durable when this returns.
+    /// clients see the complete file at once, in the place of an existing one if `new.replace`
+    /// allows it. Returns the file's attributes. The name is durable when this returns.
     pub async fn name_file(
         &self,
         handle: FileHandle,
-        place: (InodeId, &[u8]),
-        owner: (u32, Owner),
-        replace: Replace,
+        parent: InodeId,
+        name: &[u8],
+        new: NewFile,
     ) -> Result<Attr> {
-        self.name_as(handle, place, owner, replace, None).await
+        self.name_as(handle, parent, name, new, None).await
     }
 
-    /// The same, also for a PUT of S3.
+    /// Like [`Self::name_file`]. `object` has the etag and the headers of a PUT through the
+    /// gateway.
     pub(crate) async fn name_as(
         &self,
         handle: FileHandle,
-        place: (InodeId, &[u8]),
-        owner: (u32, Owner),
-        replace: Replace,
+        parent: InodeId,
+        name: &[u8],
+        new: NewFile,
         object: Option<&NewObject>,
     ) -> Result<Attr> {
-        let mut named = self.publish(handle, place, owner, replace, object).await;
+        let mut named = self.publish(handle, parent, name, new, object).await;
         let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
         let mut refused = self.inode_of(handle)?;
         // If the directory has moved to another metadata shard, a copy made there gets the name.
         for _ in 0..COPIES_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
-            let copy = self.reserve(Purpose::Bucket, place).await?;
+            let copy = self.reserve(Purpose::Bucket, parent, name).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
             if has_moved {
                 named = match Box::pin(self.copy_content(handle, copy.handle)).await {
-                    Ok(_) => self.publish(copy.handle, place, owner, replace, object).await,
+                    Ok(_) => self.publish(copy.handle, parent, name, new, object).await,
                     Err(e) => Err(e),
                 };
             }
@@ -72,11 +87,12 @@ impl FileSystem {
     async fn publish(
         &self,
         handle: FileHandle,
-        (parent, name): (InodeId, &[u8]),
-        (mode, Owner { uid, gid }): (u32, Owner),
-        replace: Replace,
+        parent: InodeId,
+        name: &[u8],
+        new: NewFile,
         object: Option<&NewObject>,
     ) -> Result<Attr> {
+        let NewFile { mode, owner: Owner { uid, gid }, replace } = new;
         let file = self.file_to_write(handle)?;
         let inode = &file.inode;
         inode.drain().await;
@@ -87,7 +103,7 @@ impl FileSystem {
             Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
         };
         let deadline = self.shared.cluster.deadline();
-        let one = crate::base::deadline::turn(&inode.committing, deadline).await?;
+        let one = crate::base::deadline::lock_until(&inode.committing, deadline).await?;
         {
             let (mut state, now) = (inode.state(), crate::base::now());
             state.set.atime.get_or_insert(TimeChange::At(now));
@@ -95,26 +111,27 @@ impl FileSystem {
         }
         inode.commit_as(&op_of, deadline).await?;
         drop(one);
-        inode.store_through().await?;
+        inode.flush_if_write_through().await?;
         Ok(inode.state().effective())
     }
 
-    async fn reserve(&self, purpose: Purpose, (dir, name): (InodeId, &[u8])) -> Result<OpenedFile> {
+    async fn reserve(&self, purpose: Purpose, dir: InodeId, name: &[u8]) -> Result<OpenedFile> {
         let cluster = &self.shared.cluster;
         let op = Op::Reserve { purpose, shard: of_place(dir, name, cluster.meta.shards()), dir };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
-        self.opened(cluster.mutate(op, None).await?, flags)
+        let (reply, epoch) = cluster.mutate(op, None).await?;
+        self.opened(reply, epoch, flags)
     }
 
     /// Creates a file without a name, and opens it for writing (O_TMPFILE). The file is removed
     /// with its last handle, unless [`Self::link`] gives it a name.
-    pub async fn create_nameless(
+    pub async fn create_tmpfile(
         &self,
         dir: InodeId,
         mode: u32,
         owner: Owner,
     ) -> Result<OpenedFile> {
-        if let Some(file) = self.opened_earlier() {
+        if let Some(file) = self.replayed_open() {
             return Ok(file);
         }
         let mut file = self.begin_file(&self.getattr(dir).await?, b"").await?;

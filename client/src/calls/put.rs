@@ -1,9 +1,10 @@
-//! Puts of whole files. The bytes of a small one travel with its name (docs/PROTOCOL.md, R142), and
-//! in a delegated directory it only joins the queue (R143).
+//! Puts of small whole files. The bytes are sent with the name, as inline data (docs/PROTOCOL.md,
+//! R142). In a delegated directory the put only joins the queue (R143).
 
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
+use crate::calls::nameless::NewFile;
 use crate::open::file::Owner;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::Body;
@@ -12,31 +13,35 @@ use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
 
-/// After the metadata plane had no room for a body, files go to the nodes for this time.
+/// After the metadata plane has refused inline data for lack of space, files go to the data nodes
+/// for this time.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 impl FileSystem {
     /// Creates a file of at most [`Body::BYTES_MAX`] bytes in one step, in the place of an existing
-    /// one if `replace` allows it. Returns the file's attributes.
+    /// one if `new_file.replace` allows it. Returns the file's attributes.
     ///
-    /// With `wait`, the file is durable when this returns. Otherwise it may follow 0.2 s later, if
-    /// only this client works in the directory. Other clients that look for it wait. If this
-    /// client dies first, neither the file nor any later change exists. If the file can't be made
-    /// after all, each later change and sync fails with [`ClientError::ChangesLost`].
+    /// With `wait`, the file is durable when this returns. Without `wait`, a put in a delegated
+    /// directory is queued, and becomes durable within 0.2 s. Other clients that look the name up
+    /// wait for that. If this client dies first, neither the file nor any later change exists. If
+    /// the queued put fails, each later change and sync fails with [`ClientError::ChangesLost`].
     #[boxed]
     pub async fn put_small(
         &self,
-        (dir, name): (&Attr, &[u8]),
-        (mode, Owner { uid, gid }): (u32, Owner),
-        body: Vec<u8>,
-        (replace, wait): (Replace, bool),
+        dir: &Attr,
+        name: &[u8],
+        data: Vec<u8>,
+        new_file: NewFile,
+        wait: bool,
     ) -> Result<Attr> {
-        if body.len() > Body::BYTES_MAX {
+        let NewFile { mode, owner: Owner { uid, gid }, replace } = new_file;
+        if data.len() > Body::BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
-        // A name that surely doesn't exist has no version.
+        // Only a put of a new name can be queued. A put that replaces a version needs an existing
+        // file.
         if !wait && !matches!(replace, Replace::Version(..)) {
-            let new = New { kind: FileKind::File, mode, uid, gid, body: Some(&body) };
+            let new = New { kind: FileKind::File, mode, uid, gid, body: Some(&data) };
             let queued =
                 self.queue_in(dir.inode, |core, now| core.make((dir.inode, name), new, now));
             if let Some(attr) = queued.await? {
@@ -45,22 +50,22 @@ impl FileSystem {
         }
         let mode = mode & 0o7777;
         let (cluster, kind) = (&self.shared.cluster, usize::from(dir.in_job));
-        let full_until = cluster.queue().full_until[kind];
-        if full_until.is_none_or(|until| until <= Instant::now()) {
+        let inline_full_until = cluster.queue().inline_full_until[kind];
+        if inline_full_until.is_none_or(|until| until <= Instant::now()) {
             let (parent, name, source) =
-                (dir.inode, name.to_vec(), Source::Body(Body(body.clone())));
+                (dir.inode, name.to_vec(), Source::Body(Body(data.clone())));
             let op = Op::Publish(Publish { replace, parent, name, mode, uid, gid, source });
             match self.shared.attr_op(op).await {
                 Err(ClientError::Fs(FsError::TooLarge)) => {
-                    cluster.queue().full_until[kind] = Some(Instant::now() + FULL_PAUSE);
+                    cluster.queue().inline_full_until[kind] = Some(Instant::now() + FULL_PAUSE);
                 }
                 result => return result,
             }
         }
         let handle = Box::pin(self.begin_file(dir, name)).await?.handle;
         let named = async {
-            self.write(handle, 0, &body).await?;
-            self.name_file(handle, (dir.inode, name), (mode, Owner { uid, gid }), replace).await
+            self.write(handle, 0, &data).await?;
+            self.name_file(handle, dir.inode, name, NewFile { mode, ..new_file }).await
         };
         let named = Box::pin(named).await;
         // The file is committed, or the caller gets the error.

@@ -1,10 +1,10 @@
-//! Changes that join the queue, and need no request (docs/PROTOCOL.md, R143). Each function returns
-//! `None` or `false` if its change needs one.
+//! Changes in delegated directories, which join the queue instead of being sent (docs/PROTOCOL.md,
+//! R143). Each function returns `None` or `false` if its change needs a request.
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::connection::queue::Core;
-use crate::journal::call::{begin_effect, queued_earlier};
+use crate::journal::call::{begin_effect, replayed_inode};
 use crate::open::file::{OpenFlags, OpenedFile, Owner};
 use crate::open::inode::Hold;
 use ebb_dataplane_protocol::InodeId;
@@ -12,14 +12,15 @@ use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 use ebb_metaplane_protocol::delegated::{Decided, New, Now};
 
 impl FileSystem {
-    /// Changes a name in a directory.
+    /// Lets `decide` queue a change of a name in `dir`. May request the directory's delegation
+    /// first.
     pub(crate) async fn queue_in(
         &self,
         dir: InodeId,
         mut decide: impl FnMut(&mut Core, Now) -> Decided,
     ) -> Result<Option<Attr>> {
         let cluster = &self.shared.cluster;
-        cluster.wish(|core, now| core.before_change(dir, now)).await?;
+        cluster.request_delegation(|core, now| core.before_change(dir, now)).await?;
         let decide = |core: &mut Core, now| match core.holds(dir) && begin_effect().is_ok() {
             true => decide(core, now),
             false => Decided::Ask,
@@ -34,40 +35,46 @@ impl FileSystem {
     /// Makes a directory or a symbolic link.
     pub(crate) async fn queue_new(
         &self,
-        place: (InodeId, &[u8]),
+        parent: InodeId,
+        name: &[u8],
         new: New<'_>,
     ) -> Result<Option<Attr>> {
-        match queued_earlier() {
+        match replayed_inode() {
             Some(inode) => self.shared.getattr(inode).await.map(Some),
             None if !self.queues_changes() => Ok(None),
-            None => self.queue_in(place.0, |core, now| core.make(place, new, now)).await,
+            None => self.queue_in(parent, |core, now| core.make((parent, name), new, now)).await,
         }
     }
 
     /// Makes a file, and opens it for writing.
     pub(crate) async fn queue_create(
         &self,
-        place: (InodeId, &[u8]),
-        (mode, Owner { uid, gid }): (u32, Owner),
+        parent: InodeId,
+        name: &[u8],
+        mode: u32,
+        owner: Owner,
     ) -> Result<Option<OpenedFile>> {
-        if let Some(inode) = queued_earlier() {
+        if let Some(inode) = replayed_inode() {
             let flags = OpenFlags { write: true, ..OpenFlags::default() };
             let file = Box::pin(self.open(inode, flags)).await?;
             return Ok(Some(OpenedFile { created: true, ..file }));
         } else if !self.queues_changes() {
             return Ok(None);
         }
+        let Owner { uid, gid } = owner;
         let (new, mut file) = (New { kind: FileKind::File, mode, uid, gid, body: None }, None);
-        let made = self.queue_in(place.0, |core, now| {
-            let decided = core.make(place, new, now);
+        let made = self.queue_in(parent, |core, now| {
+            let decided = core.make((parent, name), new, now);
             // Under the queue's lock, so that a return of the directory finds the open file.
             if let Decided::Made(attr) = &decided {
                 let inode = self.attach(attr, attr.lineage);
                 {
                     let mut state = inode.state();
-                    (state.made_in, state.awaits_body, state.fresh) = (Some(place.0), true, true);
+                    (state.made_in, state.awaits_inline_data, state.is_new) =
+                        (Some(parent), true, true);
                 }
-                let (handle, attr) = self.enter(self.shared.new_file(true), inode, Hold::MISSING);
+                let (handle, attr) =
+                    self.register_file(self.shared.new_file(true), inode, Hold::MISSING);
                 file = Some(OpenedFile { handle, attr, created: true });
             }
             decided
@@ -79,13 +86,14 @@ impl FileSystem {
     /// Removes an empty directory, or with `!is_dir` any other inode.
     pub(crate) async fn queue_removal(
         &self,
-        place: (InodeId, &[u8]),
+        parent: InodeId,
+        name: &[u8],
         is_dir: bool,
     ) -> Result<bool> {
         let is_open = |inode| self.shared.inode(inode).is_some();
-        let remove = |core: &mut Core, now| core.remove(place, is_dir, is_open, now);
-        Ok(queued_earlier().is_some()
-            || self.queues_changes() && self.queue_in(place.0, remove).await?.is_some())
+        let remove = |core: &mut Core, now| core.remove((parent, name), is_dir, is_open, now);
+        Ok(replayed_inode().is_some()
+            || self.queues_changes() && self.queue_in(parent, remove).await?.is_some())
     }
 
     /// Changes the mode, the owner or the times.
@@ -94,10 +102,11 @@ impl FileSystem {
             return Ok(None);
         }
         let decide = |core: &mut Core, now: Now| {
-            // The kernel reports the last close of a new file only after that close has returned.
+            // A new file may still count as open here, because the kernel reports its last close
+            // only after that close has returned.
             let open = self.shared.inode(inode);
             let state = open.as_ref().map(|open| open.state());
-            let is_busy = state.as_ref().is_some_and(|s| !s.is_only_here() || s.may_ride());
+            let is_busy = state.as_ref().is_some_and(|s| !s.is_only_here() || s.can_defer_attrs());
             if is_busy || core.attr(inode, now.instant).is_none() || begin_effect().is_err() {
                 return Decided::Ask;
             }
@@ -115,13 +124,15 @@ impl FileSystem {
         self.shared.cluster.sync_queue(self.shared.cluster.deadline()).await
     }
 
-    /// The same for the fsync of a directory.
+    /// Like [`Self::sync_names`], for the fsync of a directory. Also reports changes in `dir` that
+    /// were lost earlier.
     pub async fn sync_dir(&self, dir: InodeId) -> Result<()> {
         self.shared.cluster.queue().report_loss_in(dir);
         self.sync_names().await
     }
 
-    /// From now on each change is a request. Must come before the last sync, if calls still run.
+    /// From now on each change is sent as a request. Call this before the last sync if other calls
+    /// may still run.
     pub fn stop_queueing(&self) {
         self.shared.cluster.queue().is_stopping = true;
     }

@@ -1,26 +1,26 @@
-//! A successor takes the session and the open files of a dead process over (docs/PROTOCOL.md, R132
-//! and R133).
+//! A mount's next server takes over the session and the open files of a dead server
+//! (docs/PROTOCOL.md, R132 and R133).
 //!
-//! First it sends the queue again, and asks: which changes were made, which handles the session
-//! has, and the attributes of the open files. That can be repeated, by this process or by the next
-//! one. Then it restores the files, without a request. Their records stay where they are in the
-//! journal.
+//! The takeover has two steps. First the server sends the queue again, and asks the leader which
+//! changes were made, which handles the session has, and for the attributes of the open files. This
+//! step can be repeated, by this process or by the next one. Then the server restores the files,
+//! without a request. Their records stay where they are in the journal.
 
 use crate::Result;
 use crate::base::config::Config;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::connection::cluster::{Cluster, Kept};
-use crate::connection::sender::check_whole;
+use crate::connection::cluster::{Cluster, JournalSetup};
+use crate::connection::sender::check_nothing_dropped;
 use crate::journal::batches::BatchCopy;
 use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Inherited};
 use crate::journal::saved::{Purpose, Record, SavedFile, SavedInode, SavedSession};
 use crate::journal::sequence::Ticket;
 use crate::open::append::Claim;
-use crate::open::buffer::Copy;
+use crate::open::buffer::JournalCopy;
 use crate::open::file::FileHandle;
-use crate::open::inode::{Hold, OpenInode, Remote, State};
+use crate::open::inode::{Hold, OpenInode, SessionHandle, State};
 use crate::open::owners::Locker;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
@@ -40,14 +40,14 @@ const AT_ONCE: usize = 64;
 /// Pause before a takeover asks again.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What a client with a journal begins with.
+/// The input of [`FileSystem::take_over`].
 #[derive(Debug)]
 pub struct Takeover {
     /// The journal. If it is empty, the client opens a new session.
     pub inherited: Inherited,
     /// The system calls that the earlier process has not answered. They must not run yet.
     pub repeated: Vec<Arc<SystemCall>>,
-    /// Until then a kernel may use attributes and names that the earlier process gave it.
+    /// Until this time the kernel may use attributes and names that the earlier process gave it.
     pub cached_until: Instant,
 }
 
@@ -56,14 +56,15 @@ pub struct Takeover {
 struct Records {
     files: Vec<(SavedFile, Entry)>,
     inode: Option<(SavedInode, Entry)>,
-    copies: Vec<Copy>,
-    /// The changes in a commit that was made, and is not in the inode's record.
+    copies: Vec<JournalCopy>,
+    /// The number of changes in a commit that was made, but that the inode's record still shows as
+    /// pending.
     committed: Option<u64>,
 }
 
-/// The journal's records, sorted.
+/// The journal's records, by kind.
 #[derive(Default)]
-struct Sorted {
+struct RecordsByKind {
     session: Option<(SavedSession, Entry)>,
     addresses: Vec<String>,
     tickets: Vec<(Sequence, Purpose, Entry)>,
@@ -71,20 +72,20 @@ struct Sorted {
     batches: BTreeMap<u64, BatchCopy>,
     changes_lost: BTreeMap<u64, Entry>,
     inodes: BTreeMap<u64, Records>,
-    /// By file.
+    /// The lock owners of each open file, by the file's number.
     lockers: HashMap<u64, Vec<(u64, Entry)>>,
 }
 
-/// What the metadata plane has said.
-struct Answers {
+/// What the metadata plane knows of the session and its files.
+struct LeaderState {
     /// For each ticket: the reply, if its change was made. `None`: the session has expired.
     made: Option<HashMap<Sequence, Option<OpReply>>>,
     handles: BTreeMap<(InodeId, HandleId), OpenHandle>,
-    /// Of the open files that still exist.
+    /// The attributes of the open files that still exist.
     attrs: HashMap<InodeId, Attr>,
 }
 
-impl Sorted {
+impl RecordsByKind {
     fn of(inherited: Inherited) -> Self {
         let mut all = Self::default();
         for (record, entry) in inherited.records {
@@ -103,7 +104,7 @@ impl Sorted {
                 }
                 Record::Segment(saved) => {
                     let extent = inherited.journal.extent(saved.extent);
-                    all.inode(saved.number).copies.push(Copy { saved, entry, extent });
+                    all.inode(saved.number).copies.push(JournalCopy { saved, entry, extent });
                 }
                 Record::Batch(saved) => {
                     let extent = inherited.journal.extent(saved.extent);
@@ -113,7 +114,7 @@ impl Sorted {
                 Record::Note(_) | Record::LongNote { .. } => {}
             }
         }
-        // Such an inode was closed, or its open had not returned.
+        // An inode without a file was closed, or its open had not returned.
         all.inodes.retain(|_, records| !records.files.is_empty());
         all
     }
@@ -124,11 +125,14 @@ impl Sorted {
 }
 
 impl FileSystem {
-    /// Like [`Cluster::connect`] and [`Self::new`], for a client that keeps a journal. If the
-    /// journal has a session, this client goes on with it: with its open files, locks and unsynced
-    /// writes. Then it tries until the cluster lets it in. It fails only for a wrong key, and for a
-    /// refused token without a file: a file may get a newer token.
-    /// Before this future is dropped, and after an error, the journal must be frozen.
+    /// Like [`Cluster::connect`] and [`Self::new`], for a client that keeps a journal.
+    ///
+    /// If the journal has a session, this client continues it, with its open files, locks and
+    /// unsynced writes. In that case the call retries until the cluster accepts it. It fails only
+    /// for a wrong key, and for a refused token that is not from a file (a token file may be
+    /// renewed).
+    ///
+    /// The caller must freeze the journal before it drops this future, and after an error.
     #[boxed]
     pub async fn take_over(
         addresses: Vec<String>,
@@ -139,23 +143,23 @@ impl FileSystem {
     ) -> Result<Self> {
         let Takeover { inherited, repeated, cached_until } = takeover;
         let journal = Arc::clone(&inherited.journal);
-        let sorted = Sorted::of(inherited);
+        let sorted = RecordsByKind::of(inherited);
         let session = sorted.session.as_ref().map(|(saved, _)| *saved);
         let others = addresses.into_iter().filter(|given| !sorted.addresses.contains(given));
         let addresses: Vec<String> = sorted.addresses.iter().cloned().chain(others).collect();
-        let kept = Kept { journal: Arc::clone(&journal), session, cached_until };
+        let setup = JournalSetup { journal: Arc::clone(&journal), session, cached_until };
         let may_be_renewed =
             session.is_some() && matches!(credential, Credential::Token { file: Some(_), .. });
         let warnings = Seldom::default();
-        let (cluster, answers) = loop {
-            let (addresses, credential, kept) =
-                (addresses.clone(), credential.clone(), Some(kept.clone()));
+        let (cluster, leader) = loop {
+            let (addresses, credential, setup) =
+                (addresses.clone(), credential.clone(), Some(setup.clone()));
             let asked = async {
                 let cluster =
-                    Cluster::connect_with(addresses, credential, label, config.clone(), kept)
+                    Cluster::connect_with(addresses, credential, label, config.clone(), setup)
                         .await?;
-                let answers = ask(&cluster, &sorted).await?;
-                Ok((cluster, answers))
+                let leader = fetch_leader_state(&cluster, &sorted).await?;
+                Ok((cluster, leader))
             };
             match asked.await {
                 Ok(asked) => break asked,
@@ -174,7 +178,7 @@ impl FileSystem {
             tokio::time::sleep(PAUSE).await;
         };
         let fs = Self::new(&cluster);
-        fs.restore(sorted, answers, &repeated);
+        fs.restore(sorted, leader, &repeated);
         if session.is_some() {
             tokio::spawn(async move {
                 tokio::time::sleep_until(cached_until.into()).await;
@@ -185,27 +189,32 @@ impl FileSystem {
         Ok(fs)
     }
 
-    fn restore(&self, mut sorted: Sorted, mut answers: Answers, repeated: &[Arc<SystemCall>]) {
+    fn restore(
+        &self,
+        mut sorted: RecordsByKind,
+        mut leader: LeaderState,
+        repeated: &[Arc<SystemCall>],
+    ) {
         let cluster = &self.shared.cluster;
         let (_, epoch) = cluster.session.current();
         let calls: HashMap<u64, &Arc<SystemCall>> = repeated.iter().map(|c| (c.id(), c)).collect();
         for (saved, _) in sorted.inodes.values().flat_map(|records| &records.files) {
             if let Some(call) = saved.call.and_then(|id| calls.get(&id)) {
-                call.earlier(|earlier| earlier.file = Some((saved.file, saved.created)));
+                call.prior_effects(|earlier| earlier.file = Some((saved.file, saved.created)));
             }
         }
         for copy in sorted.batches.values() {
             for (id, inode) in copy.read().map_or(Vec::new(), |(_, made)| made) {
                 let Some(call) = calls.get(&id) else { continue };
-                call.earlier(|earlier| earlier.queued = Some(inode));
+                call.prior_effects(|earlier| earlier.queued = Some(inode));
                 copy.keep_for(call);
             }
         }
-        // Tickets of commits go when the inodes' records have their results.
+        // The tickets of commits are dropped only after the inodes' records have their results.
         let mut tickets: Vec<Ticket> = Vec::new();
         for (sequence, purpose, entry) in sorted.tickets {
             let ticket = cluster.meta_sequences.inherit(sequence, Some(entry));
-            let made = answers.made.as_mut().map(|made| made.remove(&sequence).flatten());
+            let made = leader.made.as_mut().map(|made| made.remove(&sequence).flatten());
             match (purpose, made) {
                 (Purpose::Commit { inode, changes }, Some(Some(_))) => {
                     sorted.inodes.entry(inode).and_modify(|r| r.committed = Some(changes));
@@ -213,10 +222,10 @@ impl FileSystem {
                 }
                 (Purpose::Call(id, effect), made @ (None | Some(Some(_)))) => {
                     let Some(call) = calls.get(&id) else { continue };
-                    call.earlier(|earlier| {
+                    call.prior_effects(|earlier| {
                         // The call gets this handle with the remembered reply.
                         if let (Some(Some(OpReply::Opened(opened))), None) = (&made, earlier.file) {
-                            answers.handles.remove(&(opened.attr.inode, opened.handle));
+                            leader.handles.remove(&(opened.attr.inode, opened.handle));
                         }
                         earlier.changes.push((effect, made.map(|_| ticket)));
                     });
@@ -225,7 +234,7 @@ impl FileSystem {
             }
         }
         let restore = |(number, records)| {
-            self.restore_inode(number, records, &mut sorted.lockers, &mut answers, &calls)
+            self.restore_inode(number, records, &mut sorted.lockers, &mut leader, &calls)
         };
         let restored: Vec<_> = sorted.inodes.into_iter().filter_map(restore).collect();
         drop(tickets);
@@ -235,25 +244,28 @@ impl FileSystem {
                 .session
                 .save_in(sorted.session.map_or_else(new, |(_, entry)| entry), &cluster.meta);
         }
-        for OpenHandle { handle, write, .. } in answers.handles.into_values() {
-            self.shared.linger(Remote { handle, epoch, write });
+        for OpenHandle { handle, write, .. } in leader.handles.into_values() {
+            self.shared.queue_release(SessionHandle { handle, epoch, write });
         }
-        // Only now: a write says that all with lower numbers have their replies.
+        // Writes are sent only after all inodes are restored, because each write tells the node
+        // that all lower sequence numbers have their replies.
         for (inode, ready) in restored {
             inode.send_all(ready);
-            // A claim that each successor renews would never be old enough to be returned.
+            // The claim is returned at once. If servers kept dying, a renewed claim would never get
+            // old enough to be returned.
             inode.return_end_soon();
         }
         cluster.leased.taken_over();
     }
 
-    /// Returns the inode, and its segments that were being sent.
+    /// Restores one open inode with its files. Returns the inode, and its segments that were in
+    /// flight.
     fn restore_inode(
         &self,
         number: u64,
         records: Records,
         lockers: &mut HashMap<u64, Vec<(u64, Entry)>>,
-        answers: &mut Answers,
+        leader: &mut LeaderState,
         calls: &HashMap<u64, &Arc<SystemCall>>,
     ) -> Option<(Arc<OpenInode>, crate::open::writer::Ready)> {
         let Records { files, inode: record, mut copies, committed } = records;
@@ -261,14 +273,15 @@ impl FileSystem {
         let (_, epoch) = cluster.session.current();
         let SavedFile { inode: id, lineage, .. } = files.first()?.0;
         let mut saved = record.as_ref().map(|(saved, _)| saved.clone()).unwrap_or_default();
-        let found = answers.attrs.get(&id).filter(|attr| attr.lineage == lineage);
+        let found = leader.attrs.get(&id).filter(|attr| attr.lineage == lineage);
         if let Some(changes) = committed {
             saved.forget(changes);
         }
         saved.stale |= found.is_none();
         let attr = found.cloned().unwrap_or_else(|| Attr::blank(id, FileKind::File));
         // No node can say whether a write of an expired session was applied (R20).
-        let is_unknown = |copy: &Copy| answers.made.is_none() && copy.saved.sequence.is_some();
+        let is_unknown =
+            |copy: &JournalCopy| leader.made.is_none() && copy.saved.sequence.is_some();
         let has_changes = !copies.is_empty() || !saved.ends.is_empty();
         let is_lost = copies.iter().any(is_unknown) || saved.stale && has_changes;
         if saved.stale {
@@ -283,7 +296,8 @@ impl FileSystem {
             if is_lost {
                 state.fail(ClientError::UnsyncedLost);
             }
-            let lost: Vec<Copy> = copies.extract_if(.., |c| saved.stale || is_unknown(c)).collect();
+            let lost: Vec<JournalCopy> =
+                copies.extract_if(.., |c| saved.stale || is_unknown(c)).collect();
             let (end, now) = (saved.buffer_end, Instant::now());
             let inherited = state.buffer.inherit(copies, end, &cluster.data_sequences, now);
             let (ready, bytes) = inherited.unwrap_or_else(|_| {
@@ -295,12 +309,12 @@ impl FileSystem {
             drop(lost);
             ready
         };
-        let handles = &mut answers.handles;
+        let handles = &mut leader.handles;
         let of_inode = (id, HandleId(0))..=(id, HandleId(u64::MAX));
-        // The session may have claimed the end of the file. This claim is only there to be
-        // returned.
+        // The session may have claimed the end of the file. The claim is restored only so that it
+        // is returned.
         if handles.range(of_inode.clone()).any(|(_, handle)| handle.write) {
-            inode.state().end = Some(Claim::of_open(epoch, true));
+            inode.state().end_claim = Some(Claim::of_open(epoch, true));
         }
         let mut files = files;
         files.sort_by_key(|(saved, _)| !FileHandle(saved.file).writes());
@@ -309,11 +323,13 @@ impl FileSystem {
             let fitting = handles.range(of_inode.clone()).filter(|(_, h)| h.lineage == lineage);
             let best = fitting.min_by_key(|(_, h)| h.write != file.writes()).map(|(key, _)| *key);
             let handle = best.and_then(|key| handles.remove(&key));
-            let may_be_lent = handle.is_none() && answers.made.is_some() && !file.writes();
-            let loan = may_be_lent.then(|| cluster.leased.inherit_loan(id));
-            let remote = handle.map(|h| Remote { handle: h.handle, epoch, write: file.writes() });
-            let hold = remote.map(Hold::Handle).or(loan.map(Hold::Loan)).unwrap_or(Hold::MISSING);
-            self.enter(file, Arc::clone(&inode), hold);
+            let may_be_leased = handle.is_none() && leader.made.is_some() && !file.writes();
+            let open_lease = may_be_leased.then(|| cluster.leased.inherit_open_lease(id));
+            let remote =
+                handle.map(|h| SessionHandle { handle: h.handle, epoch, write: file.writes() });
+            let hold =
+                remote.map(Hold::Handle).or(open_lease.map(Hold::Lease)).unwrap_or(Hold::MISSING);
+            self.register_file(file, Arc::clone(&inode), hold);
             let file = self.file(file).ok()?;
             file.seen_failures.store(saved.seen_failures, Ordering::Release);
             file.entry.get_or_init(|| entry);
@@ -327,19 +343,21 @@ impl FileSystem {
         Some((inode, ready))
     }
 
-    /// Whether an earlier process has opened this file, and has left no record of it.
+    /// Whether an earlier process has opened this file, but has left no record of it in the
+    /// journal.
     pub fn is_orphan(&self, file: FileHandle) -> bool {
         file.0 < self.shared.first_number && self.file(file).is_err()
     }
 
-    /// Opens such a file again, under its old handle. It has no locks. If it is open for writing,
-    /// it reports lost writes as after a failed one. One call at a time.
+    /// Opens an orphan ([`Self::is_orphan`]) again, under its old handle. Its locks are lost. If it
+    /// is open for writing, it reports lost writes like a failed write. Calls must not overlap.
     pub async fn adopt(&self, file: FileHandle, inode: InodeId) -> Result<()> {
         if !self.is_orphan(file) {
             return Ok(());
         }
         let op = Op::Open { inode, open: OpenMode { write: file.writes(), truncate: false } };
-        let opened = self.opened_as(file, self.shared.cluster.mutate(op, None).await?)?;
+        let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
+        let opened = self.opened_as(file, reply, epoch)?;
         if file.writes() {
             self.file(file)?.inode.state().fail(ClientError::UnsyncedLost);
         }
@@ -349,7 +367,8 @@ impl FileSystem {
 }
 
 impl SavedInode {
-    /// Removes what a commit of so many changes has included. Ends may be committed twice.
+    /// Removes what a commit of the first `changes` changes has included. The ends stay, because it
+    /// does no harm to commit them twice.
     fn forget(&mut self, changes: u64) {
         if self.last_set <= changes {
             self.set = Default::default();
@@ -369,7 +388,8 @@ impl State {
         (self.mtime, self.ctime, self.set) = (saved.mtime, saved.ctime, saved.set);
         (self.last_write, self.last_set) = (saved.last_write, saved.last_set);
         self.changes = saved.last_write.max(saved.last_set);
-        (self.locked, self.stale, self.is_through) = (saved.locked, saved.stale, saved.is_through);
+        (self.lock_epoch, self.stale, self.is_through) =
+            (saved.lock_epoch, saved.stale, saved.is_through);
         self.failures = saved.failures;
         self.failure = (saved.failures > 0).then_some(ClientError::UnsyncedLost);
         if self.uncommitted() {
@@ -377,7 +397,7 @@ impl State {
         }
         for (id, offset) in &saved.writers {
             if let Some(call) = calls.get(id) {
-                call.earlier(|earlier| earlier.written = Some(*offset));
+                call.prior_effects(|earlier| earlier.written = Some(*offset));
                 self.writers.push((Arc::downgrade(call), *id, *offset));
             }
         }
@@ -385,36 +405,37 @@ impl State {
 }
 
 /// Sends the batches of the earlier process. The log applies each once.
-async fn send_again(cluster: &Cluster, sorted: &Sorted) -> Result<()> {
+async fn send_again(cluster: &Cluster, sorted: &RecordsByKind) -> Result<()> {
     let (shared, (session, _)) = (&cluster.shared, cluster.shared.session.current());
     let ended = sorted.changes_lost.keys().next_back();
     for copy in sorted.batches.values().filter(|copy| Some(&copy.saved.number) > ended) {
         let sent = match copy.read() {
             Ok((batch, _)) => match shared.send_batch(&Op::Batch(batch), Vec::new()).await? {
-                // Only the end of a job drops changes of a session that lives.
+                // A batch of a live session loses changes only if their job has ended, which is no
+                // error.
                 _ if copy.saved.session == session => Ok(()),
-                done => check_whole(&done, &Default::default()),
+                done => check_nothing_dropped(&done, &Default::default()),
             },
             Err(_) => Err(ClientError::UnsyncedLost),
         };
         if let Err(error) = sent {
-            shared.queue().lose(&error);
+            shared.queue().note_loss(&error);
             return Ok(());
         }
     }
     if ended.is_some() {
-        shared.queue().lose(&ClientError::UnsyncedLost);
+        shared.queue().note_loss(&ClientError::UnsyncedLost);
     }
     Ok(())
 }
 
-/// Asks the metadata plane. Changes nothing in the journal.
-async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
+/// Sends the queue again, and fetches what [`LeaderState`] has. Changes nothing in the journal.
+async fn fetch_leader_state(cluster: &Cluster, sorted: &RecordsByKind) -> Result<LeaderState> {
     let shared = &cluster.shared;
     let (session, epoch) = shared.session.current();
-    let mut answers = Answers { made: None, handles: BTreeMap::new(), attrs: HashMap::new() };
+    let mut leader = LeaderState { made: None, handles: BTreeMap::new(), attrs: HashMap::new() };
     if sorted.session.as_ref().is_some_and(|(saved, _)| saved.epoch == epoch) {
-        // While these exist, the metadata plane keeps the replies.
+        // While these tickets exist, the metadata plane keeps the replies.
         let sequences: Vec<Sequence> = sorted.tickets.iter().map(|ticket| ticket.0).collect();
         let _tickets: Vec<_> =
             sequences.iter().map(|s| shared.meta_sequences.inherit(*s, None)).collect();
@@ -425,7 +446,7 @@ async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
             ))
         };
         let cancels = Vec::from_iter(sequences.into_iter().map(cancel));
-        answers.made = Some(stream::iter(cancels).buffer_unordered(AT_ONCE).try_collect().await?);
+        leader.made = Some(stream::iter(cancels).buffer_unordered(AT_ONCE).try_collect().await?);
         send_again(cluster, sorted).await?;
         // No request of the earlier process can open or close a handle any more.
         for shard in 0..shared.meta.shards() {
@@ -437,7 +458,7 @@ async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
                     return Err(ClientError::Metadata("no handles in the reply".into()));
                 };
                 after = page.last().map(|last| (last.inode, last.handle));
-                answers.handles.extend(page.iter().map(|h| ((h.inode, h.handle), *h)));
+                leader.handles.extend(page.iter().map(|h| ((h.inode, h.handle), *h)));
                 if page.len() < PAGE_ENTRIES_MAX as usize {
                     break;
                 }
@@ -447,14 +468,14 @@ async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
         for (saved, _) in sorted.inodes.values().flat_map(|records| &records.files) {
             let (inode, open) = (saved.inode, OpenMode::default());
             let own = (inode, HandleId(0))..=(inode, HandleId(u64::MAX));
-            if !saved.created || answers.handles.range(own).next().is_some() {
+            if !saved.created || leader.handles.range(own).next().is_some() {
                 continue;
             }
             match shared.mutate(Op::Open { inode, open }, Some(epoch)).await {
                 Ok((OpReply::Opened(opened), _)) => {
                     let (handle, lineage) = (opened.handle, opened.lineage);
                     let new = OpenHandle { inode, handle, lineage, write: false };
-                    answers.handles.insert((inode, handle), new);
+                    leader.handles.insert((inode, handle), new);
                 }
                 Err(e) if e.is_outage() => return Err(e),
                 _ => {}
@@ -470,13 +491,13 @@ async fn ask(cluster: &Cluster, sorted: &Sorted) -> Result<Answers> {
     };
     let inodes = sorted.inodes.values().filter_map(|records| Some(records.files.first()?.0.inode));
     let attrs = stream::iter(Vec::from_iter(inodes.map(attr))).buffer_unordered(AT_ONCE);
-    answers.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
-    if shared.above.is_some() {
+    leader.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
+    if shared.synthetic.is_some() {
         // If the token has ended meanwhile, the refusals above say nothing about the files.
         shared.query_as(session, Query::Rights(None)).await?;
     }
     match shared.session.current().1 == epoch {
-        true => Ok(answers),
+        true => Ok(leader),
         false => Err(FsError::SessionExpired.into()),
     }
 }

@@ -24,8 +24,8 @@ impl FileSystem {
         }
     }
 
-    /// Whether changes of an inode are in the bucket when their calls return: a directory above it,
-    /// or itself, has `user.ebb.durability=through`.
+    /// Whether an inode is write-through: its changes are in the bucket when their calls return.
+    /// That is so if the inode, or a directory above it, has `user.ebb.durability=through`.
     pub async fn is_through(&self, inode: InodeId) -> Result<bool> {
         let reply = self.shared.cluster.query(Query::IsThrough(inode)).await?;
         Ok(reply == QueryReply::IsThrough(true))
@@ -75,13 +75,14 @@ impl FileSystem {
         if let Some(open) = self.shared.inode(inode) {
             let state = open.state();
             // This client writes the file, and uses its own attributes.
-            let own =
-                state.may_ride() && !state.attr_is_old && state.attr_at.elapsed() < ATTR_AGE_MAX;
+            let own = state.can_defer_attrs()
+                && !state.attr_is_old
+                && state.attr_at.elapsed() < ATTR_AGE_MAX;
             if own && !state.known().xattrs {
                 return true;
             }
         }
-        let known = cluster.known(&Query::GetAttr(inode));
+        let known = cluster.cached_reply(&Query::GetAttr(inode));
         matches!(known, Some(Ok(QueryReply::Attr(attr))) if !attr.xattrs)
     }
 }

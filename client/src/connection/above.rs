@@ -1,8 +1,10 @@
-//! The directories above a token's volumes, which the client makes up (docs/PROTOCOL.md, R116).
+//! Synthetic directories: those above a token's volumes, which exist only in the client
+//! (docs/PROTOCOL.md, R116).
 //!
-//! The leader shows a token nothing outside of its volumes. So the client answers for the root, and
-//! for each directory on the way to a volume or to its user's jobs. These show only the names that
-//! lead there, and can't be changed. No token has a lease on a directory that all users share.
+//! The leader shows a token nothing outside of its volumes. So the client itself answers for the
+//! root, and for each directory on the path to a volume or to its user's jobs. These directories
+//! show only the names on those paths, and can't be changed. This way no token has a lease on a
+//! directory that all users share.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -17,29 +19,30 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The token's rights are fetched again when they are older. So a new volume shows after this time.
+/// The token's rights are fetched again at this age. So a new volume appears within this time.
 pub(crate) const AGE_MAX: Duration = Duration::from_secs(1);
-/// With more known directories of volumes and jobs, all are forgotten.
+/// Limit of cached root directories of volumes and jobs. Beyond it all are dropped.
 const TOPS_MAX: usize = 16_384;
-/// The time of all made-up directories is in the first second of 2026.
-const MADE: Time = Time(1_767_225_600_000_000_000);
+/// The times of all synthetic directories are in the first second of 2026.
+const SYNTHETIC_TIME: Time = Time(1_767_225_600_000_000_000);
 
-struct State {
+struct SyntheticState {
     rights: Arc<Rights>,
     fetched: Instant,
-    /// The path of each made-up directory.
+    /// The path of each synthetic directory.
     paths: HashMap<InodeId, String>,
-    /// The directories of volumes and jobs by path, and the made-up parent of each.
-    tops: HashMap<String, InodeId>,
+    /// The root directories of volumes and jobs, by path.
+    volume_roots: HashMap<String, InodeId>,
+    /// The synthetic parent of each of these root directories.
     parents: HashMap<InodeId, InodeId>,
 }
 
 /// What a client with a token knows of the directories above its volumes.
-pub(crate) struct Above(Mutex<State>);
+pub(crate) struct SyntheticDirs(Mutex<SyntheticState>);
 
-/// Whether an inode is made up, if the token has made-up ones. All real inodes but the root have an
-/// incarnation in their upper bits.
-fn is_made_up(inode: InodeId) -> bool {
+/// Whether an inode number can be that of a synthetic directory. All real inodes except the root
+/// have an incarnation in their upper bits.
+fn is_synthetic(inode: InodeId) -> bool {
     inode.0 >> InodeId::COUNTER_BITS == 0
 }
 
@@ -47,39 +50,42 @@ fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
 
-fn is_above(rights: &Rights, path: &str) -> bool {
+fn is_synthetic_path(rights: &Rights, path: &str) -> bool {
     let leads_to_jobs = rights.jobs.is_some() && [".ebb", JOBS_PATH].contains(&path);
     path.is_empty() || leads_to_jobs || !rights.names_in(path).is_empty()
 }
 
-impl Above {
+impl SyntheticDirs {
     pub(crate) fn new(rights: Rights) -> Self {
         let (rights, fetched) = (Arc::new(rights), Instant::now());
-        let (paths, tops, parents) = Default::default();
-        let state = State { rights: Arc::clone(&rights), fetched, paths, tops, parents };
-        let above = Self(Mutex::new(state));
-        // A kernel may have their inodes from an earlier process.
+        let (paths, volume_roots, parents) = Default::default();
+        let state =
+            SyntheticState { rights: Arc::clone(&rights), fetched, paths, volume_roots, parents };
+        let synthetic = Self(Mutex::new(state));
+        // All synthetic inodes are registered now, because the kernel may have them from an earlier
+        // process.
         let mut paths = vec![String::new(), ".ebb".into(), JOBS_PATH.into()];
         while let Some(path) = paths.pop() {
-            if is_above(&rights, &path) {
-                above.inode_of(&path);
+            if is_synthetic_path(&rights, &path) {
+                synthetic.inode_of(&path);
                 paths.extend(rights.names_in(&path).iter().map(|name| join(&path, name)));
             }
         }
-        above
+        synthetic
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SyntheticState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The path of a made-up directory.
+    /// The path of a synthetic directory.
     pub(crate) fn path_of(&self, inode: InodeId) -> Option<String> {
-        let state = is_made_up(inode).then(|| self.state())?;
+        let state = is_synthetic(inode).then(|| self.state())?;
         state.paths.get(&inode).filter(|_| state.rights.everywhere.is_none()).cloned()
     }
 
-    /// The inode follows from the path, so a successor has the same.
+    /// The inode of a synthetic directory. It is a hash of the path, so the next server uses the
+    /// same number.
     fn inode_of(&self, path: &str) -> InodeId {
         let paths = &mut self.state().paths;
         let mut inode = match path {
@@ -92,15 +98,16 @@ impl Above {
         inode
     }
 
-    /// The directory of the volume on a path, if it is known, and how many names lead to it.
-    pub(crate) fn top_on(&self, path: &[Name]) -> Option<(InodeId, usize)> {
+    /// The root directory of the volume that contains a path, if it is cached, and the number of
+    /// names that lead to it.
+    pub(crate) fn volume_root_on(&self, path: &[Name]) -> Option<(InodeId, usize)> {
         let text = String::from_utf8(path.join(&b'/')).ok()?;
         let state = self.state();
         let volume = &state.rights.volume_at(&text)?.path;
-        Some((*state.tops.get(volume)?, volume.split('/').count()))
+        Some((*state.volume_roots.get(volume)?, volume.split('/').count()))
     }
 
-    /// The error for a change of a made-up directory.
+    /// The error for a change of a synthetic directory. `None` for all other changes.
     pub(crate) fn refusal(&self, op: &Op) -> Option<FsError> {
         let touches = op.touches();
         let dirs = touches.names().map(|place| place.dir).chain(touches.inode);
@@ -123,90 +130,99 @@ impl Above {
 }
 
 impl Shared {
-    async fn rights(&self, above: &Above, age_max: Duration) -> Result<Arc<Rights>> {
-        if above.state().fetched.elapsed() >= age_max {
+    async fn rights(&self, synthetic: &SyntheticDirs, age_max: Duration) -> Result<Arc<Rights>> {
+        if synthetic.state().fetched.elapsed() >= age_max {
             let QueryReply::Rights(rights) =
                 self.query_as(SessionId(0), Query::Rights(None)).await?
             else {
                 return Err(ClientError::Metadata("no rights in the reply".into()));
             };
-            let mut state = above.state();
+            let mut state = synthetic.state();
             if state.rights.roster != rights.roster {
-                state.tops.clear();
+                state.volume_roots.clear();
             }
             (state.rights, state.fetched) = (Arc::new(rights), Instant::now());
         }
-        Ok(Arc::clone(&above.state().rights))
+        Ok(Arc::clone(&synthetic.state().rights))
     }
 
-    fn made_up(&self, above: &Above, path: &str) -> Attr {
+    /// The attributes of a synthetic directory.
+    fn synthetic_dir(&self, synthetic: &SyntheticDirs, path: &str) -> Attr {
         // `ebb job` tells the mounts of two clusters apart by this time.
-        let time = Time(MADE.0 + (self.map.get().cluster.0 % 1_000_000_000) as i64);
-        let blank = Attr::blank(above.inode_of(path), FileKind::Directory);
-        // `nlink` is for `find` and `du`: the number of subdirectories is unknown.
+        let time = Time(SYNTHETIC_TIME.0 + (self.map.get().cluster.0 % 1_000_000_000) as i64);
+        let blank = Attr::blank(synthetic.inode_of(path), FileKind::Directory);
+        // An `nlink` of 1 tells `find` and `du` that the number of subdirectories is unknown.
         Attr { mode: 0o555, nlink: 1, atime: time, mtime: time, ctime: time, ..blank }
     }
 
-    /// Answers a query about a made-up directory. `None`: the query is for the leader.
+    /// Answers a query about a synthetic directory. `None`: the query is for the leader.
     #[boxed]
-    pub(crate) async fn query_above(
+    pub(crate) async fn query_synthetic(
         &self,
-        above: &Above,
+        synthetic: &SyntheticDirs,
         query: &Query,
     ) -> Result<Option<QueryReply>> {
         let inode = match query {
             Query::Parent(dir)
-                if let Some(parent) = { above.state().parents.get(dir).copied() } =>
+                if let Some(parent) = { synthetic.state().parents.get(dir).copied() } =>
             {
-                let parent = above.path_of(parent);
-                return Ok(parent.map(|path| QueryReply::Attr(self.made_up(above, &path))));
+                let parent = synthetic.path_of(parent);
+                return Ok(
+                    parent.map(|path| QueryReply::Attr(self.synthetic_dir(synthetic, &path)))
+                );
             }
             query => match query.needs() {
                 Some(ebb_metaplane_protocol::rights::Need::Inode(inode, _))
-                    if is_made_up(inode) =>
+                    if is_synthetic(inode) =>
                 {
                     inode
                 }
                 _ => return Ok(None),
             },
         };
-        let rights = self.rights(above, AGE_MAX).await?;
-        let Some(dir) = above.path_of(inode) else { return Ok(None) };
-        if !is_above(&rights, &dir) {
+        let rights = self.rights(synthetic, AGE_MAX).await?;
+        let Some(dir) = synthetic.path_of(inode) else { return Ok(None) };
+        if !is_synthetic_path(&rights, &dir) {
             return Err(FsError::Stale.into());
         }
         Ok(Some(match query {
             Query::Lookup { name, .. } | Query::FetchName { name, .. } => {
                 let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
-                QueryReply::Attr(self.child(above, &rights, &dir, name).await?)
+                QueryReply::Attr(self.child(synthetic, &rights, &dir, name).await?)
             }
             Query::ReadDir { after, limit, .. } | Query::ReadNames { after, limit, .. } => {
-                self.page_above(above, &rights, &dir, after, *limit).await?
+                self.synthetic_page(synthetic, &rights, &dir, after, *limit).await?
             }
             Query::Parent(_) => {
                 let parent = dir.rsplit_once('/').map_or("", |(parent, _)| parent);
-                QueryReply::Attr(self.made_up(above, parent))
+                QueryReply::Attr(self.synthetic_dir(synthetic, parent))
             }
             Query::Xattrs(_) => QueryReply::Xattrs(Vec::new()),
             Query::IsThrough(_) => QueryReply::IsThrough(false),
             Query::ReadLink(_) => return Err(FsError::Invalid("not a symbolic link".into()).into()),
             Query::Locked(..) | Query::Closing(_) => QueryReply::Locked(None),
             Query::Fetch(..) => return Err(FsError::IsDirectory.into()),
-            _ => QueryReply::Attr(self.made_up(above, &dir)),
+            _ => QueryReply::Attr(self.synthetic_dir(synthetic, &dir)),
         }))
     }
 
-    /// An entry of a made-up directory.
-    async fn child(&self, above: &Above, rights: &Rights, dir: &str, name: &str) -> Result<Attr> {
+    /// Looks up an entry of a synthetic directory.
+    async fn child(
+        &self,
+        synthetic: &SyntheticDirs,
+        rights: &Rights,
+        dir: &str,
+        name: &str,
+    ) -> Result<Attr> {
         let path = join(dir, name);
-        if is_above(rights, &path) {
-            return Ok(self.made_up(above, &path));
+        if is_synthetic_path(rights, &path) {
+            return Ok(self.synthetic_dir(synthetic, &path));
         }
         if dir != JOBS_PATH && rights.volume_at(&path).is_none() {
             return Err(FsError::NotFound.into());
         }
-        // A volume's directory keeps its name. A job's doesn't.
-        let known = above.state().tops.get(&path).copied().filter(|_| dir != JOBS_PATH);
+        // A volume's directory keeps its name, so its inode can be cached. A job's doesn't.
+        let known = synthetic.state().volume_roots.get(&path).copied().filter(|_| dir != JOBS_PATH);
         if let Some(inode) = known
             && let Ok(QueryReply::Attr(attr)) = self.query_leader(Query::GetAttr(inode)).await
         {
@@ -217,18 +233,18 @@ impl Shared {
         else {
             return Err(ClientError::Metadata("no attributes in the reply".into()));
         };
-        let (parent, mut state) = (above.inode_of(dir), above.state());
+        let (parent, mut state) = (synthetic.inode_of(dir), synthetic.state());
         if state.parents.len() >= TOPS_MAX {
-            (state.tops, state.parents) = Default::default();
+            (state.volume_roots, state.parents) = Default::default();
         }
-        state.tops.insert(path, attr.inode);
+        state.volume_roots.insert(path, attr.inode);
         state.parents.insert(attr.inode, parent);
         Ok(attr)
     }
 
-    async fn page_above(
+    async fn synthetic_page(
         &self,
-        above: &Above,
+        synthetic: &SyntheticDirs,
         rights: &Rights,
         dir: &str,
         after: &[u8],
@@ -248,13 +264,13 @@ impl Shared {
             if entries.len() >= limit.max(1) as usize {
                 return Ok(QueryReply::Page { entries, end: false });
             }
-            match self.child(above, rights, dir, &name).await {
+            match self.child(synthetic, rights, dir, &name).await {
                 Ok(attr) => {
                     entries.push(DirEntry { name: name.into(), attr, known: KnownPart::Attrs });
                 }
                 // The token may just have lost its last volume here.
                 Err(ClientError::Fs(FsError::NotFound)) => {
-                    if !is_above(&*self.rights(above, Duration::ZERO).await?, dir) {
+                    if !is_synthetic_path(&*self.rights(synthetic, Duration::ZERO).await?, dir) {
                         return Err(FsError::Stale.into());
                     }
                 }

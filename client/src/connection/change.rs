@@ -17,11 +17,11 @@ use ebb_rpc::awake::Instant;
 use std::time::Duration;
 use tracing::Instrument;
 
-/// Time limit for the store of a write-through file. The leader gives up long before, unless S3
-/// keeps taking data.
-const STORE_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
-/// How often the client checks meanwhile that the metadata plane still answers.
-const STORE_LOOK: Duration = Duration::from_secs(5);
+/// Timeout for the flush of a write-through file. The leader gives up much earlier, unless the
+/// upload makes progress.
+const STORE_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+/// Interval at which the client checks during that flush that the metadata plane still answers.
+const STORE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause while the file moves between metadata shards.
 const STORE_PAUSE: Duration = Duration::from_millis(50);
 
@@ -44,7 +44,7 @@ impl Shared {
         self.mutate_by(op, same_session, self.deadline()).await
     }
 
-    /// The same, with a deadline that the caller shares among several calls.
+    /// Like [`Self::mutate`], with a deadline that the caller shares among several calls.
     pub(crate) async fn mutate_by(
         &self,
         op: Op,
@@ -54,7 +54,8 @@ impl Shared {
         self.mutate_until(op, same_session, deadline, None).await
     }
 
-    /// The same, but returns an `Again` with this `reason` as an error instead of a retry.
+    /// Like [`Self::mutate_by`], but an `Again` with this `reason` is returned as an error, and not
+    /// retried.
     #[boxed]
     pub(crate) async fn mutate_until(
         &self,
@@ -71,7 +72,7 @@ impl Shared {
         };
         how.purpose = effect.map_or(how.purpose, |effect| Purpose::Call(call.id(), effect));
         let (session, epoch) = self.session.current();
-        let earlier = call.earlier(|earlier| {
+        let earlier = call.prior_effects(|earlier| {
             let at = earlier.changes.iter().position(|(made, _)| Some(*made) == effect)?;
             Some(earlier.changes.remove(at).1)
         });
@@ -101,20 +102,20 @@ impl Shared {
         result
     }
 
-    /// Waits until the bucket has what is committed to a write-through file. That takes as long as
-    /// the upload does, if the metadata plane keeps answering.
+    /// Waits until the bucket has all committed data of a write-through file. The wait lasts as
+    /// long as the upload, provided that the metadata plane keeps answering.
     pub(crate) async fn store(&self, inode: InodeId) -> Result<()> {
         let request = Request::Admin(AdminCall::Store { inode });
         let watch = async {
             loop {
-                tokio::time::sleep(STORE_LOOK).await;
+                tokio::time::sleep(STORE_POLL_INTERVAL).await;
                 self.query(Query::IsThrough(inode)).await?;
             }
         };
         let store = async {
             loop {
                 let sent = std::time::Instant::now();
-                let called = self.meta.call(&request, STORE_PATIENCE).await;
+                let called = self.meta.call(&request, STORE_TIMEOUT).await;
                 self.counters.s3_stores.add(sent, 0);
                 match called? {
                     Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
@@ -131,13 +132,14 @@ impl Shared {
         .await
     }
 
-    /// The number for a new change.
+    /// The sequence number for a new change.
     pub(crate) fn ticket(&self, purpose: Purpose) -> Ticket {
         self.meta_sequences.begin_for(purpose, self.journal.as_ref())
     }
 
-    /// Returns the reply of a change that was made. `None`: it was not made, and never will be. The
-    /// reply may come before other clients can see the change, so it is not for a program.
+    /// Cancels a change (R131). `None`: the change was not made, and never will be. Otherwise
+    /// returns its reply. That reply may come before other clients can see the change, so it must
+    /// not be passed to a program.
     #[boxed]
     pub(crate) async fn cancel(
         &self,
@@ -166,22 +168,21 @@ impl Shared {
         Ok(made)
     }
 
-    /// Sends a change until it is decided. It may get another number on the way.
+    /// Sends a change until it is made or refused. `ticket` may be replaced by a new one meanwhile.
     pub(crate) async fn send_change(
         &self,
         ticket: &mut Ticket,
         op: &Op,
         how: Sending,
     ) -> Result<(OpReply, u64)> {
-        if let Some(refusal) = self.above.as_ref().and_then(|above| above.refusal(op)) {
+        if let Some(refusal) = self.synthetic.as_ref().and_then(|synthetic| synthetic.refusal(op)) {
             return Err(refusal.into());
         }
-        let mut announced = self.announce(op, how.deadline).await?;
+        let mut pending = self.prepare_request(op, how.deadline).await?;
         let mut in_doubt = None;
-        let sent =
-            self.send_until_decided(ticket, op, how, &mut announced.forgotten, &mut in_doubt);
+        let sent = self.send_until_decided(ticket, op, how, &mut pending.forgotten, &mut in_doubt);
         let result = sent.await;
-        announced.is_decided = result.is_ok() || in_doubt.is_none();
+        pending.is_decided = result.is_ok() || in_doubt.is_none();
         result
     }
 
@@ -196,11 +197,13 @@ impl Shared {
         in_doubt: &mut Option<RequestId>,
     ) -> Result<(OpReply, u64)> {
         let Sending { purpose, same_session, deadline, reason } = how;
-        // Before the wait: the cache must not keep a reply that lacks a queued change.
-        let asked = self.leased.asks();
-        // Only once: a later batch may have to wait until this change has its reply (R19).
+        // The time is noted before the wait for the queue, so that the cache keeps no reply that
+        // lacks a queued change.
+        let asked = self.leased.begin_query();
+        // Retries don't wait for the queue again, because a later batch may have to wait until this
+        // change has its reply (R19).
         match op.touches().is_private || matches!(op, Op::Batch(_)) {
-            true => self.behind(Some(of_op(op, self.meta.shards())), deadline).await?,
+            true => self.wait_for_queue(Some(of_op(op, self.meta.shards())), deadline).await?,
             false => self.sync_queue(deadline).await?,
         }
         loop {
@@ -242,11 +245,13 @@ impl Shared {
                 Err(
                     e @ (FsError::Again { .. } | FsError::S3Unavailable(_) | FsError::ShuttingDown),
                 ) => {
-                    // The leader keeps all replies after the oldest open number, and then takes no
-                    // more. This change was not made, and may wait long. A rename may have begun
-                    // in another metadata shard.
-                    let is_kept_out = matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
-                    if is_kept_out && in_doubt.is_none() && !op.touches().is_rename() {
+                    // A change that waits for a delegation was not made, and may wait long, so it
+                    // takes a new number. The leader keeps all replies after the oldest open
+                    // number, and refuses changes when it has too many. A rename keeps its number,
+                    // because it may have begun in another metadata shard.
+                    let waits_for_delegation =
+                        matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
+                    if waits_for_delegation && in_doubt.is_none() && !op.touches().is_rename() {
                         *ticket = self.ticket(purpose);
                     }
                     wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;

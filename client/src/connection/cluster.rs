@@ -4,17 +4,17 @@ use crate::Result;
 use crate::base::config::Config;
 use crate::base::error::{ClientError, unexpected};
 use crate::base::figures::Counters;
-use crate::connection::above::Above;
+use crate::connection::above::SyntheticDirs;
 use crate::connection::map::MapCache;
 use crate::connection::pool::Pool;
 use crate::connection::queue::Batches;
 use crate::connection::session::Session;
 use crate::connection::watch::watch;
-use crate::journal::call::unless_given_up;
+use crate::journal::call::unless_aborted;
 use crate::journal::file::Journal;
 use crate::journal::saved::SavedSession;
 use crate::journal::sequence::{Sequencer, first_number};
-use crate::known::leased::Leased;
+use crate::known::leased::MetadataCache;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
@@ -36,14 +36,15 @@ pub struct Cluster {
     pub(crate) shared: Arc<Shared>,
 }
 
+/// The state that all clones of a [`Cluster`] share.
 pub(crate) struct Shared {
-    /// For the tasks of the queue.
+    /// A reference to this value, for the tasks of the queue.
     pub(crate) me: Weak<Self>,
     pub(crate) runtime: Handle,
     pub(crate) config: Config,
     credential: Credential,
-    /// Only for a client with a token.
-    pub(crate) above: Option<Above>,
+    /// The synthetic directories. Only a client with a token has them.
+    pub(crate) synthetic: Option<SyntheticDirs>,
     pub(crate) label: String,
     pub(crate) meta: MetaClient,
     pub(crate) session: Session,
@@ -54,18 +55,18 @@ pub(crate) struct Shared {
     pub(crate) data_sequences: Sequencer,
     pub(crate) batches: Batches,
     /// Attributes and names that are cached under leases.
-    pub(crate) leased: Arc<Leased>,
+    pub(crate) leased: Arc<MetadataCache>,
     pub(crate) counters: Counters,
     watching: OnceLock<JoinHandle<()>>,
 }
 
-/// What a client with a journal begins with.
+/// The arguments for the connect of a client that has a journal.
 #[derive(Clone)]
-pub(crate) struct Kept {
+pub(crate) struct JournalSetup {
     pub(crate) journal: Arc<Journal>,
     /// The session of an earlier process.
     pub(crate) session: Option<SavedSession>,
-    /// Until then the users of that process's cache may rely on its leases.
+    /// Until this time the kernel may rely on the leases of that process.
     pub(crate) cached_until: std::time::Instant,
 }
 
@@ -112,15 +113,15 @@ impl Cluster {
         credential: Credential,
         label: &str,
         config: Config,
-        kept: Option<Kept>,
+        setup: Option<JournalSetup>,
     ) -> Result<Self> {
-        let earlier = kept.as_ref().and_then(|kept| kept.session);
+        let earlier = setup.as_ref().and_then(|setup| setup.session);
         let meta = MetaClient::new(addresses, Identity::new(credential.clone(), Role::Client));
-        let mut above = None;
+        let mut synthetic = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
-            above = match meta.call(&rights, config.patience).await? {
-                Response::Query(Ok(QueryReply::Rights(rights))) => Some(Above::new(rights)),
+            synthetic = match meta.call(&rights, config.patience).await? {
+                Response::Query(Ok(QueryReply::Rights(rights))) => Some(SyntheticDirs::new(rights)),
                 Response::Query(Err(e)) => return Err(e.into()),
                 other => return Err(unexpected(&other)),
             };
@@ -129,16 +130,16 @@ impl Cluster {
         let map = MapCache::default();
         map.refresh(&meta, MapVersion(0), false, Instant::now() + config.patience).await?;
         let used = earlier.map(|_| first_number());
-        let until = kept.as_ref().map(|kept| kept.cached_until);
-        let leased = Arc::new(Leased::new(used.zip(until)));
-        let journal = kept.map(|kept| kept.journal);
+        let until = setup.as_ref().map(|setup| setup.cached_until);
+        let leased = Arc::new(MetadataCache::new(used.zip(until)));
+        let journal = setup.map(|setup| setup.journal);
         let shared = Arc::new_cyclic(|me| Shared {
             me: Weak::clone(me),
             runtime: Handle::current(),
             config,
-            batches: Batches::new(above.is_some(), Arc::clone(&leased), journal.clone()),
+            batches: Batches::new(synthetic.is_some(), Arc::clone(&leased), journal.clone()),
             credential,
-            above,
+            synthetic,
             label: label.to_owned(),
             meta,
             session,
@@ -184,10 +185,10 @@ impl Cluster {
         self.shared.session.current().0
     }
 
-    /// Whether this is a directory above the volumes of the client's token. The cluster doesn't
-    /// know it under this number.
+    /// Whether this is a synthetic directory: one above the volumes of the client's token. The
+    /// cluster doesn't know this inode number.
     pub fn is_made_up(&self, inode: InodeId) -> bool {
-        self.shared.made_up_path(inode).is_some()
+        self.shared.synthetic_path(inode).is_some()
     }
 
     /// The last cluster map that this client has seen.
@@ -201,10 +202,10 @@ impl Cluster {
         self.shared.map.refresh(&self.shared.meta, have, false, self.shared.deadline()).await
     }
 
-    /// Sends an operator's call, with the timeout `patience`.
-    pub async fn admin(&self, call: AdminCall, patience: Duration) -> Result<AdminReply> {
+    /// Sends an operator's call, after all queued changes.
+    pub async fn admin(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
         self.shared.sync_queue(self.shared.deadline()).await?;
-        match self.shared.meta.call(&Request::Admin(call), patience).await? {
+        match self.shared.meta.call(&Request::Admin(call), timeout).await? {
             Response::Admin(reply) => Ok(reply?),
             other => Err(unexpected(&other)),
         }
@@ -223,8 +224,8 @@ impl Cluster {
 
 /// Longest pause before a retry after `Again`, and the pause while S3 is unavailable.
 const AGAIN_MAX: Duration = Duration::from_secs(1);
-/// The leader may need so long to find that S3 is still away. A later attempt would end as a
-/// timeout of the leader.
+/// The time that the leader may need to find that S3 is still unavailable. No attempt starts closer
+/// to the deadline, because its error would blame the leader instead of S3.
 const S3_ATTEMPT: Duration = Duration::from_secs(14);
 
 impl Shared {
@@ -235,29 +236,29 @@ impl Shared {
 
     /// A linearizable read, repeated while the reply is `Again`. Uses the cache if it can.
     pub(crate) async fn query(&self, query: Query) -> Result<QueryReply> {
-        if let Some(above) = &self.above
-            && let Some(reply) = self.query_above(above, &query).await?
+        if let Some(synthetic) = &self.synthetic
+            && let Some(reply) = self.query_synthetic(synthetic, &query).await?
         {
             return Ok(reply);
         }
         self.query_leader(query).await
     }
 
-    /// The path of a directory that this client makes up, above its token's volumes.
-    pub(crate) fn made_up_path(&self, inode: InodeId) -> Option<String> {
-        self.above.as_ref()?.path_of(inode)
+    /// The path of a synthetic directory. `None` for a real inode.
+    pub(crate) fn synthetic_path(&self, inode: InodeId) -> Option<String> {
+        self.synthetic.as_ref()?.path_of(inode)
     }
 
-    /// Like [`Self::query`], for a query that isn't about a made-up directory.
+    /// Like [`Self::query`], for a query that isn't about a synthetic directory.
     pub(crate) async fn query_leader(&self, query: Query) -> Result<QueryReply> {
-        if let Some(known) = self.known(&query) {
+        if let Some(known) = self.cached_reply(&query) {
             return known;
         }
         let deadline = self.deadline();
         loop {
-            let asked = self.leased.asks();
+            let asked = self.leased.begin_query();
             let session = self.session.current().0;
-            if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
+            if let Some(reply) = unless_aborted(self.ask(session, &query, deadline)).await? {
                 let reply = self.leased.store(asked, &query, reply);
                 self.note_reply(&query, &reply, asked.at());
                 return reply;
@@ -270,7 +271,7 @@ impl Shared {
     pub(crate) async fn query_as(&self, session: SessionId, query: Query) -> Result<QueryReply> {
         let deadline = self.deadline();
         loop {
-            if let Some(reply) = unless_given_up(self.ask(session, &query, deadline)).await? {
+            if let Some(reply) = unless_aborted(self.ask(session, &query, deadline)).await? {
                 return Ok(reply);
             }
         }
@@ -284,9 +285,10 @@ impl Shared {
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
         let request = Request::Query { session, query: query.clone() };
-        // These show no name in a delegated directory, and the cache doesn't keep their replies.
+        // A query waits for the queued changes. These three needn't: they show no name in a
+        // delegated directory, and the cache doesn't keep their replies.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
-            self.behind(Some(of_request(&request, self.meta.shards())), deadline).await?;
+            self.wait_for_queue(Some(of_request(&request, self.meta.shards())), deadline).await?;
         }
         let id = RequestId::of_read(session);
         tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");

@@ -35,6 +35,7 @@ impl Cluster {
         }
     }
 
+    /// Sends an operation whose reply is a job.
     async fn held(&self, op: Op) -> Result<JobInfo> {
         match self.shared.mutate(op, None).await? {
             (OpReply::Job(job), _) => Ok(*job),

@@ -1,7 +1,7 @@
 //! The last known cluster map. It is fetched again when a node or a grant has a newer version.
 
 use crate::Result;
-use crate::base::deadline::turn;
+use crate::base::deadline::lock_until;
 use crate::base::error::{ClientError, unexpected};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion};
@@ -37,7 +37,7 @@ impl MapCache {
         wake: bool,
         deadline: Instant,
     ) -> Result<Arc<ClusterMap>> {
-        let _one = turn(&self.fetching, deadline).await?;
+        let _guard = lock_until(&self.fetching, deadline).await?;
         let current = self.get();
         if current.version > have {
             return Ok(current);

@@ -8,10 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Limit of remembered grants per connection. For one that a core has dropped, it asks again.
+/// Limit of grants that are remembered as sent on one connection. If a core has dropped a grant, it
+/// asks for it again.
 const PRESENTED_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Where a core listens.
+#[derive(Clone, Copy)]
+pub(crate) struct Address<'a> {
+    pub(crate) host: &'a str,
+    pub(crate) port: u16,
+}
 
 /// A connection to a core, with the grants that it has carried.
 pub(crate) struct Link {
@@ -27,12 +35,12 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Link {
-    pub(crate) fn was_shown(&self, inode: InodeId, tag: GrantTag) -> bool {
+    pub(crate) fn was_presented(&self, inode: InodeId, tag: GrantTag) -> bool {
         lock(&self.presented).get(&inode) == Some(&tag)
     }
 
-    /// Records that a grant was sent (already before the reply), or that the core doesn't have it.
-    pub(crate) fn mark_shown(&self, inode: InodeId, tag: Option<GrantTag>) {
+    /// Records that a grant was sent, or with `None` that the core doesn't have it.
+    pub(crate) fn mark_presented(&self, inode: InodeId, tag: Option<GrantTag>) {
         let mut presented = lock(&self.presented);
         match tag {
             Some(tag) => {
@@ -64,25 +72,27 @@ impl Link {
     }
 
     /// The error for a request whose reply is no longer awaited. The request may have taken effect.
-    pub(crate) fn silent(&self) -> RpcError {
+    pub(crate) fn abandoned_error(&self) -> RpcError {
         RpcError::Closed { address: self.connection.address().to_owned() }
     }
 }
 
+/// A core and a lane.
 type Key = (CoreRef, u32);
-/// The running attempt to connect, and the number of failures. Callers that wait share its error,
-/// because the group may have another primary before each has made its own attempt.
+/// The running attempt to connect, and the number of failures. Callers that wait for an attempt
+/// share its error. If each made its own attempt in turn, they would notice late that the group has
+/// another primary.
 type Slot = Arc<Connecting>;
 
 #[derive(Default)]
 struct Connecting {
-    /// The last failure: address and reason.
-    turn: tokio::sync::Mutex<Option<(String, String)>>,
+    /// Locked during an attempt. Has the address and the reason of the last failure.
+    last_failure: tokio::sync::Mutex<Option<(String, String)>>,
     failures: AtomicU64,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     links: HashMap<Key, Arc<Link>>,
     connecting: HashMap<Key, Slot>,
 }
@@ -90,27 +100,27 @@ struct State {
 /// The open connections.
 #[derive(Default)]
 pub(crate) struct Pool {
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
 }
 
 impl Pool {
-    fn live(&self, key: Key, epoch: u64, (host, port): (&str, u16)) -> Option<Arc<Link>> {
+    fn live(&self, key: Key, epoch: u64, at: Address<'_>) -> Option<Arc<Link>> {
         let state = lock(&self.state);
         let link = state.links.get(&key)?;
-        let same = link.epoch == epoch && link.port == port && link.host == host;
+        let same = link.epoch == epoch && link.port == at.port && link.host == at.host;
         (same && !link.connection.is_closed()).then(|| Arc::clone(link))
     }
 
-    /// The connection to a core on `lane`. Connects as `who` if there is none for this session's
-    /// epoch.
+    /// The connection to a core on `lane`. If there is none for this session's epoch, connects with
+    /// `identity`.
     pub(crate) async fn link(
         &self,
         map: &ClusterMap,
         core: CoreRef,
-        at: (&str, u16),
+        at: Address<'_>,
         lane: u32,
         epoch: u64,
-        who: impl FnOnce() -> Identity,
+        identity: impl FnOnce() -> Identity,
     ) -> Result<Arc<Link>, RpcError> {
         let key = (core, lane);
         if let Some(link) = self.live(key, epoch, at) {
@@ -118,17 +128,17 @@ impl Pool {
         }
         let slot = Arc::clone(lock(&self.state).connecting.entry(key).or_default());
         let before = slot.failures.load(Ordering::Acquire);
-        let mut failed = slot.turn.lock().await;
+        let mut failed = slot.last_failure.lock().await;
         if let Some(link) = self.live(key, epoch, at) {
             return Ok(link);
         }
-        let address = format!("{}:{}", at.0, at.1);
+        let address = format!("{}:{}", at.host, at.port);
         if slot.failures.load(Ordering::Acquire) != before
             && let Some((_, why)) = failed.as_ref().filter(|(at, _)| *at == address)
         {
             return Err(RpcError::Unreachable { address, why: why.clone() });
         }
-        let connection = Connection::connect(&address, &who(), CONNECT_TIMEOUT).await;
+        let connection = Connection::connect(&address, &identity(), CONNECT_TIMEOUT).await;
         let connection = connection.inspect_err(|e| {
             *failed = Some((address.clone(), e.to_string()));
             slot.failures.fetch_add(1, Ordering::Release);
@@ -136,8 +146,8 @@ impl Pool {
         let link = Arc::new(Link {
             connection,
             epoch,
-            host: at.0.to_owned(),
-            port: at.1,
+            host: at.host.to_owned(),
+            port: at.port,
             presented: Mutex::default(),
         });
         let mut state = lock(&self.state);

@@ -1,7 +1,8 @@
-//! The edge of [`Delegated`]: its lock, its clocks, and the calls that wait for its queue
-//! (docs/PROTOCOL.md, R49 and R143). [`crate::connection::sender`] has its tasks.
+//! The queue of changes in delegated directories (docs/PROTOCOL.md, R49 and R143). [`Delegated`]
+//! makes the decisions, without I/O. This module adds the lock, the clocks, and the calls that wait
+//! for the queue. [`crate::connection::sender`] has the background tasks.
 //!
-//! Its lock comes before those of the open inodes and of the cache.
+//! Lock order: the queue's lock is taken before the locks of open inodes and of the cache.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -11,7 +12,7 @@ use crate::journal::call::{SystemCall, unless_interrupted};
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::Record;
 use crate::journal::sequence::first_number;
-use crate::known::leased::{Forgotten, Leased, Named};
+use crate::known::leased::{Forgotten, MetadataCache, NamedInodes};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{ALL, Act, BYTES_MAX, Batch, Change, TOKEN_BYTES_MAX};
 use ebb_metaplane_protocol::delegated::{Decided, Delegated, LENT, Now, Observer, Queue};
@@ -28,12 +29,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// While a batch has no reply for longer, changes wait.
+/// If a batch has no reply for this time, new changes wait instead of joining the queue.
 const UNANSWERED_MAX: Duration = Duration::from_millis(100);
-/// A batch without a reply for this time holds up no request that it has nothing to do with.
-const BYPASSED: Duration = Duration::from_secs(1);
+/// If a batch has no reply for this time, requests that don't depend on it stop waiting for it.
+const BYPASS_AFTER: Duration = Duration::from_secs(1);
 /// A mount reports lost changes for this time, from the first report on.
-const REPORTED: Duration = Duration::from_secs(5);
+const LOSS_REPORT_TIME: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// Set in the task that sends the batches. Its own requests must not wait behind them.
@@ -42,7 +43,7 @@ tokio::task_local! {
 
 pub(crate) type Core = Delegated<Recorder>;
 
-/// What belongs to a batch with changes.
+/// The client's own data about a batch that has not ended.
 pub(crate) struct Pending {
     /// The times of its first and its last change.
     pub(crate) made: (Instant, Instant),
@@ -51,7 +52,7 @@ pub(crate) struct Pending {
     /// Its directories that are in jobs.
     pub(crate) in_jobs: BTreeSet<InodeId>,
     shard: u8,
-    /// It has more than returns.
+    /// Whether the batch does more than return delegations.
     has_changes: bool,
     last_dir: InodeId,
     copy: Option<BatchCopy>,
@@ -59,7 +60,7 @@ pub(crate) struct Pending {
 
 /// Tells the cache and the journal of each queued change.
 pub(crate) struct Recorder {
-    leased: Arc<Leased>,
+    leased: Arc<MetadataCache>,
     journal: Option<Arc<Journal>>,
     /// By the number of the batch.
     pub(crate) pending: BTreeMap<u64, Pending>,
@@ -79,12 +80,12 @@ impl Observer for Recorder {
         });
         (pending.made.1, pending.last_dir) = (now, change.dir);
         pending.has_changes |= change.act != Act::Return;
-        self.leased.forgets_queued(change, &mut pending.dropped);
+        self.leased.invalidate_for_queued(change, &mut pending.dropped);
         pending.copy.iter_mut().for_each(|copy| copy.append(change));
     }
 }
 
-/// Changes whose calls have returned may be lost.
+/// A loss of queued changes whose calls had returned.
 struct Failure {
     error: ClientError,
     /// When a call first got the error.
@@ -92,23 +93,26 @@ struct Failure {
     _copy: Option<Entry>,
 }
 
-pub(crate) struct State {
+pub(crate) struct QueueState {
     pub(crate) core: Core,
-    /// Which tasks run.
+    /// Whether the task that sends batches runs.
     pub(crate) has_sender: bool,
-    pub(crate) has_tender: bool,
-    /// The batches up to this one leave at once, because a call waits for them.
+    /// Whether the task that returns delegations runs.
+    pub(crate) has_returner: bool,
+    /// The batches up to this number are sent at once, because a call waits for them.
     pub(crate) awaited: u64,
     /// When the batch in flight was sent.
     pub(crate) sent: Option<Instant>,
-    /// Until then the metadata plane counts as having no room for bodies: outside of jobs, and in.
-    pub(crate) full_until: [Option<Instant>; 2],
+    /// Until when the metadata plane is assumed to have no space for inline data. Index 0 is for
+    /// files outside of jobs, index 1 for files in jobs.
+    pub(crate) inline_full_until: [Option<Instant>; 2],
     /// Another client may wait for the delegations that are being returned.
     pub(crate) has_recall: bool,
     failure: Option<Failure>,
     /// Directories with lost changes, in which no call has failed yet.
     pub(crate) lost_in: BTreeSet<InodeId>,
-    /// Why the leader doesn't let the batch in flight in. It is sent until a token is valid again.
+    /// Why the leader refuses the batch in flight. The batch is sent again until the token is
+    /// valid.
     pub(crate) denied: Option<ClientError>,
     /// The numbers of the batches from the first lost one to the last.
     pub(crate) lost: Option<RangeInclusive<u64>>,
@@ -118,9 +122,9 @@ pub(crate) struct State {
     pub(crate) is_stopping: bool,
 }
 
-impl State {
-    /// Notes a [`Failure`]. Must come before its batches leave the journal.
-    pub(crate) fn lose(&mut self, error: &ClientError) {
+impl QueueState {
+    /// Records a [`Failure`]. Call this before the lost batches leave the journal.
+    pub(crate) fn note_loss(&mut self, error: &ClientError) {
         tracing::error!(%error, "the last changes of this client may be lost");
         let record = Record::ChangesLost(self.core.queue.ended());
         self.failure = Some(Failure {
@@ -130,48 +134,55 @@ impl State {
         });
     }
 
-    /// Lets the first change or sync in a directory with lost changes fail. Another program may
-    /// have got the first error.
+    /// Makes the first change or sync in a directory with lost changes fail. The error is raised
+    /// again for each directory, because another program may have received the first one.
     pub(crate) fn report_loss_in(&mut self, dir: InodeId) {
         if self.lost_in.remove(&dir) {
-            self.lose(&ClientError::UnsyncedLost);
+            self.note_loss(&ClientError::UnsyncedLost);
         }
     }
 
     /// The number of batches with changes, and whether calls fail because changes were lost.
-    pub(crate) fn figures(&self) -> (u64, bool) {
+    pub(crate) fn batch_stats(&self) -> (u64, bool) {
         let batches = self.core.observer.pending.values().filter(|pending| pending.has_changes);
         (batches.count() as u64, self.failure.is_some())
     }
 
+    /// Whether the batch in flight has had no reply for `time`.
     fn is_stuck(&self, time: Duration) -> bool {
         self.sent.is_some_and(|sent| sent.elapsed() > time)
     }
 }
 
-/// See the head of this file.
+/// The queue's state, and the signals between callers and its tasks.
 pub(crate) struct Batches {
-    state: Mutex<State>,
-    /// Wakes the sender.
+    state: Mutex<QueueState>,
+    /// Wakes the task that sends batches.
     pub(crate) is_due: Notify,
-    /// Wakes the tender.
+    /// Wakes the task that returns delegations.
     pub(crate) is_recalled: Notify,
+    /// Notified when a batch has ended.
     pub(crate) ended: Notify,
 }
 
 impl Batches {
-    pub(crate) fn new(is_token: bool, leased: Arc<Leased>, journal: Option<Arc<Journal>>) -> Self {
+    pub(crate) fn new(
+        is_token: bool,
+        leased: Arc<MetadataCache>,
+        journal: Option<Arc<Journal>>,
+    ) -> Self {
         let queue = Queue::new(first_number(), if is_token { TOKEN_BYTES_MAX } else { BYTES_MAX });
         let core = Core::new(queue, Recorder { leased, journal, pending: BTreeMap::new() });
-        let (has_sender, has_tender, awaited, sent, full_until, failure) = Default::default();
+        let (has_sender, has_returner, awaited, sent, inline_full_until, failure) =
+            Default::default();
         let (has_recall, lost_in, denied, lost, is_bypassed, is_stopping) = Default::default();
-        let state = State {
+        let state = QueueState {
             core,
             has_sender,
-            has_tender,
+            has_returner,
             awaited,
             sent,
-            full_until,
+            inline_full_until,
             has_recall,
             failure,
             lost_in,
@@ -186,7 +197,7 @@ impl Batches {
 }
 
 /// A change that is being sent as a request.
-pub(crate) struct Announced<'a> {
+pub(crate) struct PendingRequest<'a> {
     shared: &'a Shared,
     number: u64,
     pub(crate) forgotten: Forgotten,
@@ -194,12 +205,13 @@ pub(crate) struct Announced<'a> {
     pub(crate) is_decided: bool,
 }
 
-impl Drop for Announced<'_> {
+impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         self.shared.queue().core.end_request(self.number);
         if !self.forgotten.kept.is_empty() {
             if !self.is_decided {
-                // The change may still be made, and would recall nothing in this epoch.
+                // The change may still be made, and the leader would not recall its inodes in this
+                // epoch (R84). A reset begins a new epoch.
                 self.shared.leased.reset();
             }
             self.shared.leased.end_change(&mut self.forgotten, |_| {});
@@ -208,25 +220,26 @@ impl Drop for Announced<'_> {
 }
 
 impl Shared {
-    pub(crate) fn queue(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn queue(&self) -> MutexGuard<'_, QueueState> {
         let mut state = self.batches.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.core.in_session(self.session.current().0, self.meta.shards());
         state
     }
 
-    /// How long the delegations may be used. The session lasts at least as long.
-    fn usable(&self, state: &mut State, inode: InodeId) -> Option<Duration> {
+    /// How long the delegations may still be used, which is as long as the lease lasts. The session
+    /// lasts at least as long. Also updates the delegation's attributes of `inode` from the cache.
+    fn usable(&self, state: &mut QueueState, inode: InodeId) -> Option<Duration> {
         let shard = state.core.shard()?;
         state.core.learn(inode, || self.leased.attr(inode));
-        self.leased.left(shard)
+        self.leased.lease_remaining(shard)
     }
 
     /// The reply to a query, if a delegation or the cache has it.
-    pub(crate) fn known(&self, query: &Query) -> Option<Result<QueryReply>> {
-        self.known_as_holder(query).or_else(|| self.leased.known(query))
+    pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
+        self.reply_from_delegation(query).or_else(|| self.leased.cached_reply(query))
     }
 
-    fn known_as_holder(&self, query: &Query) -> Option<Result<QueryReply>> {
+    fn reply_from_delegation(&self, query: &Query) -> Option<Result<QueryReply>> {
         let (mut state, now) = (self.queue(), Instant::now());
         let inode = match query {
             _ if state.core.count() == 0 => return None,
@@ -253,9 +266,9 @@ impl Shared {
         state.core.attr(inode, now).cloned().map(QueryReply::Attr).map(Ok)
     }
 
-    /// How long a kernel may keep something of an inode, if `is_known` says that a delegation has
-    /// it.
-    pub(crate) fn lend(
+    /// How long the kernel may cache an inode's attributes or names that come from a delegation.
+    /// `is_known` says whether the delegation has them.
+    pub(crate) fn kernel_ttl(
         &self,
         inode: InodeId,
         is_known: impl FnOnce(&Core, Instant) -> bool,
@@ -265,17 +278,17 @@ impl Shared {
         (is_known(&state.core, now) && state.core.lend(inode, now)).then_some(left.min(LENT))
     }
 
-    /// Lets the core ask for delegations, and waits for them.
-    pub(crate) async fn wish(
+    /// Lets `request` ask for delegations, and waits for the batch whose number it returns.
+    pub(crate) async fn request_delegation(
         &self,
-        wish: impl FnOnce(&mut Core, Instant) -> Option<u64>,
+        request: impl FnOnce(&mut Core, Instant) -> Option<u64>,
     ) -> Result<()> {
         let batch = {
             let mut state = self.queue();
-            if state.is_stuck(BYPASSED) {
+            if state.is_stuck(BYPASS_AFTER) {
                 return Ok(());
             }
-            let batch = wish(&mut state.core, Instant::now());
+            let batch = request(&mut state.core, Instant::now());
             self.start_tasks(&mut state);
             batch
         };
@@ -283,7 +296,8 @@ impl Shared {
         Box::pin(unless_interrupted(self.wait_for(batch, |_| true, self.deadline()))).await
     }
 
-    /// Makes a change of an inode, or in it, without a request. `None`: it needs one.
+    /// Lets `decide` queue a change of an inode, or of a name in it. `None`: the change needs a
+    /// request.
     pub(crate) async fn decide(
         &self,
         inode: InodeId,
@@ -298,8 +312,8 @@ impl Shared {
                 Decided::Made(attr) => return Ok(Some(attr)),
                 Decided::Ask => return Ok(None),
                 Decided::After(batch) => {
-                    let matters = |state: &mut State| state.core.covers(inode);
-                    let ended = self.wait_for(batch, matters, self.deadline());
+                    let must_wait = |state: &mut QueueState| state.core.covers(inode);
+                    let ended = self.wait_for(batch, must_wait, self.deadline());
                     Box::pin(unless_interrupted(ended)).await?;
                 }
             }
@@ -332,23 +346,23 @@ impl Shared {
 
     /// Must come before a change is sent as a request. Gives up the leases and the delegations that
     /// the leader would otherwise have to recall from this client (R84).
-    pub(crate) async fn announce(
+    pub(crate) async fn prepare_request(
         &self,
         op: &Op,
         deadline: awake::Instant,
-    ) -> Result<Announced<'_>> {
+    ) -> Result<PendingRequest<'_>> {
         let touches = op.touches();
         let sets_copies = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS);
         let (number, open, named) = loop {
             let batch = {
                 let mut state = self.queue();
                 let may_return = touches.ends().is_some() || sets_copies;
-                match state.core.wanting().filter(|_| may_return && !state.is_stuck(BYPASSED)) {
+                match state.core.wanting().filter(|_| may_return && !state.is_stuck(BYPASS_AFTER)) {
                     Some(batch) => batch,
                     None => {
                         touches.names().for_each(|place| state.report_loss_in(place.dir));
-                        let named = Named::of(&touches, |place| {
-                            state.core.remembers(place).or_else(|| self.leased.remembers(place))
+                        let named = NamedInodes::of(&touches, |place| {
+                            state.core.remembers(place).or_else(|| self.leased.cached_inode(place))
                         });
                         if matches!(op, Op::EndJob { .. }) && state.core.count() > 0 {
                             state.core.recall(of_name(RESERVED, self.meta.shards()), ALL);
@@ -362,15 +376,20 @@ impl Shared {
             };
             Box::pin(self.wait_for(batch, |_| false, deadline)).await?;
         };
-        let mut announced =
-            Announced { shared: self, number, forgotten: Forgotten::default(), is_decided: false };
+        let mut pending = PendingRequest {
+            shared: self,
+            number,
+            forgotten: Forgotten::default(),
+            is_decided: false,
+        };
         for file in open {
             self.leased.take_handles(file).await?;
             let mut state = self.queue();
             touches.names().for_each(|place| state.core.needs_no_handle(place.dir, file));
         }
-        announced.forgotten = self.leased.forgets(&touches, named, of_op(op, self.meta.shards()));
-        Ok(announced)
+        pending.forgotten =
+            self.leased.begin_change(&touches, named, of_op(op, self.meta.shards()));
+        Ok(pending)
     }
 
     /// Takes the leader's reply to a query, if it is a look-up in a delegated directory.
@@ -382,40 +401,47 @@ impl Shared {
         }
     }
 
-    /// Waits until the batches of all changes so far have ended. While a metadata shard is away, it
-    /// waits only for changes in `shard`; for `None`, in any.
-    pub(crate) async fn behind(&self, shard: Option<u8>, deadline: awake::Instant) -> Result<()> {
+    /// Waits until the batches of all changes so far have ended. If the queue is stuck, waits only
+    /// if it has changes for `shard`, or, for `None`, any changes.
+    pub(crate) async fn wait_for_queue(
+        &self,
+        shard: Option<u8>,
+        deadline: awake::Instant,
+    ) -> Result<()> {
         let last = {
             let queue = &self.queue().core.queue;
             Some(queue.begun()).filter(|last| *last > queue.ended())
         };
         let Some(last) = last.filter(|_| IS_SENDER.try_get().is_err()) else { return Ok(()) };
-        let matters = |state: &mut State| {
+        let must_wait = |state: &mut QueueState| {
             let is_own = |p: &Pending| p.has_changes && shard.is_none_or(|shard| shard == p.shard);
-            let matters = state.core.observer.pending.values().any(is_own);
-            state.is_bypassed |= !matters && shard.is_some() && self.meta.shards() > 1;
-            matters
+            let must_wait = state.core.observer.pending.values().any(is_own);
+            state.is_bypassed |= !must_wait && shard.is_some() && self.meta.shards() > 1;
+            must_wait
         };
-        Box::pin(self.wait_for(last, matters, deadline)).await
+        Box::pin(self.wait_for(last, must_wait, deadline)).await
     }
 
-    /// The same, but fails if changes were lost: no later change may exist without them.
+    /// Waits for all queued changes. Fails if changes were lost, because no later change may exist
+    /// without them.
     pub(crate) async fn sync_queue(&self, deadline: awake::Instant) -> Result<()> {
-        self.behind(None, deadline).await?;
+        self.wait_for_queue(None, deadline).await?;
         let failure = &mut self.queue().failure;
-        // A mount serves other programs, too, and can't connect again.
+        // A library's failure lasts for ever. A mount's ends, because the mount serves other
+        // programs, too, and can't connect again.
         failure.take_if(|failure| {
             SystemCall::current().is_some()
-                && failure.reported.get_or_insert(Instant::now()).elapsed() > REPORTED
+                && failure.reported.get_or_insert(Instant::now()).elapsed() > LOSS_REPORT_TIME
         });
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
 
-    /// `matters`: whether the wait goes on although the queue is stuck.
+    /// Waits until `batch` has ended. If the queue is stuck, the wait goes on only while
+    /// `must_wait` is true.
     async fn wait_for(
         &self,
         batch: u64,
-        matters: impl Fn(&mut State) -> bool,
+        must_wait: impl Fn(&mut QueueState) -> bool,
         deadline: awake::Instant,
     ) -> Result<()> {
         let mut has_waited = false;
@@ -424,7 +450,7 @@ impl Shared {
             {
                 let mut state = self.queue();
                 if state.core.queue.ended() >= batch
-                    || state.is_stuck(BYPASSED) && !matters(&mut state)
+                    || state.is_stuck(BYPASS_AFTER) && !must_wait(&mut state)
                 {
                     return Ok(());
                 }
@@ -437,7 +463,7 @@ impl Shared {
                 return Err(ClientError::Metadata("no reply for earlier changes".into()));
             }
             self.batches.is_due.notify_one();
-            let _ = tokio::time::timeout(deadline.left().min(BYPASSED), ended).await;
+            let _ = tokio::time::timeout(deadline.left().min(BYPASS_AFTER), ended).await;
             has_waited = true;
         }
     }

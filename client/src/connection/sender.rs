@@ -1,11 +1,11 @@
-//! The tasks of the queue ([`crate::connection::queue`]). The *sender* sends the batches, and the
-//! *tender* returns delegations. Each runs only while it has work.
+//! The two tasks of the queue ([`crate::connection::queue`]). One sends the batches, and the other
+//! returns delegations. Each runs only while it has work.
 
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::change::Sending;
 use crate::connection::cluster::Shared;
-use crate::connection::queue::{IS_SENDER, State};
+use crate::connection::queue::{IS_SENDER, QueueState};
 use crate::journal::saved::Purpose;
 use crate::known::leased::Forgotten;
 use ebb_dataplane_protocol::InodeId;
@@ -17,22 +17,24 @@ use std::mem::take;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// A batch leaves after this time without a new change, unless it is full or a call waits for it.
-const QUIET: Duration = Duration::from_millis(30);
-/// It leaves at this age at the latest. So the batches of a slow machine have many changes, too.
+/// A batch is sent after this time without a new change. It is sent earlier if it is full or a call
+/// waits for it.
+const IDLE_MAX: Duration = Duration::from_millis(30);
+/// A batch is sent at this age at the latest. The limit is long enough for a slow machine to
+/// collect many changes.
 const AGE_MAX: Duration = Duration::from_millis(200);
-/// Pause between two looks of the tender.
-const TEND_EVERY: Duration = Duration::from_millis(20);
+/// Interval at which delegations are checked for their return.
+const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause after a batch has failed.
 const PAUSE: Duration = Duration::from_millis(200);
 
-impl State {
-    /// When the next batch leaves. `None`: now.
+impl QueueState {
+    /// When the next batch is sent. `None`: now.
     fn due_at(&self) -> Option<Instant> {
         let queue = &self.core.queue;
         let (first, last) = self.core.observer.pending.get(&(queue.ended() + 1))?.made;
         let is_urgent = self.awaited > queue.ended() || queue.has_whole_batch();
-        Some((first + AGE_MAX).min(last + QUIET)).filter(|at| !is_urgent && Instant::now() < *at)
+        Some((first + AGE_MAX).min(last + IDLE_MAX)).filter(|at| !is_urgent && Instant::now() < *at)
     }
 }
 
@@ -42,7 +44,7 @@ fn changed_dirs(batch: &Batch) -> impl Iterator<Item = InodeId> {
 
 impl Shared {
     /// Starts the tasks that have work.
-    pub(crate) fn start_tasks(&self, state: &mut State) {
+    pub(crate) fn start_tasks(&self, state: &mut QueueState) {
         let queue = &state.core.queue;
         if queue.begun() > queue.ended() && !state.has_sender {
             let Some(shared) = self.me.upgrade() else { return };
@@ -51,14 +53,14 @@ impl Shared {
         } else if queue.has_whole_batch() && state.sent.is_none() {
             self.batches.is_due.notify_one();
         }
-        if !state.has_tender && state.core.needs_tending() && !self.session.is_closed() {
-            state.has_tender = true;
-            self.runtime.spawn(tend(Weak::clone(&self.me)));
+        if !state.has_returner && state.core.needs_tending() && !self.session.is_closed() {
+            state.has_returner = true;
+            self.runtime.spawn(return_delegations(Weak::clone(&self.me)));
         }
     }
 
-    /// Lets all batches so far leave at once.
-    fn hurry(&self, state: &mut State) {
+    /// Has all batches so far sent at once.
+    fn send_now(&self, state: &mut QueueState) {
         state.awaited = state.core.queue.begun();
         self.batches.is_due.notify_one();
     }
@@ -69,7 +71,7 @@ impl Shared {
             let mut state = self.queue();
             dirs.iter().for_each(|dir| state.core.recall(shard, *dir));
             state.has_recall = true;
-            self.hurry(&mut state);
+            self.send_now(&mut state);
             self.start_tasks(&mut state);
             self.batches.is_recalled.notify_one();
         }
@@ -94,8 +96,10 @@ impl Shared {
             let op = Op::Batch(batch);
             let reply = self.send_batch(&op, dropped).await;
             let Op::Batch(batch) = &op else { continue };
-            let result =
-                reply.as_ref().map_err(Clone::clone).and_then(|r| check_whole(r, &in_jobs));
+            let result = reply
+                .as_ref()
+                .map_err(Clone::clone)
+                .and_then(|r| check_nothing_dropped(r, &in_jobs));
             if self.queue().is_bypassed {
                 self.leased.reset();
             }
@@ -111,7 +115,7 @@ impl Shared {
         (state.sent, state.denied) = (None, None);
         state.core.ended(taken, reply, sent, now);
         if let Err(error) = result {
-            // No later change may exist without these.
+            // All later batches are dropped, too, because no later change may exist without these.
             let mut dirs = BTreeSet::from_iter(changed_dirs(taken));
             while let Some(later) = state.core.queue.take() {
                 dirs.extend(changed_dirs(&later));
@@ -121,7 +125,7 @@ impl Shared {
                 state.lost_in = dirs;
                 let first = state.lost.as_ref().map_or(taken.number, |lost| *lost.start());
                 state.lost = Some(first..=state.core.queue.ended());
-                state.lose(error);
+                state.note_loss(error);
             }
         }
         let ended = state.core.queue.ended();
@@ -166,7 +170,7 @@ impl Shared {
 }
 
 /// Fails if changes were dropped, unless their job has ended (R87).
-pub(crate) fn check_whole(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result<()> {
+pub(crate) fn check_nothing_dropped(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result<()> {
     match done.applied.dropped_in.iter().find(|dir| done.applied.is_lost || !in_jobs.contains(dir))
     {
         Some(dir) => Err(FsError::Invalid(format!("directory {dir} takes no more changes")).into()),
@@ -175,19 +179,20 @@ pub(crate) fn check_whole(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result
 }
 
 /// Returns recalled and idle delegations, until the client has none.
-async fn tend(shared: Weak<Shared>) {
+async fn return_delegations(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         let open = {
             let mut state = shared.queue();
-            state.has_tender = state.core.needs_tending() && !shared.session.is_closed();
-            if !state.has_tender {
+            state.has_returner = state.core.needs_tending() && !shared.session.is_closed();
+            if !state.has_returner {
                 return;
             }
             let (held, open) = (state.core.count(), state.core.tend(Instant::now()));
-            // While the client works elsewhere, idle directories go back with its next batch.
+            // While the client has other delegations, the returns of idle ones wait for its next
+            // batch.
             let left = state.core.count();
             if left == 0 || left < held && state.has_recall {
-                shared.hurry(&mut state);
+                shared.send_now(&mut state);
             }
             state.has_recall &= state.core.is_returning();
             shared.start_tasks(&mut state);
@@ -198,6 +203,7 @@ async fn tend(shared: Weak<Shared>) {
             Err(error) => tracing::debug!(%file, %error, "a new file has no handle yet"),
         };
         futures::future::join_all(Vec::from_iter(open.into_iter().map(take))).await;
-        let _ = tokio::time::timeout(TEND_EVERY, shared.batches.is_recalled.notified()).await;
+        let _ =
+            tokio::time::timeout(RETURN_POLL_INTERVAL, shared.batches.is_recalled.notified()).await;
     }
 }

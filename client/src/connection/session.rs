@@ -1,7 +1,7 @@
 //! Opens a session, and replaces an expired one (PROTOCOL §5). The watch call renews it.
 
 use crate::Result;
-use crate::base::deadline::turn;
+use crate::base::deadline::lock_until;
 use crate::base::error::{ClientError, unexpected};
 use crate::journal::file::Entry;
 use crate::journal::saved::{Record, SavedSession};
@@ -12,20 +12,21 @@ use ebb_rpc::awake::Instant;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// Room for addresses in the session's record.
+/// Space for the servers' addresses in the session's record.
 const ADDRESSES_BYTES_MAX: usize = 800;
 
 /// The current session. `epoch` counts the sessions of this client. Handles, grants and connections
 /// contain it, so that those of an expired session are recognised.
 pub(crate) struct Session {
-    state: Mutex<State>,
-    /// Locked while the session is replaced. `true`: it was closed, and gets no successor.
+    state: Mutex<SessionState>,
+    /// Locked while the session is replaced. `true`: the client was closed, and opens no new
+    /// session.
     closed: tokio::sync::Mutex<bool>,
     entry: OnceLock<Mutex<Entry>>,
 }
 
 #[derive(Clone, Copy)]
-struct State {
+struct SessionState {
     client: u128,
     id: SessionId,
     epoch: u64,
@@ -38,18 +39,18 @@ async fn open(
     meta: &MetaClient,
     client: Option<u128>,
     label: &str,
-    patience: Duration,
-) -> Result<State> {
+    timeout: Duration,
+) -> Result<SessionState> {
     let mut random = [0u8; 16];
     getrandom::fill(&mut random)
         .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
     let client = client.unwrap_or(u128::from_le_bytes(random));
     let call = SessionCall::Open { client, label: label.to_owned() };
-    match meta.call(&Request::Session(call), patience).await? {
+    match meta.call(&Request::Session(call), timeout).await? {
         Response::Session(reply) => match reply? {
             SessionReply::Opened { session, ttl_ms, shards, pass } => {
                 meta.set_shard_count(shards);
-                Ok(State {
+                Ok(SessionState {
                     client,
                     id: session,
                     epoch: 1,
@@ -66,17 +67,17 @@ async fn open(
 }
 
 impl Session {
-    /// Opens a session. Takes the `earlier` one over if it still lives, and then has its epoch.
+    /// Opens a session. If the `earlier` session is still alive, takes it over, with its epoch.
     pub(crate) async fn open(
         meta: &MetaClient,
         earlier: Option<SavedSession>,
         label: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self> {
-        let mut state = match open(meta, earlier.map(|e| e.client), label, patience).await {
+        let mut state = match open(meta, earlier.map(|e| e.client), label, timeout).await {
             // The earlier session is another token's.
             Err(ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
-                open(meta, None, label, patience).await?
+                open(meta, None, label, timeout).await?
             }
             opened => opened?,
         };
@@ -88,15 +89,16 @@ impl Session {
 
     /// The session's record in a journal.
     pub(crate) fn record(&self, meta: &MetaClient) -> Record {
-        let (State { client, id, epoch, .. }, mut room) = (self.state(), ADDRESSES_BYTES_MAX);
+        let (SessionState { client, id, epoch, .. }, mut space) =
+            (self.state(), ADDRESSES_BYTES_MAX);
         let fits = |address: &String| {
-            room.checked_sub(address.len() + 8).map(|left| room = left).is_some()
+            space.checked_sub(address.len() + 8).map(|left| space = left).is_some()
         };
         let addresses = meta.known_addresses().into_iter().take_while(fits).collect();
         Record::Session(SavedSession { client, id, epoch }, addresses)
     }
 
-    /// From now on this entry has the current session.
+    /// Saves the session in this journal entry, now and after each change.
     pub(crate) fn save_in(&self, entry: Entry, meta: &MetaClient) {
         self.entry.get_or_init(|| Mutex::new(entry));
         self.save(meta);
@@ -110,7 +112,7 @@ impl Session {
         }
     }
 
-    fn state(&self) -> State {
+    fn state(&self) -> SessionState {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -129,7 +131,7 @@ impl Session {
         self.closed.try_lock().is_ok_and(|closed| *closed)
     }
 
-    /// What data nodes ask of a client without the cluster key.
+    /// The credential that a client without the cluster key shows to data nodes.
     pub(crate) fn pass(&self) -> (UserId, [u8; 32]) {
         self.state().pass
     }
@@ -142,7 +144,7 @@ impl Session {
         epoch: u64,
         deadline: Instant,
     ) -> Result<bool> {
-        let closed = turn(&self.closed, deadline).await?;
+        let closed = lock_until(&self.closed, deadline).await?;
         if *closed {
             return Err(ClientError::Metadata("this client was closed".into()));
         }
@@ -151,15 +153,15 @@ impl Session {
         }
         let opened = open(meta, None, label, deadline.left()).await?;
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
-            State { epoch: epoch + 1, ..opened };
+            SessionState { epoch: epoch + 1, ..opened };
         self.save(meta);
         Ok(true)
     }
 
-    pub(crate) async fn close(&self, meta: &MetaClient, patience: Duration) -> Result<()> {
-        *turn(&self.closed, Instant::now() + patience).await? = true;
+    pub(crate) async fn close(&self, meta: &MetaClient, timeout: Duration) -> Result<()> {
+        *lock_until(&self.closed, Instant::now() + timeout).await? = true;
         let request = Request::Session(SessionCall::Close(self.state().id));
-        match meta.call(&request, patience).await? {
+        match meta.call(&request, timeout).await? {
             Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),
             Response::Session(Err(e)) => Err(e.into()),
             other => Err(unexpected(&other)),

@@ -1,4 +1,5 @@
-//! The call that keeps a client's session and leases, and brings recalls (docs/PROTOCOL.md, R52).
+//! The watch call: it renews a client's session and leases, and its reply brings recalls
+//! (docs/PROTOCOL.md, R52).
 
 use crate::connection::cluster::Shared;
 use ebb_metaplane_protocol::lease::{LEASE, Watched};
@@ -29,7 +30,7 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
         watched = watched.max(shards);
         let addresses = strong.meta.known_addresses();
         if addresses != saved {
-            // A successor must find the present voters.
+            // The journal gets the new addresses, so that the next server finds the current voters.
             strong.session.save(&strong.meta);
             saved = addresses;
         }
@@ -55,7 +56,8 @@ async fn watch_other(shared: Weak<Shared>, shard: u8) {
 
 /// Makes one watch call. `answered` is the time of the last reply. `false`: the reply had no lease.
 async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
-    // The call says what was dropped, so it must wait until no user of the cache uses it.
+    // The call confirms that entries were dropped, so it must wait until the kernel no longer uses
+    // them.
     while let Some(end) = shared.leased.used_until() {
         tokio::time::sleep_until(end.into()).await;
     }
@@ -64,10 +66,11 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
     let sent = Instant::now();
     let watch = shared.leased.watch(shard);
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
-    // A later reply brings no lease. But a link that is so slow must still keep the session.
+    // A reply that takes longer than a lease is useless for the lease. But after a long time
+    // without a reply the timeout grows, so that a slow link still renews the session.
     let third = shared.session.ttl() / 3;
-    let patience = if answered.elapsed() < third { LEASE } else { third };
-    let answer = shared.meta.shard(shard).call(&request, patience).await;
+    let timeout = if answered.elapsed() < third { LEASE } else { third };
+    let answer = shared.meta.shard(shard).call(&request, timeout).await;
     match answer {
         Ok(Response::Session(Ok(_))) => *answered = Instant::now(),
         _ => shared.leased.not_sent(&watch),
@@ -82,7 +85,7 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
                         .delegation_recalls
                         .fetch_add(answer.names.len() as u64, Relaxed);
                     shared.recalled(shard, &answer.names);
-                    shared.leased.heed(&answer.wanted, answer.epoch);
+                    shared.leased.return_recalled(&answer.wanted, answer.epoch);
                 } else if !answer.wanted.is_empty() {
                     tokio::time::sleep(PAUSE).await;
                 }

@@ -1,5 +1,5 @@
 //! The queue's copy in the journal (docs/PROTOCOL.md, R132). A batch has one record, and an extent
-//! to which its changes are appended. A successor sends the batch again.
+//! to which its changes are appended. The next server sends the batch again.
 
 use crate::journal::call::SystemCall;
 use crate::journal::file::{EXTENT_BYTES, Entry, Extent, Journal};
@@ -30,7 +30,8 @@ impl BatchCopy {
     }
 
     pub(crate) fn append(&mut self, change: &Change) {
-        // A name must not be made or removed again if the kernel repeats its call.
+        // The call's id is saved, so that a name is not made or removed again if the kernel repeats
+        // the call.
         let call = change.name().and_then(|_| SystemCall::current());
         let saved = SavedChange { call: call.as_ref().map(|c| c.id()), change: change.clone() };
         let bytes = codec::encode(&saved);
@@ -41,7 +42,7 @@ impl BatchCopy {
         call.inspect(|call| self.keep_for(call));
     }
 
-    /// Keeps the batch until a call has its reply.
+    /// Keeps the batch in the journal until `call` has its reply.
     pub(crate) fn keep_for(&self, call: &SystemCall) {
         call.keep_batch(Arc::clone(&self.place));
     }
@@ -54,8 +55,8 @@ impl BatchCopy {
         let all = self.place.1.read(len as usize)?;
         let mut rest = &all[..];
         while let Some((len, after)) = rest.split_first_chunk() {
-            let cut = after.split_at_checked(u32::from_le_bytes(*len) as usize);
-            let (bytes, after) = cut.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let split = after.split_at_checked(u32::from_le_bytes(*len) as usize);
+            let (bytes, after) = split.ok_or(io::ErrorKind::UnexpectedEof)?;
             let SavedChange { call, change } = codec::decode(bytes).map_err(io::Error::other)?;
             calls.extend(call.map(|call| (call, change.inode)));
             batch.push(change);

@@ -1,8 +1,8 @@
 //! The system call that a task works for (docs/PROTOCOL.md, R131 and R133). A mount has one for
 //! each request of the kernel. Other users of the library have none.
 //!
-//! It makes an effect happen once: not after an interrupt has ended the call, and not again if the
-//! kernel repeats the call for a successor.
+//! A [`SystemCall`] makes each effect happen at most once. No effect begins after an interrupt has
+//! ended the call. No effect is repeated when the kernel sends the call again to the next server.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -23,39 +23,41 @@ tokio::task_local! {
 pub struct SystemCall {
     id: u64,
     pub(crate) is_repeated: bool,
-    state: Mutex<State>,
+    state: Mutex<CallState>,
     interrupted: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CallState {
     is_interrupted: bool,
     /// An effect has begun, here or in an earlier process.
     has_effect: bool,
     /// The metadata plane remembers the replies to these changes while the tickets exist.
     tickets: Vec<Ticket>,
-    /// The journal keeps the batch with its change while this exists.
+    /// The journal keeps the batch with this call's queued change while this reference exists.
     batch: Option<Arc<(Entry, Extent)>>,
-    earlier: Earlier,
+    earlier: PriorEffects,
 }
 
 /// What an earlier process has done for a call.
 #[derive(Debug, Default)]
-pub(crate) struct Earlier {
-    /// Changes that were made. `None`: the session has expired, and the result is unknown.
+pub(crate) struct PriorEffects {
+    /// The changes that were made, each with its ticket. `None`: the session has expired, and the
+    /// result is unknown.
     pub(crate) changes: Vec<(Effect, Option<Ticket>)>,
-    /// The file that it opened, and whether it created it.
+    /// The number of the file that the call opened, and whether the call created it.
     pub(crate) file: Option<(u64, bool)>,
-    /// The offset at which its data was written.
+    /// The offset at which the call's data was written.
     pub(crate) written: Option<u64>,
-    /// The inode that it has made or removed in the queue.
+    /// The inode that the call made or removed with a queued change.
     pub(crate) queued: Option<InodeId>,
 }
 
 impl SystemCall {
-    /// `id` is the same if the call is repeated for a successor, and then `is_repeated` is true.
+    /// If the kernel repeats a call for the next server, `id` is the same, and `is_repeated` is
+    /// true.
     pub fn new(id: u64, is_repeated: bool) -> Arc<Self> {
-        let state = Mutex::new(State { has_effect: is_repeated, ..State::default() });
+        let state = Mutex::new(CallState { has_effect: is_repeated, ..CallState::default() });
         Arc::new(Self { id, is_repeated, state, interrupted: Notify::new() })
     }
 
@@ -64,14 +66,14 @@ impl SystemCall {
         CURRENT.scope(self, work)
     }
 
-    /// The same for work that doesn't wait.
+    /// Like [`Self::run`], for synchronous work.
     pub fn run_here<T>(self: Arc<Self>, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(self, work)
     }
 
-    /// Ends the call's waits. `true`: it has had no effect, and will have none. Otherwise a change
-    /// is under way: the work ends with its result, or with [`ClientError::Interrupted`] if the
-    /// change could be cancelled.
+    /// Interrupts the call's waits. `true`: the call has had no effect, and will have none.
+    /// `false`: a change is under way. The work then ends with the change's result, or with
+    /// [`ClientError::Interrupted`] if the change could be cancelled.
     pub fn interrupt(&self) -> bool {
         let mut state = self.state();
         state.is_interrupted = true;
@@ -95,12 +97,12 @@ impl SystemCall {
         self.id
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CallState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads or changes what an earlier process has done.
-    pub(crate) fn earlier<T>(&self, with: impl FnOnce(&mut Earlier) -> T) -> T {
+    pub(crate) fn prior_effects<T>(&self, with: impl FnOnce(&mut PriorEffects) -> T) -> T {
         with(&mut self.state().earlier)
     }
 
@@ -108,6 +110,7 @@ impl SystemCall {
         self.state().batch = Some(batch);
     }
 
+    /// Keeps a ticket until the call has its reply.
     pub(crate) fn keep(&self, ticket: Ticket) {
         self.state().tickets.push(ticket);
     }
@@ -124,16 +127,17 @@ pub(crate) fn begin_effect() -> Result<()> {
 }
 
 /// The offset at which an earlier process has written this call's data.
-pub(crate) fn written_earlier() -> Option<u64> {
-    CURRENT.try_with(|call| call.earlier(|earlier| earlier.written)).ok()?
+pub(crate) fn replayed_write_offset() -> Option<u64> {
+    CURRENT.try_with(|call| call.prior_effects(|earlier| earlier.written)).ok()?
 }
 
 /// The inode that an earlier process has made or removed for this call, without a request.
-pub(crate) fn queued_earlier() -> Option<InodeId> {
-    CURRENT.try_with(|call| call.earlier(|earlier| earlier.queued)).ok()?
+pub(crate) fn replayed_inode() -> Option<InodeId> {
+    CURRENT.try_with(|call| call.prior_effects(|earlier| earlier.queued)).ok()?
 }
 
-/// Waits for `work`, which comes before the call's change. Gives up at an interrupt.
+/// Waits for `work`, which precedes the call's change. An interrupt ends the wait, unless the call
+/// is a repeated one.
 pub(crate) async fn unless_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(call) = SystemCall::current().filter(|call| !call.is_repeated) else {
         return work.await;
@@ -145,9 +149,9 @@ pub(crate) async fn unless_interrupted<T>(work: impl Future<Output = Result<T>>)
     }
 }
 
-/// Waits for `work`, which may be dropped at any time. Gives up if the call has ended without an
-/// effect.
-pub(crate) async fn unless_given_up<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+/// Waits for `work`, which must be safe to drop at any time. An interrupt ends the wait if the call
+/// has had no effect.
+pub(crate) async fn unless_aborted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let given_up = async {
         if let Some(call) = SystemCall::current() {
             call.interrupted().await;
@@ -164,8 +168,8 @@ pub(crate) async fn unless_given_up<T>(work: impl Future<Output = Result<T>>) ->
     }
 }
 
-/// What an operation does for its system call. `None`: it may be made twice, or for an earlier
-/// call.
+/// The kind of effect that an operation has for its system call. `None`: the operation may safely
+/// be repeated, or it commits the work of earlier calls.
 pub(crate) fn effect_of(op: &Op) -> Option<Effect> {
     let touches = op.touches();
     match op {

@@ -1,5 +1,5 @@
-//! The journal: a file in memory with all that a successor needs to go on where this process died
-//! (docs/PROTOCOL.md, R132). Another process holds it open. It doesn't outlive the machine.
+//! The journal: a file in memory with all that the next server needs to continue where this process
+//! died (docs/PROTOCOL.md, R132). The supervisor holds it open. It doesn't survive a reboot.
 //!
 //! It is a set of records, not a log. A record has a slot inside one page, so it is written whole
 //! or not at all, whenever the process is killed. Longer data is in an extent, which is written
@@ -26,18 +26,19 @@ const SLOT_BYTES: usize = 1 << 10;
 pub(crate) const EXTENT_BYTES: usize = 1 << 20;
 /// Where the extents begin.
 const EXTENTS_AT: u64 = 1 << 30;
-/// The first extents are for streams of writes. They keep their pages until the client is idle.
+/// The first extents are reserved for sequential writes ("streams"). They keep their pages between
+/// uses, until the client is idle.
 const STREAM_EXTENTS: u32 = 32;
 /// A longer note is in an extent.
 const INLINE_BYTES_MAX: usize = 900;
 
-/// Numbers of slots or extents. The lowest free one is taken first.
-struct Numbers {
+/// Allocates the numbers of slots or extents. The lowest free number is taken first.
+struct Allocator {
     next: u32,
     free: BTreeSet<u32>,
 }
 
-impl Numbers {
+impl Allocator {
     fn from(first: u32, used: &BTreeSet<u32>) -> Self {
         let next = used.last().map_or(first, |last| first.max(last + 1));
         Self { next, free: (first..next).filter(|n| !used.contains(n)).collect() }
@@ -52,19 +53,20 @@ impl Numbers {
 }
 
 struct Space {
-    slots: Numbers,
-    extents: Numbers,
-    /// Free extents for streams, the last used one last.
+    slots: Allocator,
+    extents: Allocator,
+    /// The free extents for streams. The most recently used one is last.
     streams: Vec<u32>,
-    /// Looks since an extent for streams was taken. `None`: they have no pages.
-    idle_looks: Option<u32>,
+    /// Ticks since an extent for streams was last taken. `None`: their pages were freed.
+    idle_ticks: Option<u32>,
 }
 
-/// See the head of this file.
+/// An open journal. The head of this file describes its layout.
 pub struct Journal {
     file: File,
     space: Mutex<Space>,
-    /// Writes that still reach the file. Tests stop a journal at any write with this.
+    /// How many more writes reach the file; 0 if the journal is frozen. Tests use this to stop a
+    /// journal at any write.
     writes_left: AtomicU64,
     at_frozen_write: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -110,10 +112,10 @@ impl Journal {
         let slots = records.iter().map(|(_, slot)| *slot).collect();
         let extents = records.iter().filter_map(|(record, _)| record.extent()).collect();
         let space = Space {
-            slots: Numbers::from(1, &slots),
-            extents: Numbers::from(STREAM_EXTENTS, &extents),
+            slots: Allocator::from(1, &slots),
+            extents: Allocator::from(STREAM_EXTENTS, &extents),
             streams: (0..STREAM_EXTENTS).filter(|n| !extents.contains(n)).collect(),
-            idle_looks: Some(0),
+            idle_ticks: Some(0),
         };
         let journal = Arc::new(Self {
             file,
@@ -126,13 +128,13 @@ impl Journal {
         Ok(Inherited { journal, records })
     }
 
-    /// Leaves the journal as it is now, for a successor. Must come before the process ends by
-    /// itself, because dropped values erase their records.
+    /// Stops all writes, so that the next server finds the journal as it is now. Call this before
+    /// the process exits, because dropped values erase their records.
     pub fn freeze(&self) {
         self.freeze_after(0);
     }
 
-    /// The same after so many more writes.
+    /// Like [`Self::freeze`], after so many more writes.
     pub fn freeze_after(&self, writes: u64) {
         self.writes_left.store(writes, Ordering::SeqCst);
     }
@@ -143,7 +145,7 @@ impl Journal {
         let _ = self.at_frozen_write.set(Box::new(die));
     }
 
-    /// Whether a write may have been left out.
+    /// Whether the journal is frozen, so that it may lack later writes.
     pub fn is_frozen(&self) -> bool {
         self.writes_left.load(Ordering::SeqCst) == 0
     }
@@ -162,35 +164,37 @@ impl Journal {
         if self.may_write()
             && let Err(e) = self.file.write_all_at(bytes, at)
         {
-            self.give_up(&e.to_string());
+            self.disable(&e.to_string());
         }
     }
 
-    /// Empties the file: a successor must not trust a journal that lacks a record.
-    fn give_up(&self, why: &str) {
+    /// Freezes and empties the file, because the next server must not trust a journal that lacks a
+    /// record.
+    fn disable(&self, why: &str) {
         self.freeze();
         let _ = self.file.set_len(0);
         tracing::error!(
             why,
-            "the journal is given up: if this process dies, its unsynced writes are lost"
+            "the journal is disabled: if this process dies, its unsynced writes are lost"
         );
     }
 
     fn free_pages(&self, extents: std::ops::Range<u32>) {
         let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        let (at, bytes) = (place_of(extents.start), extents.len() * EXTENT_BYTES);
+        let (at, bytes) = (offset_of(extents.start), extents.len() * EXTENT_BYTES);
         if self.may_write() {
             // If this fails, the pages are used again later.
             let _ = fallocate(&self.file, how, at as i64, bytes as i64);
         }
     }
 
-    /// Frees the pages of the extents for streams, if none was used during the last looks.
-    pub(crate) fn look_after(&self) {
+    /// Called at each tick. Frees the pages of the extents for streams, if none was used during the
+    /// last eight ticks.
+    pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
-        space.idle_looks = match space.idle_looks {
-            Some(looks) if looks < 8 || space.streams.len() < STREAM_EXTENTS as usize => {
-                Some(looks.saturating_add(1))
+        space.idle_ticks = match space.idle_ticks {
+            Some(ticks) if ticks < 8 || space.streams.len() < STREAM_EXTENTS as usize => {
+                Some(ticks.saturating_add(1))
             }
             Some(_) => {
                 self.free_pages(0..STREAM_EXTENTS);
@@ -207,23 +211,25 @@ impl Journal {
         entry
     }
 
-    /// A new extent. One for a stream has its pages already, if the client was just writing.
+    /// Allocates an extent. An extent for a stream still has its pages if the client wrote
+    /// recently.
     pub(crate) fn new_extent(self: &Arc<Self>, is_for_stream: bool) -> Extent {
         let mut space = self.space();
         let stream = if is_for_stream { space.streams.pop() } else { None };
         if stream.is_some() {
-            space.idle_looks = Some(0);
+            space.idle_ticks = Some(0);
         }
         let number = stream.unwrap_or_else(|| space.extents.take());
         self.extent(number)
     }
 
-    /// The extent that an inherited record names. Only once for each record.
+    /// The extent that an inherited record names. Call this only once for each record, because a
+    /// dropped extent is freed.
     pub(crate) fn extent(self: &Arc<Self>, number: u32) -> Extent {
         Extent { journal: Arc::clone(self), number }
     }
 
-    /// Keeps bytes of the caller for the successor, at most 1 MiB.
+    /// Stores the caller's bytes for the next server, at most 1 MiB.
     pub fn note(self: &Arc<Self>, bytes: &[u8]) -> Note {
         let (record, extent) = self.note_record(bytes);
         Note { entry: self.add(&record), extent }
@@ -244,7 +250,8 @@ fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
     if file.metadata()?.len() == 0 {
         return Ok(None);
     }
-    // A slot may have been taken before a higher one, and not written.
+    // The slots may have holes: a slot may have been allocated before a higher one, and never
+    // written.
     let (mut end, mut from) = (0, 0);
     while let Some(data) =
         lseek(file, from, Whence::SeekData).ok().filter(|at| (*at as u64) < EXTENTS_AT)
@@ -275,7 +282,7 @@ fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
     Ok(records.map(|records| records.into_iter().flatten().collect()))
 }
 
-fn place_of(extent: u32) -> u64 {
+fn offset_of(extent: u32) -> u64 {
     EXTENTS_AT + u64::from(extent) * EXTENT_BYTES as u64
 }
 
@@ -324,7 +331,7 @@ impl Entry {
         let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
         match slot.len() <= SLOT_BYTES && self.at() < EXTENTS_AT {
             true => self.journal.write(self.at(), &slot),
-            false => self.journal.give_up("a record doesn't fit"),
+            false => self.journal.disable("a record doesn't fit"),
         }
     }
 }
@@ -336,7 +343,7 @@ impl Drop for Entry {
     }
 }
 
-/// Room for data in the journal. It must be dropped after the record that names it.
+/// Space for data in the journal. An extent must be dropped after the record that names it.
 #[derive(Debug)]
 pub(crate) struct Extent {
     journal: Arc<Journal>,
@@ -346,14 +353,14 @@ pub(crate) struct Extent {
 impl Extent {
     pub(crate) fn write(&self, at: usize, bytes: &[u8]) {
         match at + bytes.len() <= EXTENT_BYTES {
-            true => self.journal.write(place_of(self.number) + at as u64, bytes),
-            false => self.journal.give_up("data doesn't fit into an extent"),
+            true => self.journal.write(offset_of(self.number) + at as u64, bytes),
+            false => self.journal.disable("data doesn't fit into an extent"),
         }
     }
 
     pub(crate) fn read(&self, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len.min(EXTENT_BYTES)];
-        self.journal.file.read_exact_at(&mut bytes, place_of(self.number))?;
+        self.journal.file.read_exact_at(&mut bytes, offset_of(self.number))?;
         Ok(bytes)
     }
 }
@@ -368,7 +375,7 @@ impl Drop for Extent {
     }
 }
 
-/// Bytes that a successor finds, until this is dropped.
+/// Bytes in the journal, which the next server finds unless this value was dropped.
 #[derive(Debug)]
 pub struct Note {
     entry: Entry,
@@ -376,7 +383,7 @@ pub struct Note {
 }
 
 impl Note {
-    /// Replaces the bytes. A successor finds the old or the new ones.
+    /// Replaces the bytes atomically: the next server finds either the old or the new ones.
     pub fn write(&mut self, bytes: &[u8]) {
         let (record, extent) = self.entry.journal.note_record(bytes);
         self.entry.write(&record);
@@ -392,7 +399,7 @@ pub(crate) mod tests {
         Journal::open(Journal::new_file().expect("a file")).expect("a journal").journal
     }
 
-    /// What a successor finds.
+    /// Opens the journal again, as the next server would.
     pub(crate) fn again(journal: &Journal) -> Inherited {
         journal.freeze();
         Journal::open(journal.as_fd().try_clone_to_owned().expect("a descriptor"))
@@ -443,7 +450,7 @@ pub(crate) mod tests {
             journal.new_extent(is_for_stream).write(0, &vec![1; EXTENT_BYTES]);
         }
         assert!(bytes() >= EXTENT_BYTES as u64, "a stream's next segment finds its pages");
-        (0..10).for_each(|_| journal.look_after());
+        (0..10).for_each(|_| journal.free_idle_pages());
         assert!(bytes() < EXTENT_BYTES as u64);
     }
 }

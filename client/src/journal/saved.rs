@@ -45,7 +45,7 @@ impl Record {
 
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedSession {
-    /// The identity with which it was opened.
+    /// The client's identity, by which the leader finds the session.
     pub(crate) client: u128,
     pub(crate) id: SessionId,
     pub(crate) epoch: u64,
@@ -54,11 +54,11 @@ pub(crate) struct SavedSession {
 /// Why a change is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum Purpose {
-    /// It may be made twice.
+    /// The change may safely be made twice.
     Repeatable,
-    /// It is the effect of this system call.
+    /// The change is an effect of the system call with this id.
     Call(u64, Effect),
-    /// It commits so many changes of the open inode with this number.
+    /// The change commits the first `changes` changes of the open inode with the number `inode`.
     Commit { inode: u64, changes: u64 },
 }
 
@@ -81,8 +81,8 @@ pub(crate) struct SavedFile {
     /// The system call that opened it.
     pub(crate) call: Option<u64>,
     pub(crate) created: bool,
-    /// As at the open. A successor reports later failures again: the reply to the fsync that took
-    /// one may not have been sent.
+    /// The number of failed writes at the time of the open. The next server reports later failures
+    /// again, because the reply to the fsync that reported one may not have been sent.
     pub(crate) seen_failures: u64,
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct SavedInode {
     pub(crate) set: SetAttr,
     pub(crate) last_write: u64,
     pub(crate) last_set: u64,
-    pub(crate) locked: Option<u64>,
+    pub(crate) lock_epoch: Option<u64>,
     pub(crate) failures: u64,
     pub(crate) stale: bool,
     pub(crate) is_through: bool,
@@ -133,8 +133,8 @@ pub(crate) struct SavedSegment {
     pub(crate) start: u64,
     pub(crate) len: u32,
     pub(crate) extent: u32,
-    pub(crate) is_flying: bool,
-    /// Its number as a write, from before it is sent.
+    pub(crate) is_in_flight: bool,
+    /// The sequence number of its write. It is saved before the segment is sent.
     pub(crate) sequence: Option<Sequence>,
 }
 
@@ -155,7 +155,7 @@ mod tests {
             set: SetAttr { mode: Some(13), uid: Some(14), mtime: time, ..SetAttr::default() },
             ..SavedInode::default()
         };
-        let (call, created, is_flying) = (Some(15), true, true);
+        let (call, created, is_in_flight) = (Some(15), true, true);
         let records = [
             Record::Session(
                 SavedSession { client: 16, id: SessionId(17), epoch: 18 },
@@ -178,7 +178,7 @@ mod tests {
                 start: 26,
                 len: 27,
                 extent: 28,
-                is_flying,
+                is_in_flight,
                 sequence: Some(sequence),
             }),
             Record::Note(vec![29; 900]),

@@ -6,32 +6,33 @@ use ebb_dataplane_protocol::Sequence;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Returns sequence numbers. Clones are cheap, and share the numbers.
+/// Allocates sequence numbers. Clones are cheap, and share the numbers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sequencer {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SequenceState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SequenceState {
     last: u64,
     open: BTreeSet<u64>,
 }
 
-/// A number in use. It is dropped when its request has a reply, or was given up for good.
+/// A sequence number in use. The ticket is dropped when its request has a reply, or will never be
+/// sent again.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     sequence: u64,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SequenceState>>,
     entry: Option<Entry>,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+fn lock(state: &Mutex<SequenceState>) -> MutexGuard<'_, SequenceState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A number above all that earlier processes on this machine have used for requests, calls or
-/// files: the µs since its start. No client uses more than one number of a kind in a µs.
+/// files: the µs since the machine booted. No client uses more than one number of a kind in a µs.
 pub fn first_number() -> u64 {
     let since = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
     since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
@@ -40,7 +41,7 @@ pub fn first_number() -> u64 {
 impl Sequencer {
     /// Returns numbers above `last`.
     pub(crate) fn after(last: u64) -> Self {
-        Self { state: Arc::new(Mutex::new(State { last, open: BTreeSet::new() })) }
+        Self { state: Arc::new(Mutex::new(SequenceState { last, open: BTreeSet::new() })) }
     }
 
     /// The next number.
@@ -59,7 +60,7 @@ impl Sequencer {
         ticket
     }
 
-    /// A number of an earlier process. Must come before the first request.
+    /// A ticket for a number that an earlier process has used. Call this before the first request.
     pub(crate) fn inherit(&self, sequence: Sequence, entry: Option<Entry>) -> Ticket {
         lock(&self.state).open.insert(sequence.0);
         Ticket { sequence: sequence.0, state: Arc::clone(&self.state), entry }
@@ -81,7 +82,8 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        // The record goes first: a successor that finds it needs the remembered reply.
+        // The record is erased first. As long as the next server could find it, the metadata plane
+        // must keep the reply.
         self.entry = None;
         lock(&self.state).open.remove(&self.sequence);
     }

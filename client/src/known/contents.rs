@@ -1,7 +1,7 @@
-//! The bytes of small files that were lent (docs/PROTOCOL.md, R59).
+//! A cache for the bytes of small files that were opened under a lease (docs/PROTOCOL.md, R59).
 //!
-//! A content belongs to one version of its file. It is requested under the grant that came with
-//! that version, and is used only while the cache has that version under a lease.
+//! A [`Content`] belongs to one version of its file. Its bytes are read under the grant that came
+//! with that version. They are used only while the metadata cache has that version under a lease.
 
 use crate::base::config::READ_AGE_MAX;
 use bytes::Bytes;
@@ -11,37 +11,39 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
-/// Larger files have no content here.
+/// Larger files are not cached.
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// Limit of all contents.
+/// Limit of the cache's size.
 const BYTES_MAX: usize = 32 << 20;
-/// The memory of a content beside its bytes.
+/// The memory that an entry takes in addition to its bytes.
 const ENTRY_BYTES: usize = 256;
-/// How long a content stays at most.
+/// How long an entry stays at most.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The right to put the bytes into a content. Readers wait until it is dropped.
+/// The lock on an empty [`Content`], held while its bytes are fetched. Readers wait until it is
+/// dropped.
 pub(crate) type Filling = OwnedMutexGuard<Option<Bytes>>;
 
-/// All bytes of one version of a file, or the place for them.
+/// All bytes of one version of a file. `bytes` is `None` until they are fetched.
 #[derive(Clone)]
 pub(crate) struct Content {
     pub(crate) version: Attr,
-    /// Its bytes were not read before this time.
+    /// When the entry was made. Its bytes were fetched later.
     pub(crate) since: Instant,
     pub(crate) bytes: Arc<tokio::sync::Mutex<Option<Bytes>>>,
 }
 
 impl Content {
-    /// The content of a file whose grant has all its bytes.
-    pub(crate) fn of_body(version: &Attr, body: &[u8]) -> Self {
-        let bytes = Arc::new(Some(Bytes::copy_from_slice(body)).into());
+    /// The content of a file whose grant has all its bytes as inline data.
+    pub(crate) fn of_inline_data(version: &Attr, data: &[u8]) -> Self {
+        let bytes = Arc::new(Some(Bytes::copy_from_slice(data)).into());
         Self { version: version.clone(), since: Instant::now(), bytes }
     }
 
-    /// Whether these attributes are of this version. Each commit, truncate and change by another
-    /// tool changes the etag or the lineage. A writer that dies makes no commit. So the content of
-    /// a clean file ends with its generation, and that of a dirty file after a while.
+    /// Whether this content is valid for a file with these attributes. Each commit, truncate and
+    /// change by another tool changes the etag or the lineage. But a writer that dies makes no
+    /// commit. So the content of a clean file also ends with its generation, and that of a dirty
+    /// file after [`READ_AGE_MAX`].
     pub(crate) fn is_of(&self, attr: &Attr) -> bool {
         let version = |a: &Attr| (a.inode, a.lineage, a.generation, a.etag, a.ctime);
         version(&self.version) == version(attr)
@@ -75,24 +77,25 @@ impl Contents {
     /// Puts a content in the place of its file's earlier one.
     pub(crate) fn keep(&self, content: &Content) {
         let (mut all, Attr { inode, size, .. }) = (self.all(), &content.version);
-        // An earlier version may have had less weight.
+        // Removed first, because an earlier version may count with a smaller size.
         all.remove(*inode);
         all.insert(*inode, content.clone(), *size as usize + ENTRY_BYTES);
         all.trim(Instant::now(), BYTES_MAX, AGE_MAX);
     }
 
-    /// The bytes of this version, if they are here.
+    /// The bytes of this version, if they are cached.
     pub(crate) fn bytes_of(&self, attr: &Attr) -> Option<Bytes> {
         let all = self.all();
         all.get(attr.inode).filter(|content| content.is_of(attr))?.bytes.try_lock().ok()?.clone()
     }
 
-    /// Takes the content of this version out, if there is one.
+    /// Removes the file's content. Returns it if it is of this version.
     pub(crate) fn take(&self, attr: &Attr) -> Option<Content> {
         self.all().remove(attr.inode).filter(|content| content.is_of(attr))
     }
 
-    /// `None`: the content has its bytes, a request for them runs, or there is no content.
+    /// Locks the content of this version for a fetch. `None`: the bytes are cached, another task
+    /// fetches them, or the file is empty or too large.
     pub(crate) fn fill(&self, attr: &Attr) -> Option<Filling> {
         self.of(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }

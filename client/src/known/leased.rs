@@ -1,4 +1,4 @@
-//! The cache of names and attributes (docs/PROTOCOL.md, R52 to R55), and the files on loan (R59).
+//! The cache of names and attributes (docs/PROTOCOL.md, R52 to R55), and the open leases (R59).
 
 use crate::Result;
 use crate::known::contents::{Content, Contents};
@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
-/// Called with inodes whose attributes must not be used any more. Returns when no user of the cache
-/// uses them, and with the time until which names in them may still be used.
+/// A callback for inodes whose attributes must not be used any more. It returns when its own cache
+/// has dropped them. Its result is the time until which names in these inodes may still be used.
 pub type Forget = Box<dyn Fn(&[InodeId], Why) -> Option<Instant> + Send + Sync>;
 
 /// Why inodes are forgotten.
@@ -33,37 +33,39 @@ pub enum Why {
     All,
 }
 
-/// The lease of a loan to an earlier process. No leader has its epoch.
+/// Marks an open lease that an earlier process got. No leader has this epoch.
 pub(crate) const INHERITED: Lease = Lease { epoch: u64::MAX, number: 0 };
 
-/// A loan: a file that is open without a handle.
+/// The lease under which a file is open without a handle.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Loan {
+pub(crate) struct OpenLease {
     pub(crate) lease: Lease,
     /// The moment before the request for it.
     pub(crate) ticket: Ticket,
 }
 
-/// How an open for reading goes on.
+/// The next step of an open for reading.
 pub(crate) enum Opening {
-    /// Without a request.
-    Offered(Box<Borrowed>),
+    /// The cache has an open lease, so no request is needed.
+    Cached(Box<Borrowed>),
+    /// Ask the leader for an open lease, and for these files ahead.
     Fetch(Ticket, Ahead),
-    /// No file can be lent now.
+    /// The client has no lease now, so the file needs a handle.
     NoLease,
 }
 
-/// A file system that has files open without a handle.
-pub(crate) trait Borrower: Send + Sync {
-    /// Returns the loans of these files, and those of other epochs of this epoch's metadata shard.
-    fn loans_wanted(
+/// The open files of a file system, some of which may have no handle.
+pub(crate) trait OpenFiles: Send + Sync {
+    /// Returns the open leases of the `wanted` inodes, and those that the metadata shard of `epoch`
+    /// has given in other epochs.
+    fn recall_open_leases(
         self: Arc<Self>,
         wanted: &HashSet<InodeId>,
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>>;
 
     /// Gives a file its handles, if it is open.
-    fn handles_wanted(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
+    fn acquire_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
 }
 
 /// The cache entries that this client drops for its own operation. The request lists them.
@@ -72,47 +74,47 @@ pub(crate) struct Forgotten {
     /// Inodes of which nothing is cached any more, with the numbers of their leases.
     pub(crate) dropped: Vec<(InodeId, u64)>,
     /// All inodes that the operation changes, each with an epoch. Nothing new is cached of them
-    /// until [`Leased::end_change`].
+    /// until [`MetadataCache::end_change`].
     pub(crate) kept: Vec<(InodeId, u64)>,
 }
 
 /// The inodes at the names of an operation, as far as this client knows them.
 #[derive(Clone, Copy)]
-pub(crate) struct Named {
+pub(crate) struct NamedInodes {
     /// The inode that loses its name.
     pub(crate) ends: Option<InodeId>,
     all: [Option<InodeId>; 2],
 }
 
-impl Named {
+impl NamedInodes {
     pub(crate) fn of(touches: &Touches<'_>, at: impl Fn(Place<'_>) -> Option<InodeId>) -> Self {
         let all = [touches.removes, touches.adds].map(|place| at(place?));
         Self { ends: touches.ends().and_then(at), all }
     }
 }
 
-/// The cache, and the files that were lent to the client.
+/// The cache of metadata, and the client's open leases.
 #[derive(Default)]
-pub(crate) struct Leased {
+pub(crate) struct MetadataCache {
     cache: Mutex<Cache>,
-    /// Functions of other users of the cache, such as the mount.
-    others: RwLock<Vec<Forget>>,
-    /// Until when names that were dropped may still be used. The lock is held while entries are
-    /// dropped, so that the leader doesn't learn of it too early.
+    /// Callbacks of the caches that are filled from this one, such as the kernel's.
+    callbacks: RwLock<Vec<Forget>>,
+    /// Until when the kernel may still use names that were dropped. The lock is held while entries
+    /// are dropped, so that no watch call reports them to the leader too early.
     forgetting: Mutex<Option<Instant>>,
     pub(crate) contents: Contents,
     /// File systems that may have files open without handles.
-    borrowers: Mutex<Vec<Weak<dyn Borrower>>>,
-    /// Only one task at a time returns loans.
-    giving: Arc<tokio::sync::Mutex<()>>,
-    /// The open files of an earlier process are not restored yet. So no loan and no delegation is
-    /// returned; the leader repeats its recalls.
+    file_systems: Mutex<Vec<Weak<dyn OpenFiles>>>,
+    /// Only one task at a time returns open leases.
+    returning: Arc<tokio::sync::Mutex<()>>,
+    /// Set until the open files of an earlier process are restored. Meanwhile no open lease and no
+    /// delegation is returned. The leader repeats its recalls.
     is_taking_over: AtomicBool,
 }
 
-impl Leased {
-    /// `earlier`, for a successor: the highest number of a watch call that an earlier process may
-    /// have used, and until when its cache may be in use.
+impl MetadataCache {
+    /// `earlier` is set for a takeover. It has the highest number of a watch call that the earlier
+    /// process may have used, and the time until which that process's cache may be in use.
     pub(crate) fn new(earlier: Option<(u64, Instant)>) -> Self {
         let (call, until) = earlier.unzip();
         Self {
@@ -132,12 +134,12 @@ impl Leased {
         self.is_taking_over.load(Ordering::SeqCst)
     }
 
-    /// The loan of a file that an earlier process had open.
-    pub(crate) fn inherit_loan(&self, inode: InodeId) -> Loan {
+    /// An open lease for a file that an earlier process had open.
+    pub(crate) fn inherit_open_lease(&self, inode: InodeId) -> OpenLease {
         let mut cache = self.cache();
         cache.begin_loan(inode, 0);
         let ticket = cache.asks(Instant::now());
-        Loan { lease: INHERITED, ticket }
+        OpenLease { lease: INHERITED, ticket }
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
@@ -145,7 +147,7 @@ impl Leased {
     }
 
     /// How long the lease of a metadata shard still lasts.
-    pub(crate) fn left(&self, shard: u8) -> Option<Duration> {
+    pub(crate) fn lease_remaining(&self, shard: u8) -> Option<Duration> {
         self.cache().until(shard)?.checked_duration_since(Instant::now())
     }
 
@@ -155,12 +157,12 @@ impl Leased {
     }
 
     /// The inode that a name had when it was cached.
-    pub(crate) fn remembers(&self, place: Place<'_>) -> Option<InodeId> {
+    pub(crate) fn cached_inode(&self, place: Place<'_>) -> Option<InodeId> {
         self.cache().remembers(place.dir, place.name)
     }
 
     /// The reply to a query from the cache, if it has one.
-    pub(crate) fn known(&self, query: &Query) -> Option<Result<QueryReply>> {
+    pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
         let mut cache = self.cache();
         let now = Instant::now();
         let attr = match query {
@@ -184,8 +186,8 @@ impl Leased {
         self.cache().entries_ahead(Instant::now())
     }
 
-    /// Must be called before a query is sent.
-    pub(crate) fn asks(&self) -> Ticket {
+    /// Notes the time of a query, for [`Self::store`]. Must be called before the query is sent.
+    pub(crate) fn begin_query(&self) -> Ticket {
         self.cache().asks(Instant::now())
     }
 
@@ -235,7 +237,7 @@ impl Leased {
         attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into())
     }
 
-    /// Must follow [`Self::forgets`] once. `store` caches the operation's reply.
+    /// Must be called once after each [`Self::begin_change`]. `store` caches the operation's reply.
     pub(crate) fn end_change(&self, forgotten: &mut Forgotten, store: impl FnOnce(&mut Cache)) {
         let inodes = Vec::from_iter(forgotten.kept.drain(..).map(|(inode, _)| inode));
         self.cache().end_change(&inodes, store);
@@ -269,13 +271,13 @@ impl Leased {
         let now = Instant::now();
         cache.opens(inode, now);
         match cache.borrow(inode, now, age_max) {
-            Some(borrowed) => Opening::Offered(Box::new(borrowed)),
+            Some(leased_open) => Opening::Cached(Box::new(leased_open)),
             None => Opening::Fetch(cache.asks(now), cache.ahead_of(inode, now, age_max)),
         }
     }
 
-    /// Stores the reply to an open, and returns the open's loan. Leaves in `fetched.ahead` only the
-    /// files that may be used.
+    /// Caches the reply to an open, and returns the open lease. Leaves in `fetched.ahead` only the
+    /// files whose leases may be used.
     pub(crate) fn store_fetched(&self, ticket: Ticket, fetched: &mut Fetched) -> Option<Borrowed> {
         let (mut cache, lease) = (self.cache(), fetched.lease);
         fetched.ahead.retain(|file| cache.store_lent(ticket, lease, file));
@@ -284,15 +286,16 @@ impl Leased {
         cache.borrow_fetched(own?, Instant::now())
     }
 
-    /// The same for a file that was fetched by its name.
+    /// Like [`Self::store_fetched`], for a file that was fetched by its name.
     pub(crate) fn store_named(
         &self,
         ticket: Ticket,
-        place: (InodeId, &[u8]),
+        dir: InodeId,
+        name: &[u8],
         fetched: &mut Fetched,
     ) -> Option<Borrowed> {
         let mut cache = self.cache();
-        cache.store_entry(ticket, fetched.lease, place, Some(&fetched.file.attr));
+        cache.store_entry(ticket, fetched.lease, (dir, name), Some(&fetched.file.attr));
         let is_full = cache.is_full();
         drop(cache);
         if is_full {
@@ -302,7 +305,7 @@ impl Leased {
     }
 
     /// All bytes of a file, if an open and a read would need no request.
-    pub(crate) fn whole(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
+    pub(crate) fn small_file_bytes(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
         let attr = self.cache().glance(inode, Instant::now(), age_max)?.clone();
         self.contents.bytes_of(&attr)
     }
@@ -313,51 +316,51 @@ impl Leased {
         cache.good_attr(content.version.inode, Instant::now()).is_some_and(|a| content.is_of(a))
     }
 
-    /// Drops the offer and the content of a file. Its next open and read send requests.
-    pub(crate) fn withdraw(&self, attr: &Attr) {
+    /// Drops a file's cached open lease and its cached bytes. Its next open and read send requests.
+    pub(crate) fn drop_cached_open(&self, attr: &Attr) {
         self.cache().withdraw(attr.inode);
         self.contents.take(attr);
     }
 
-    /// Whether a loan is still valid: it was not recalled since the request, and its leader still
-    /// leads.
-    pub(crate) fn may_use(&self, loan: &Loan, inode: InodeId) -> bool {
-        self.cache().may_borrow(loan.ticket, loan.lease, inode)
+    /// Whether an open lease is still valid: it was not recalled since the request, and the leader
+    /// has not changed.
+    pub(crate) fn may_use(&self, open_lease: &OpenLease, inode: InodeId) -> bool {
+        self.cache().may_borrow(open_lease.ticket, open_lease.lease, inode)
     }
 
-    /// Ends a use of a loan.
-    pub(crate) fn end_loan(&self, inode: InodeId) {
+    /// Ends one use of an open lease.
+    pub(crate) fn end_open_lease(&self, inode: InodeId) {
         self.cache().end_loan(inode);
     }
 
-    /// Takes the returns of a watch call back: it got no reply.
+    /// Records that a watch call got no reply, so that the next call repeats its returns.
     pub(crate) fn not_sent(&self, watch: &Watch) {
         self.cache().not_sent(watch);
     }
 
-    /// From now on, files can be lent to this file system.
-    pub(crate) fn add_borrower(&self, files: Weak<dyn Borrower>) {
-        self.borrowers.lock().unwrap_or_else(PoisonError::into_inner).push(files);
+    /// Registers a file system, so that recalls reach its open files.
+    pub(crate) fn add_open_files(&self, files: Weak<dyn OpenFiles>) {
+        self.file_systems.lock().unwrap_or_else(PoisonError::into_inner).push(files);
     }
 
-    /// Returns the recalled loans, and those of an older epoch.
-    pub(crate) fn heed(self: &Arc<Self>, wanted: &[(InodeId, u64)], epoch: u64) {
+    /// Starts to return the recalled open leases, and those of an older epoch.
+    pub(crate) fn return_recalled(self: &Arc<Self>, wanted: &[(InodeId, u64)], epoch: u64) {
         let mut cache = self.cache();
         cache.wanted(wanted);
         if epoch == 0 || wanted.is_empty() && cache.is_settled(epoch) {
             return;
         }
         drop(cache);
-        // A running return doesn't include these loans, but the leader names them again.
-        let Ok(one) = Arc::clone(&self.giving).try_lock_owned() else { return };
-        let files = self.borrowers();
+        // If a task is returning leases already, these are skipped. The leader recalls them again.
+        let Ok(guard) = Arc::clone(&self.returning).try_lock_owned() else { return };
+        let files = self.file_systems();
         let wanted: HashSet<InodeId> = wanted.iter().map(|w| w.0).collect();
         let leased = Arc::clone(self);
         tokio::spawn(async move {
-            let _one = one;
+            let _guard = guard;
             for files in files.iter().filter_map(Weak::upgrade) {
-                if let Err(e) = files.loans_wanted(&wanted, epoch).await {
-                    tracing::debug!(error = %e, "could not replace loans by handles yet");
+                if let Err(e) = files.recall_open_leases(&wanted, epoch).await {
+                    tracing::debug!(error = %e, "could not replace open leases by handles yet");
                     return;
                 }
             }
@@ -365,48 +368,49 @@ impl Leased {
         });
     }
 
-    fn borrowers(&self) -> Vec<Weak<dyn Borrower>> {
-        let mut all = self.borrowers.lock().unwrap_or_else(PoisonError::into_inner);
+    fn file_systems(&self) -> Vec<Weak<dyn OpenFiles>> {
+        let mut all = self.file_systems.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|files| files.strong_count() > 0);
         all.clone()
     }
 
     /// Gives a file its handles in the log, wherever this client has it open.
     pub(crate) async fn take_handles(&self, file: InodeId) -> Result<()> {
-        for files in self.borrowers() {
+        for files in self.file_systems() {
             if let Some(files) = files.upgrade() {
-                files.handles_wanted(file).await?;
+                files.acquire_handles(file).await?;
             }
         }
         Ok(())
     }
 
-    /// Adds a function that is called when entries are dropped.
+    /// Adds a callback that is called when entries are dropped.
     pub(crate) fn on_forget(&self, forget: Forget) {
-        self.others.write().unwrap_or_else(PoisonError::into_inner).push(forget);
+        self.callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
 
-    /// Calls these functions. Returns until when names in the inodes may still be used.
+    /// Runs the callbacks. Returns until when names in the inodes may still be used.
     fn forgotten(&self, inodes: &[InodeId], why: Why) -> Option<Instant> {
         if inodes.is_empty() {
             return None;
         }
-        let others = self.others.read().unwrap_or_else(PoisonError::into_inner);
-        others.iter().filter_map(|forget| forget(inodes, why)).max()
+        let callbacks = self.callbacks.read().unwrap_or_else(PoisonError::into_inner);
+        callbacks.iter().filter_map(|forget| forget(inodes, why)).max()
     }
 
-    /// How long others may use these attributes, if the cache has the same.
+    /// How long another cache may use these attributes, if this cache has the same.
     pub(crate) fn lease_on(&self, attr: &Attr) -> Option<Duration> {
         self.cache().lease_on(attr, Instant::now())
     }
 
-    /// How long others may use a name, if it is cached and belongs to that inode.
+    /// How long another cache may use a name, if it is cached here and belongs to `inode`.
     pub(crate) fn lease_on_name(
         &self,
-        place: (InodeId, &[u8]),
+        dir: InodeId,
+        name: &[u8],
         inode: InodeId,
     ) -> Option<Duration> {
-        self.cache().lease_on_name(place, inode, Instant::now())
+        self.cache().lease_on_name((dir, name), inode, Instant::now())
     }
 
     /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
@@ -418,12 +422,19 @@ impl Leased {
         })
     }
 
-    /// Must be called before an operation is sent. Drops what the operation surely changes, and
-    /// returns it for the leader. The operation goes to `shard`, unless its inodes have moved.
-    pub(crate) fn forgets(&self, touches: &Touches<'_>, named: Named, shard: u8) -> Forgotten {
+    /// Must be called before an operation is sent (R84). Drops the entries that the operation is
+    /// certain to change, and returns them for the request. The operation goes to `shard`, unless
+    /// its inodes have moved.
+    pub(crate) fn begin_change(
+        &self,
+        touches: &Touches<'_>,
+        named: NamedInodes,
+        shard: u8,
+    ) -> Forgotten {
         let mut forgotten = Forgotten::default();
         let mut cache = self.cache();
-        // A directory with entries will stay, and a kernel may go on using their names.
+        // The removal of a directory with entries will fail, and the kernel may go on using their
+        // names.
         let ends = named.ends.filter(|inode| !cache.has_entry(*inode));
         let stay = named.all.into_iter().flatten().chain(touches.inode.filter(|_| touches.changes));
         let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != ends).collect();
@@ -452,8 +463,9 @@ impl Leased {
         forgotten
     }
 
-    /// The same for a change that joins the queue. Adds the leases that have ended to `dropped`.
-    pub(crate) fn forgets_queued(&self, change: &Change, dropped: &mut Vec<(InodeId, u64)>) {
+    /// Like [`Self::begin_change`], for a change that joins the queue. Adds the leases that have
+    /// ended to `dropped`.
+    pub(crate) fn invalidate_for_queued(&self, change: &Change, dropped: &mut Vec<(InodeId, u64)>) {
         let mut cache = self.cache();
         let (inode, name) = match &change.act {
             Act::Return => return,
@@ -490,6 +502,7 @@ impl Leased {
         cache.watch(shard)
     }
 
+    /// Takes the reply to a watch call, and drops the recalled entries from all caches.
     pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &Watched) {
         self.cache().answered(shard, watch, sent, answer);
         let used = self.forgotten(&answer.recalled, Why::Others);

@@ -1,9 +1,11 @@
-//! Reads the small files that were fetched ahead (docs/PROTOCOL.md, R59).
+//! Prefetches the bytes of small files whose open leases came with the open of another file
+//! (docs/PROTOCOL.md, R59).
 //!
-//! All requests to one core leave together, and none is repeated. If one fails, the file's first
-//! read sends its own, and reports the error.
+//! All requests to one core are sent together, and none is retried. If a prefetch fails, the file's
+//! first read sends its own request, and reports any error.
 
 use crate::connection::cluster::Shared;
+use crate::connection::pool::Address;
 use crate::known::contents::Filling;
 use crate::open::grant::GrantState;
 use crate::open::transfer::{SMALL_LANE, check_read, context_of, exchange};
@@ -17,50 +19,52 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// After this time, readers of the files that are still missing send their own requests.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout of a prefetch. After it, readers of the missing files send their own requests.
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A file to read whole.
-struct Wanted {
+struct Prefetch {
     grant: GrantState,
     request: Frame,
     filling: Filling,
 }
 
-/// Starts to read those of the files that are small and have no content yet. `epoch`: that of the
-/// session to which they were lent.
+/// Starts to prefetch each file that is small and not cached yet. `epoch` is the epoch of the
+/// session that has the open leases.
 pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LentFile], epoch: u64) {
-    let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Wanted>>::new());
+    let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Prefetch>>::new());
     let map = cluster.map.get();
     for file in files {
-        if let Some((core, wanted)) = want(cluster, &map, file, epoch) {
-            by_core.entry(core).or_default().push(wanted);
+        if let Some((core, prefetches)) = plan(cluster, &map, file, epoch) {
+            by_core.entry(core).or_default().push(prefetches);
         }
     }
-    for (core, wanted) in by_core {
-        let read = read_all(Arc::clone(cluster), Arc::clone(&map), core, epoch, wanted);
-        shared.runtime.spawn(tokio::time::timeout(PATIENCE, read));
+    for (core, prefetches) in by_core {
+        let read = read_all(Arc::clone(cluster), Arc::clone(&map), core, epoch, prefetches);
+        shared.runtime.spawn(tokio::time::timeout(PREFETCH_TIMEOUT, read));
     }
 }
 
-fn want(
+/// The read request for a whole file, and the core to send it to. `None`: the file needs no
+/// prefetch, or the map has no primary for it.
+fn plan(
     cluster: &Shared,
     map: &ClusterMap,
     file: &LentFile,
     epoch: u64,
-) -> Option<(CoreRef, Wanted)> {
+) -> Option<(CoreRef, Prefetch)> {
     let (inode, chunk) = (file.attr.inode, ChunkIndex(0));
     let grant = GrantState::new(file.grant.clone(), epoch).ok();
     let grant = grant.filter(|grant| grant.grant.whole_body().is_none())?;
     let filling = cluster.leased.contents.fill(&file.attr)?;
-    // R22
+    // R22: the map must be at least as new as the grant demands.
     let (pg, entry) =
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.least_map_version)?;
     let length = file.attr.size as u32;
     let header = Header { pg, inode, chunk, length, ..Header::request(Opcode::Read, 0) };
     let body = Bytes::copy_from_slice(&context_of(&grant, map, entry).encode());
     let request = Frame::new(header, body, Bytes::new());
-    Some((entry.primary()?, Wanted { grant, request, filling }))
+    Some((entry.primary()?, Prefetch { grant, request, filling }))
 }
 
 async fn read_all(
@@ -68,22 +72,22 @@ async fn read_all(
     map: Arc<ClusterMap>,
     core: CoreRef,
     epoch: u64,
-    wanted: Vec<Wanted>,
+    prefetches: Vec<Prefetch>,
 ) -> Option<()> {
     let (session, _) = Some(cluster.session.current()).filter(|(_, now)| *now == epoch)?;
-    let who = || cluster.identity(map.cluster, session, SMALL_LANE);
-    let link =
-        cluster.pool.link(&map, core, map.address(core)?, SMALL_LANE, epoch, who).await.ok()?;
-    let read = async |Wanted { grant, request, mut filling }| {
+    let identity = || cluster.identity(map.cluster, session, SMALL_LANE);
+    let address = map.address(core).map(|(host, port)| Address { host, port })?;
+    let link = cluster.pool.link(&map, core, address, SMALL_LANE, epoch, identity).await.ok()?;
+    let read = async |Prefetch { grant, request, mut filling }| {
         let length = u64::from(request.header.length);
         let (status, reply, _) = exchange(&link, &grant, request).await.ok()?;
         let bytes = check_read(&reply, 0, length).ok().filter(|_| status == Status::Ok)?;
-        // The reply has whole blocks, and may share its buffer with others.
+        // Copied, because the reply has whole blocks, and may share its buffer with other replies.
         *filling = Some(Bytes::copy_from_slice(&bytes));
         Some(reply.header)
     };
     let (sent, mut all, mut missed) = (Instant::now(), 0, 0);
-    let mut replies: FuturesUnordered<_> = wanted.into_iter().map(read).collect();
+    let mut replies: FuturesUnordered<_> = prefetches.into_iter().map(read).collect();
     while let Some(reply) = replies.next().await {
         let Some(reply) = reply else { continue };
         all += u64::from(reply.payload_bytes);

@@ -6,7 +6,7 @@
 //! it returns the claim after each write.
 
 use crate::Result;
-use crate::base::deadline::turn;
+use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
 use crate::open::inode::{OpenInode, State};
 use crate::open::shared::Shared;
@@ -24,8 +24,8 @@ pub(crate) struct Claim {
     used: Instant,
     /// Other clients have the file open for writing.
     is_shared: bool,
-    /// Others may have moved the end since the metadata plane said where it is. The next append
-    /// asks again.
+    /// Other clients may have moved the end since the metadata plane reported it. The next append
+    /// asks for the end again.
     is_old: bool,
 }
 
@@ -35,7 +35,8 @@ impl Claim {
         Self { epoch, since: now, used: now, is_shared, is_old: false }
     }
 
-    /// A claim that comes with an open. The first append may be much later.
+    /// A claim that comes with an open. If other clients write the file, they may move its end
+    /// before the first append, so that append asks again (R71).
     pub(crate) fn of_open(epoch: u64, is_shared: bool) -> Self {
         Self { is_old: is_shared, ..Self::new(epoch, is_shared) }
     }
@@ -53,19 +54,21 @@ pub struct Appended {
 impl State {
     /// Whether this client knows the file's end, and no other client can change it.
     fn has_end(&self, epoch: u64) -> bool {
-        self.end.as_ref().is_some_and(|c| c.epoch == epoch && !c.is_old)
+        self.end_claim.as_ref().is_some_and(|c| c.epoch == epoch && !c.is_old)
     }
 
     /// Whether to return the claim: it is older than `age`, or was not used for `idle`.
     pub(crate) fn is_end_due(&self, age: Duration, idle: Duration) -> bool {
-        self.end.as_ref().is_some_and(|c| c.since.elapsed() >= age || c.used.elapsed() >= idle)
+        self.end_claim
+            .as_ref()
+            .is_some_and(|c| c.since.elapsed() >= age || c.used.elapsed() >= idle)
     }
 }
 
 impl OpenInode {
     /// Copies a write to the file's end into the buffer, if that needs no waiting. Never blocks.
     pub(crate) fn try_append(self: &Arc<Self>, data: &[u8]) -> Result<Option<Appended>> {
-        if let Some(offset) = crate::journal::call::written_earlier() {
+        if let Some(offset) = crate::journal::call::replayed_write_offset() {
             return Ok(Some(Appended { offset, unsent: Unsent::new(self, Vec::new()) }));
         }
         let (_, epoch) = self.shared.cluster.session.current();
@@ -75,12 +78,12 @@ impl OpenInode {
         }
         let offset = state.size();
         check_end(offset, data.len())?;
-        if state.barrier || !state.has_end(epoch) || !self.try_take_room(data.len()) {
+        if state.is_truncating || !state.has_end(epoch) || !self.try_reserve_buffer(data.len()) {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
         let mut is_shared = false;
-        if let Some(claim) = &mut state.end {
+        if let Some(claim) = &mut state.end_claim {
             claim.used = Instant::now();
             is_shared = claim.is_shared;
             claim.is_old = is_shared;
@@ -95,13 +98,13 @@ impl OpenInode {
     /// Claims the end of the file, unless this client already has the claim.
     pub(crate) async fn claim_end(self: &Arc<Self>) -> Result<()> {
         let deadline = self.shared.cluster.deadline();
-        let ending = self.shared.ending(self.id);
-        let _one = turn(&ending, deadline).await?;
+        let ending = self.shared.end_claim_lock(self.id);
+        let _guard = lock_until(&ending, deadline).await?;
         let (_, epoch) = self.shared.cluster.session.current();
         if self.state().has_end(epoch) {
             return Ok(());
         }
-        // Only after this commit does the metadata plane know the right end.
+        // The metadata plane knows the true end only after this client's writes are committed.
         self.drain().await;
         self.commit().await?;
         let (opened, epoch) = self
@@ -111,20 +114,20 @@ impl OpenInode {
             })
             .await?;
         self.install(&opened, epoch)?;
-        self.state().end = Some(Claim::new(epoch, opened.has_other_writers));
+        self.state().end_claim = Some(Claim::new(epoch, opened.has_other_writers));
         Ok(())
     }
 
     /// Returns the claim, after all writes are committed.
     pub(crate) async fn return_end(self: &Arc<Self>) -> Result<()> {
         let deadline = self.shared.cluster.deadline();
-        let ending = self.shared.ending(self.id);
-        let _one = turn(&ending, deadline).await?;
-        let Some(claim) = self.state().end.take() else { return Ok(()) };
+        let ending = self.shared.end_claim_lock(self.id);
+        let _guard = lock_until(&ending, deadline).await?;
+        let Some(claim) = self.state().end_claim.take() else { return Ok(()) };
         self.drain().await;
         let committed = self.commit().await;
         let current = self.shared.inode(self.id);
-        if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().end.is_some()) {
+        if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().end_claim.is_some()) {
             // This inode's object was replaced. The claim now belongs to the new inode.
             return committed;
         }
@@ -137,6 +140,7 @@ impl OpenInode {
         }
     }
 
+    /// Runs [`Self::return_end`] in the background.
     pub(crate) fn return_end_soon(self: &Arc<Self>) {
         let inode = Arc::clone(self);
         self.shared.runtime.spawn(async move {
@@ -148,9 +152,10 @@ impl OpenInode {
 }
 
 impl Shared {
-    /// Returns old and unused claims, because other clients may wait for them. Called every turn.
-    pub(crate) fn look_after_end(&self, inode: &Arc<OpenInode>, turn: Duration) {
-        if inode.state().is_end_due(self.cluster.config.write_age_max, turn) {
+    /// Returns the inode's claim if it is old, or was not used for one `tick`, because other
+    /// clients may wait for it.
+    pub(crate) fn return_end_if_due(&self, inode: &Arc<OpenInode>, tick: Duration) {
+        if inode.state().is_end_due(self.cluster.config.write_age_max, tick) {
             inode.return_end_soon();
         }
     }

@@ -1,25 +1,28 @@
-//! The close of a file that was made without a request: its buffer becomes its body, and joins the
-//! queue (docs/PROTOCOL.md, R142). Such a file has no handle in the log. If anything else is done
-//! with it, it gets one, and goes on like any other file.
+//! Closes a file that was created without a request. Its buffered bytes become its inline data, and
+//! join the queue (docs/PROTOCOL.md, R142).
+//!
+//! Such a file has no handle in the metadata plane's log. If it needs a data node or a lock, it
+//! gets a handle, and is then treated like any other file.
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::journal::call::unless_given_up;
+use crate::journal::call::unless_aborted;
 use crate::open::inode::{OpenInode, State};
 use ebb_dataplane_protocol::Body;
 use ebb_metaplane_protocol::batch::Stat;
 use ebb_metaplane_protocol::delegated::Decided;
 
 impl State {
-    /// Whether the file's only descriptors have neither a handle in the log nor a grant.
+    /// Whether the metadata plane doesn't know that the file is open: it is open at most once,
+    /// without a handle and without a grant. Also `false` during a truncate, and for a stale inode.
     pub(crate) fn is_only_here(&self) -> bool {
         let is_unknown = self.holds.values().all(|hold| hold.is_missing());
-        is_unknown && self.opens <= 1 && self.grant.is_none() && !self.barrier && !self.stale
+        is_unknown && self.opens <= 1 && self.grant.is_none() && !self.is_truncating && !self.stale
     }
 
-    /// Whether all that was written can still become the file's body.
-    pub(crate) fn may_get_body(&self) -> bool {
-        self.awaits_body
+    /// Whether all written bytes can still become the file's inline data.
+    pub(crate) fn can_inline(&self) -> bool {
+        self.awaits_inline_data
             && self.is_only_here()
             && self.failures == 0
             && self.buffer.is_unsent()
@@ -28,43 +31,47 @@ impl State {
 }
 
 impl OpenInode {
-    /// Waits for the queue. If the file's body was lost, each handle reports that once.
-    pub(crate) async fn sync_body(&self) -> Result<()> {
+    /// Waits until the queue is durable. If the batch with the file's inline data was lost, each
+    /// handle reports an error once.
+    pub(crate) async fn sync_inline_data(&self) -> Result<()> {
         let cluster = &self.shared.cluster;
-        let synced = unless_given_up(cluster.sync_queue(cluster.deadline())).await;
+        let synced = unless_aborted(cluster.sync_queue(cluster.deadline())).await;
         let (queue, mut state) = (cluster.queue(), self.state());
         let is_lost = |batch: &mut u64| queue.lost.as_ref().is_some_and(|l| l.contains(batch));
-        if state.body_batch.take_if(is_lost).is_some() {
+        if state.inline_batch.take_if(is_lost).is_some() {
             state.fail(ClientError::UnsyncedLost);
         }
         synced
     }
 
-    /// Queues the file's bytes and attributes. `false`: they have to be sent and committed. A file
-    /// that is still empty can get a body later, unless this is its last close: a shell closes one
-    /// descriptor before it writes to another.
-    pub(crate) async fn queue_body(&self, is_last: bool) -> Result<bool> {
+    /// Queues the file's attributes, and its bytes as inline data. `false`: that is not possible,
+    /// so the caller must send the bytes to the nodes and commit.
+    ///
+    /// `is_last` is set for the last close. Before that close, an empty file can still get inline
+    /// data later, because a shell closes one descriptor before it writes to another.
+    pub(crate) async fn queue_inline_data(&self, is_last: bool) -> Result<bool> {
         {
             let mut state = self.state();
-            if !state.may_get_body() {
+            if !state.can_inline() {
                 return Ok(false);
             } else if !is_last && !state.uncommitted() {
-                state.fresh = false;
+                state.is_new = false;
                 return Ok(state.buffer.is_empty());
             }
         }
         let queued = self.shared.cluster.decide(self.id, |core, now| {
             let mut state = self.state();
-            if !state.may_get_body() {
+            if !state.can_inline() {
                 return Decided::Ask;
             }
-            let has_body = is_last || !state.buffer.is_empty();
-            let body = || has_body.then(|| Body(state.buffer.whole()));
-            let decided = core.fill(self.id, Stat::from(&state.effective()), body, now);
+            let has_data = is_last || !state.buffer.is_empty();
+            let data = || has_data.then(|| Body(state.buffer.whole()));
+            let decided = core.fill(self.id, Stat::from(&state.effective()), data, now);
             if let Decided::Made(attr) = &decided {
-                // The journal has the body before it loses the segments.
-                self.give_room(state.buffer.clear());
-                (state.awaits_body, state.body_batch) = (!has_body, Some(core.queue.begun()));
+                // The journal has the queued inline data by now, so the segments may leave it.
+                self.release_buffer(state.buffer.clear());
+                (state.awaits_inline_data, state.inline_batch) =
+                    (!has_data, Some(core.queue.begun()));
                 state.queued(attr);
             }
             decided

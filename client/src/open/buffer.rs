@@ -1,10 +1,10 @@
 //! The written data of one file that is not acknowledged yet. Has no clock, and does no I/O
 //! except for its copy in the journal.
 //!
-//! There are two sets of ranges. *Dirty* segments collect writes. They are disjoint, each lies
-//! inside one segment-sized part of the file, and contiguous writes are merged. *Flying* segments
-//! are being sent. They never change and never overlap, because a dirty segment is not sent while
-//! an overlapping one is flying. So writes to one byte keep their order, even after retries.
+//! There are two sets of ranges. *Dirty* segments collect writes. They are disjoint, none crosses a
+//! multiple of the segment size, and contiguous writes are merged. Segments *in flight* are being
+//! sent. They never change and never overlap, because a dirty segment is not sent while an
+//! overlapping segment is in flight. So writes to one byte keep their order, even after retries.
 
 use crate::journal::file::{Entry, Extent, Journal};
 use crate::journal::saved::{Record, SavedSegment};
@@ -17,34 +17,36 @@ use std::time::Instant;
 /// A segment's number. Later segments have larger ones.
 pub(crate) type SegmentId = u64;
 
-/// Limit of dirty segments in one file. Beyond it all are due, because each has its own overhead.
+/// Limit of dirty segments in one file, because each has its own overhead. Beyond the limit all of
+/// them are sent.
 const DIRTY_SEGMENTS_MAX: usize = 1024;
-/// A first write of this length means that more will follow. Its segment gets its full capacity.
+/// If a segment's first write is this long, more writes will probably follow. So the segment is
+/// allocated at its full size.
 const STREAM_BYTES: usize = 256 << 10;
 
 struct Dirty {
     id: SegmentId,
     data: Vec<u8>,
-    born: Instant,
-    copy: Option<Copy>,
+    created: Instant,
+    copy: Option<JournalCopy>,
 }
 
-struct Flying {
+struct InFlight {
     id: SegmentId,
     data: Bytes,
-    copy: Option<Copy>,
-    /// The number under which an earlier process may have sent it.
+    copy: Option<JournalCopy>,
+    /// The sequence number under which an earlier process may have sent the segment.
     inherited: Option<Ticket>,
 }
 
 /// A segment in the journal.
-pub(crate) struct Copy {
+pub(crate) struct JournalCopy {
     pub(crate) saved: SavedSegment,
     pub(crate) entry: Entry,
     pub(crate) extent: Extent,
 }
 
-impl Copy {
+impl JournalCopy {
     fn change(&mut self, change: impl FnOnce(&mut SavedSegment)) {
         let before = self.saved;
         change(&mut self.saved);
@@ -54,13 +56,13 @@ impl Copy {
     }
 }
 
-/// See the head of this file.
+/// The dirty and in-flight segments of one file, each by its offset in the file.
 pub(crate) struct WriteBuffer {
     segment_bytes: u64,
     dirty: BTreeMap<u64, Dirty>,
-    flying: BTreeMap<u64, Flying>,
+    in_flight: BTreeMap<u64, InFlight>,
     next_id: SegmentId,
-    /// Segments up to this number are due, although they are not full.
+    /// Dirty segments up to this number are *due*: they are sent although they are not full.
     due_upto: SegmentId,
     /// The journal, and the number of the open inode in it.
     journal: Option<(Arc<Journal>, u64)>,
@@ -72,7 +74,7 @@ impl WriteBuffer {
             journal,
             segment_bytes: segment_bytes.max(1) as u64,
             dirty: BTreeMap::new(),
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             next_id: 1,
             due_upto: 0,
         }
@@ -84,9 +86,9 @@ impl WriteBuffer {
         let mut at = 0usize;
         while at < data.len() {
             let start = offset + at as u64;
-            let stretch_end = (start / self.segment_bytes + 1) * self.segment_bytes;
-            let len = ((stretch_end - start) as usize).min(data.len() - at);
-            grown += self.write_within(start, &data[at..at + len], stretch_end, now);
+            let boundary = (start / self.segment_bytes + 1) * self.segment_bytes;
+            let len = ((boundary - start) as usize).min(data.len() - at);
+            grown += self.write_within(start, &data[at..at + len], boundary, now);
             at += len;
         }
         if self.dirty.len() > DIRTY_SEGMENTS_MAX {
@@ -95,8 +97,9 @@ impl WriteBuffer {
         grown
     }
 
-    /// Copies a write that stays inside one part of the file.
-    fn write_within(&mut self, start: u64, data: &[u8], stretch_end: u64, now: Instant) -> usize {
+    /// Copies a write that crosses no multiple of the segment size. `boundary` is the next
+    /// multiple.
+    fn write_within(&mut self, start: u64, data: &[u8], boundary: u64, now: Instant) -> usize {
         let end = start + data.len() as u64;
         // The segment that starts at or before the write, if the write overlaps or continues it.
         let before = self
@@ -104,7 +107,7 @@ impl WriteBuffer {
             .range_mut(..=start)
             .next_back()
             .filter(|(s, d)| {
-                **s + d.data.len() as u64 >= start && **s + self.segment_bytes >= stretch_end
+                **s + d.data.len() as u64 >= start && **s + self.segment_bytes >= boundary
             })
             .map(|(s, _)| *s);
         let next = self.dirty.range(start..end).find(|(s, _)| Some(**s) != before).map(|(s, _)| *s);
@@ -123,9 +126,9 @@ impl WriteBuffer {
                 d.data.len() - old
             }
             (None, None) => {
-                let room = (stretch_end - start) as usize;
+                let capacity = (boundary - start) as usize;
                 let mut held = Vec::with_capacity(match data.len() {
-                    n if n >= STREAM_BYTES => room,
+                    n if n >= STREAM_BYTES => capacity,
                     n => n,
                 });
                 held.extend_from_slice(data);
@@ -148,7 +151,7 @@ impl WriteBuffer {
                     keys.iter().filter_map(|s| self.dirty.remove(s).map(|d| (*s, d))).collect();
                 let old: usize = parts.iter().map(|(_, d)| d.data.len()).sum();
                 let last = parts.iter().map(|(s, d)| s + d.data.len() as u64).fold(end, u64::max);
-                let born = parts.iter().map(|(_, d)| d.born).min().unwrap_or(now);
+                let created = parts.iter().map(|(_, d)| d.created).min().unwrap_or(now);
                 let mut joined = vec![0; (last - first) as usize];
                 for (s, d) in &parts {
                     let at = (s - first) as usize;
@@ -157,14 +160,14 @@ impl WriteBuffer {
                 let at = (start - first) as usize;
                 joined[at..at + data.len()].copy_from_slice(data);
                 let grown = joined.len() - old;
-                // The parts leave the journal only after this.
-                self.insert(first, joined, born);
+                // `parts` is dropped after this insert, so the journal always has the bytes.
+                self.insert(first, joined, created);
                 grown
             }
         }
     }
 
-    fn insert(&mut self, start: u64, data: Vec<u8>, born: Instant) {
+    fn insert(&mut self, start: u64, data: Vec<u8>, created: Instant) {
         let copy = self.journal.as_ref().map(|(journal, number)| {
             let is_in_order = start.is_multiple_of(self.segment_bytes);
             let extent = journal.new_extent(is_in_order || data.len() >= STREAM_BYTES);
@@ -175,13 +178,13 @@ impl WriteBuffer {
                 start,
                 len,
                 extent: extent.number,
-                is_flying: false,
+                is_in_flight: false,
                 sequence: None,
             };
-            Copy { saved, entry: journal.add(&Record::Segment(saved)), extent }
+            JournalCopy { saved, entry: journal.add(&Record::Segment(saved)), extent }
         });
         let id = self.new_id();
-        self.dirty.insert(start, Dirty { id, data, born, copy });
+        self.dirty.insert(start, Dirty { id, data, created, copy });
     }
 
     fn new_id(&mut self) -> SegmentId {
@@ -189,63 +192,66 @@ impl WriteBuffer {
         self.next_id - 1
     }
 
-    /// Takes the segments of an earlier process into an empty buffer. Bytes from `end` on are of a
-    /// write that has not returned, and are dropped. Returns the segments that must be sent now,
-    /// and the bytes of all.
+    /// Restores the segments of an earlier process into an empty buffer. Bytes from `end` on belong
+    /// to a write that has not returned, and are dropped. Returns the segments that must be sent
+    /// now, and the total size of all restored segments.
     pub(crate) fn inherit(
         &mut self,
-        mut copies: Vec<Copy>,
+        mut copies: Vec<JournalCopy>,
         end: u64,
         sequences: &Sequencer,
         now: Instant,
     ) -> std::io::Result<(Vec<(u64, Bytes)>, usize)> {
         let (mut ready, mut bytes) = (Vec::new(), 0);
-        // The parts of a merge may still be there. They are shorter than its result.
+        // If the process died during a merge, the journal has the merged segment and its parts. The
+        // merged segment is the longest, so it comes first, and the parts are skipped.
         copies.sort_by_key(|copy| std::cmp::Reverse(copy.saved.len));
-        let mut kept: Vec<Copy> = Vec::new();
+        let mut restored: Vec<JournalCopy> = Vec::new();
         for copy in copies {
             let is_part = |whole: &SavedSegment, part: &SavedSegment| {
-                !part.is_flying
-                    && !whole.is_flying
+                !part.is_in_flight
+                    && !whole.is_in_flight
                     && (whole.start..whole.start + u64::from(whole.len)).contains(&part.start)
             };
-            if copy.saved.start < end && !kept.iter().any(|k| is_part(&k.saved, &copy.saved)) {
-                kept.push(copy);
+            if copy.saved.start < end && !restored.iter().any(|k| is_part(&k.saved, &copy.saved)) {
+                restored.push(copy);
             }
         }
-        for mut copy in kept {
+        for mut copy in restored {
             copy.change(|saved| saved.len = u64::from(saved.len).min(end - saved.start) as u32);
-            let SavedSegment { start, len, is_flying, sequence, .. } = copy.saved;
+            let SavedSegment { start, len, is_in_flight, sequence, .. } = copy.saved;
             let (id, data, copy) = (self.new_id(), copy.extent.read(len as usize)?, Some(copy));
             bytes += data.len();
-            if is_flying {
+            if is_in_flight {
                 let (data, inherited) =
                     (Bytes::from(data), sequence.map(|s| sequences.inherit(s, None)));
                 ready.push((sequence.is_none(), start, data.clone()));
-                self.flying.insert(start, Flying { id, data, copy, inherited });
+                self.in_flight.insert(start, InFlight { id, data, copy, inherited });
             } else {
-                self.dirty.insert(start, Dirty { id, data, born: now, copy });
+                self.dirty.insert(start, Dirty { id, data, created: now, copy });
             }
         }
-        // Those with numbers go first, because a node's window may wait for them.
+        // Segments that already have a sequence number go first, because a node's window of
+        // sequence numbers may wait for them.
         ready.sort_by_key(|(is_new, ..)| *is_new);
         Ok((ready.into_iter().map(|(_, start, data)| (start, data)).collect(), bytes))
     }
 
-    /// The number under which a flying segment is sent. It must live until the segment has landed.
+    /// The sequence number under which an in-flight segment is sent. The ticket must live until
+    /// [`Self::complete`].
     pub(crate) fn ticket(&mut self, start: u64, sequences: &Sequencer) -> Ticket {
-        let Some(flying) = self.flying.get_mut(&start) else { return sequences.begin() };
-        let ticket = flying.inherited.take().unwrap_or_else(|| sequences.begin());
-        if let Some(copy) = &mut flying.copy {
+        let Some(in_flight) = self.in_flight.get_mut(&start) else { return sequences.begin() };
+        let ticket = in_flight.inherited.take().unwrap_or_else(|| sequences.begin());
+        if let Some(copy) = &mut in_flight.copy {
             copy.change(|saved| saved.sequence = Some(ticket.sequence()));
         }
         ticket
     }
 
-    /// Makes the very first segment due at once if it is short. Most new files are written in one
-    /// call and then closed. So their data is sent while the program still sets times and modes.
-    /// Later writes are collected as usual.
-    pub(crate) fn begin_early(&mut self) {
+    /// Makes the file's very first segment due at once if it is short. Most new files are written
+    /// in one call and then closed. This way their data is sent while the program still sets times
+    /// and modes. Later writes are collected as usual.
+    pub(crate) fn send_first_write_early(&mut self) {
         let first = self.next_id == 2 && self.due_upto == 0;
         if first && self.dirty.values().all(|d| d.data.len() < STREAM_BYTES) {
             self.make_due();
@@ -260,15 +266,16 @@ impl WriteBuffer {
 
     /// Makes everything due if a segment is older than `limit`.
     pub(crate) fn make_due_if_older(&mut self, limit: Instant) -> bool {
-        let old = self.dirty.values().any(|d| d.born <= limit);
+        let old = self.dirty.values().any(|d| d.created <= limit);
         if old {
             self.make_due();
         }
         old
     }
 
-    /// Takes the segments that may be sent now: full or due, and not overlapping a flying one.
-    pub(crate) fn launch(&mut self) -> Vec<(u64, Bytes)> {
+    /// Takes the dirty segments that may be sent now: they are full or due, and overlap no segment
+    /// in flight. They count as in flight from now on.
+    pub(crate) fn take_ready(&mut self) -> Vec<(u64, Bytes)> {
         let mut out = Vec::new();
         let ready: Vec<u64> = self
             .dirty
@@ -276,7 +283,7 @@ impl WriteBuffer {
             .filter(|(start, d)| {
                 let end = **start + d.data.len() as u64;
                 let full = end.is_multiple_of(self.segment_bytes);
-                (full || d.id <= self.due_upto) && !self.flies_over(**start, end)
+                (full || d.id <= self.due_upto) && !self.overlaps_in_flight(**start, end)
             })
             .map(|(start, _)| *start)
             .collect();
@@ -284,35 +291,39 @@ impl WriteBuffer {
             if let Some(Dirty { id, data, mut copy, .. }) = self.dirty.remove(&start) {
                 let data = Bytes::from(data);
                 if let Some(copy) = &mut copy {
-                    copy.change(|saved| saved.is_flying = true);
+                    copy.change(|saved| saved.is_in_flight = true);
                 }
-                self.flying.insert(start, Flying { id, data: data.clone(), copy, inherited: None });
+                self.in_flight
+                    .insert(start, InFlight { id, data: data.clone(), copy, inherited: None });
                 out.push((start, data));
             }
         }
         out
     }
 
-    fn flies_over(&self, start: u64, end: u64) -> bool {
-        self.flying.range(..end).next_back().is_some_and(|(s, f)| s + f.data.len() as u64 > start)
+    fn overlaps_in_flight(&self, start: u64, end: u64) -> bool {
+        self.in_flight
+            .range(..end)
+            .next_back()
+            .is_some_and(|(s, f)| s + f.data.len() as u64 > start)
     }
 
-    /// Removes a flying segment that was acknowledged or has failed. Returns its length.
-    pub(crate) fn landed(&mut self, start: u64) -> usize {
-        self.flying.remove(&start).map_or(0, |f| f.data.len())
+    /// Removes an in-flight segment that was acknowledged or has failed. Returns its length.
+    pub(crate) fn complete(&mut self, start: u64) -> usize {
+        self.in_flight.remove(&start).map_or(0, |f| f.data.len())
     }
 
     /// Whether any segment up to `mark` is still in the buffer.
     pub(crate) fn pending_upto(&self, mark: SegmentId) -> bool {
-        self.dirty.values().any(|d| d.id <= mark) || self.flying.values().any(|f| f.id <= mark)
+        self.dirty.values().any(|d| d.id <= mark) || self.in_flight.values().any(|f| f.id <= mark)
     }
 
     /// Whether no segment is being sent.
     pub(crate) fn is_unsent(&self) -> bool {
-        self.flying.is_empty()
+        self.in_flight.is_empty()
     }
 
-    /// The dirty segments, as a file that has nothing else.
+    /// The bytes of the dirty segments from offset 0 on, with zeros in the gaps.
     pub(crate) fn whole(&self) -> Vec<u8> {
         let mut all = Vec::with_capacity(self.end() as usize);
         for (start, segment) in &self.dirty {
@@ -322,21 +333,21 @@ impl WriteBuffer {
         all
     }
 
-    /// Drops the dirty segments. Returns their bytes.
+    /// Drops the dirty segments. Returns their total size.
     pub(crate) fn clear(&mut self) -> usize {
         std::mem::take(&mut self.dirty).values().map(|segment| segment.data.len()).sum()
     }
 
     /// Whether nothing is buffered.
     pub(crate) fn is_empty(&self) -> bool {
-        self.dirty.is_empty() && self.flying.is_empty()
+        self.dirty.is_empty() && self.in_flight.is_empty()
     }
 
     /// One past the last buffered byte, 0 for none.
     pub(crate) fn end(&self) -> u64 {
         let dirty = self.dirty.last_key_value().map_or(0, |(s, d)| s + d.data.len() as u64);
-        let flying = self.flying.last_key_value().map_or(0, |(s, f)| s + f.data.len() as u64);
-        dirty.max(flying)
+        let in_flight = self.in_flight.last_key_value().map_or(0, |(s, f)| s + f.data.len() as u64);
+        dirty.max(in_flight)
     }
 
     /// Buffered bytes within a range, to be copied over a node's reply. Later entries win.
@@ -344,7 +355,7 @@ impl WriteBuffer {
         let mut out = Vec::new();
         // The segments of each map are disjoint, so the search can stop at the first one that ends
         // before `start`.
-        for (s, f) in self.flying.range(..end).rev() {
+        for (s, f) in self.in_flight.range(..end).rev() {
             let f_end = s + f.data.len() as u64;
             if f_end <= start {
                 break;
@@ -394,11 +405,11 @@ mod tests {
                     6 => {
                         buffer.make_due();
                     }
-                    7 => flights.extend(buffer.launch()),
+                    7 => flights.extend(buffer.take_ready()),
                     _ if !flights.is_empty() => {
                         let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
                         node[at as usize..at as usize + data.len()].copy_from_slice(&data);
-                        held -= buffer.landed(at);
+                        held -= buffer.complete(at);
                     }
                     _ => {}
                 }
@@ -412,25 +423,25 @@ mod tests {
                 }
                 assert_eq!(seen, model[a as usize..b as usize], "seed {seed} step {step}");
                 let total: usize = buffer.dirty.values().map(|d| d.data.len()).sum::<usize>()
-                    + buffer.flying.values().map(|f| f.data.len()).sum::<usize>();
+                    + buffer.in_flight.values().map(|f| f.data.len()).sum::<usize>();
                 assert_eq!(total, held, "seed {seed} step {step}: bytes are counted");
             }
             let mark = buffer.make_due();
             while buffer.pending_upto(mark) {
-                flights.extend(buffer.launch());
-                let (at, data) = flights.pop().expect("something flies while something is pending");
+                flights.extend(buffer.take_ready());
+                let (at, data) = flights.pop().expect("a pending segment is in flight");
                 node[at as usize..at as usize + data.len()].copy_from_slice(&data);
-                buffer.landed(at);
+                buffer.complete(at);
             }
             assert!(buffer.is_empty(), "seed {seed}");
             assert_eq!(node, model, "seed {seed}");
         }
     }
 
-    /// The process dies at a random write to its journal, again and again. Each successor repeats
-    /// the write that had not returned. The node applies each number once.
+    /// The process dies at a random write to its journal, again and again. Each next process
+    /// repeats the write that had not returned. The node applies each sequence number once.
     #[test]
-    fn successors_send_each_returned_write_whenever_a_process_dies() {
+    fn the_next_process_sends_each_returned_write_whenever_a_process_dies() {
         use crate::journal::file::tests::{again, empty};
         for seed in 0..200u64 {
             let mut rng = StdRng::seed_from_u64(seed);
@@ -442,7 +453,7 @@ mod tests {
                 journal = found.journal;
                 let copy = |(record, entry)| match record {
                     Record::Segment(saved) => {
-                        Copy { saved, entry, extent: journal.extent(saved.extent) }
+                        JournalCopy { saved, entry, extent: journal.extent(saved.extent) }
                     }
                     other => panic!("{other:?}"),
                 };
@@ -462,21 +473,21 @@ mod tests {
                             (rng.random_range(0..512 - data.len()), data)
                         });
                         buffer.write(*at as u64, data, now);
-                        flights.extend(buffer.launch());
+                        flights.extend(buffer.take_ready());
                         if !journal.is_frozen() {
                             model[*at..*at + data.len()].copy_from_slice(data);
                             (end, unreturned) = (buffer.end(), None);
                         }
                     } else if flights.is_empty() {
                         buffer.make_due();
-                        flights.extend(buffer.launch());
+                        flights.extend(buffer.take_ready());
                     } else {
                         let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
                         let ticket = buffer.ticket(at, &sequences);
                         if !journal.is_frozen() && applied.insert(ticket.sequence()) {
                             node[at as usize..][..data.len()].copy_from_slice(&data);
                         }
-                        buffer.landed(at);
+                        buffer.complete(at);
                     }
                 }
             }
@@ -490,7 +501,7 @@ mod tests {
         for i in 0..32u64 {
             b.write(i * 8, &[i as u8; 8], Instant::now());
         }
-        let flights = b.launch();
+        let flights = b.take_ready();
         assert_eq!(flights.iter().map(|(s, _)| *s).collect::<Vec<_>>(), [0, 64, 128, 192]);
         assert!(flights.iter().all(|(_, d)| d.len() == SEGMENT));
     }
@@ -499,15 +510,15 @@ mod tests {
     fn only_the_first_short_segment_goes_early() {
         let mut b = WriteBuffer::new(1 << 20, None);
         b.write(0, &[1; 10], Instant::now());
-        b.begin_early();
-        assert_eq!(b.launch().len(), 1);
+        b.send_first_write_early();
+        assert_eq!(b.take_ready().len(), 1);
         b.write(10, &[2; 10], Instant::now());
-        b.begin_early();
-        assert!(b.launch().is_empty(), "the second write is collected");
+        b.send_first_write_early();
+        assert!(b.take_ready().is_empty(), "the second write is collected");
         let mut stream = WriteBuffer::new(1 << 20, None);
         stream.write(0, &[1; STREAM_BYTES], Instant::now());
-        stream.begin_early();
-        assert!(stream.launch().is_empty(), "a long write is sent in whole segments");
+        stream.send_first_write_early();
+        assert!(stream.take_ready().is_empty(), "a long write is sent in whole segments");
     }
 
     #[test]
@@ -515,14 +526,14 @@ mod tests {
         let mut b = WriteBuffer::new(SEGMENT, None);
         b.write(0, &[1; 10], Instant::now());
         b.make_due();
-        assert_eq!(b.launch().len(), 1);
+        assert_eq!(b.take_ready().len(), 1);
         b.write(5, &[2; 10], Instant::now());
         let mark = b.make_due();
-        assert!(b.launch().is_empty(), "the older write is not acknowledged");
-        assert_eq!(b.landed(0), 10);
-        assert_eq!(b.launch().len(), 1);
+        assert!(b.take_ready().is_empty(), "the older write is not acknowledged");
+        assert_eq!(b.complete(0), 10);
+        assert_eq!(b.take_ready().len(), 1);
         assert!(b.pending_upto(mark));
-        b.landed(5);
+        b.complete(5);
         assert!(!b.pending_upto(mark));
     }
 }

@@ -2,7 +2,7 @@
 //! Also truncates.
 
 use crate::Result;
-use crate::base::deadline::turn;
+use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
 use crate::connection::change::Sending;
 use crate::journal::saved::Purpose;
@@ -22,8 +22,9 @@ impl OpenInode {
         self.state().pending_commit()
     }
 
-    /// Sends an operation that commits so many changes, in the session of `epoch`. The ticket must
-    /// live until the state has the result: a successor then learns whether the commit was made.
+    /// Sends an operation that commits the first `changes` changes, in the session of `epoch`. The
+    /// ticket must live until the inode's state has the result. If this process dies before that,
+    /// the next server uses the ticket to learn whether the commit was made.
     async fn send_commit(
         &self,
         op: &Op,
@@ -38,9 +39,9 @@ impl OpenInode {
         (cluster.send_change(&mut ticket, op, how).await, ticket)
     }
 
-    /// Removes committed changes from the pending ones, unless they have changed again.
+    /// Records a successful commit of the first `changes` changes.
     fn committed(&self, done: &CommitWrite, changes: u64) {
-        self.forget(done, changes);
+        self.remove_pending(done, changes);
         let mut state = self.state();
         state.committed_changes = state.committed_changes.max(changes);
     }
@@ -48,16 +49,19 @@ impl OpenInode {
     /// The object was replaced, so uncommitted changes are lost. Each handle reports that once.
     fn lost(&self, commit: &CommitWrite) {
         self.mark_stale();
-        self.forget(commit, u64::MAX);
+        self.remove_pending(commit, u64::MAX);
         self.state().fail(ClientError::Stale);
     }
 
-    /// Removes what `done` included. `changes`: the number of changes in it.
-    fn forget(&self, done: &CommitWrite, changes: u64) {
+    /// Removes the changes in `done` from the pending ones, except values that have changed again
+    /// since. `changes` is the number of changes that `done` included.
+    fn remove_pending(&self, done: &CommitWrite, changes: u64) {
         let mut state = self.state();
-        // A later write needs a commit with an end, too: that tells readers of it (R153).
-        let kept = state.ends.keys().next_back().copied().filter(|_| state.last_ack > changes);
-        for (generation, end) in done.ends.iter().filter(|(of, _)| Some(*of) != kept) {
+        // If a write was acknowledged after this commit began, the last end stays pending. The next
+        // commit needs an end, because that tells readers of the write (R153).
+        let still_pending =
+            state.ends.keys().next_back().copied().filter(|_| state.last_ack > changes);
+        for (generation, end) in done.ends.iter().filter(|(of, _)| Some(*of) != still_pending) {
             if state.ends.get(generation).is_some_and(|now| now <= end) {
                 state.ends.remove(generation);
             }
@@ -68,14 +72,14 @@ impl OpenInode {
         if state.ctime == done.mtime {
             state.ctime = None;
         }
-        let forget = |now: &mut Option<u32>, done: Option<u32>| {
+        let remove_pending = |now: &mut Option<u32>, done: Option<u32>| {
             if *now == done {
                 *now = None;
             }
         };
-        forget(&mut state.set.mode, done.set.mode);
-        forget(&mut state.set.uid, done.set.uid);
-        forget(&mut state.set.gid, done.set.gid);
+        remove_pending(&mut state.set.mode, done.set.mode);
+        remove_pending(&mut state.set.uid, done.set.uid);
+        remove_pending(&mut state.set.gid, done.set.gid);
         if state.set.atime == done.set.atime {
             state.set.atime = None;
         }
@@ -85,27 +89,27 @@ impl OpenInode {
         if !state.uncommitted() {
             state.ctime = None;
         }
-        state.fresh = false;
+        state.is_new = false;
         state.uncommitted_since = state.uncommitted().then(Instant::now);
     }
 
-    /// Commits the ends and times of acknowledged writes, and waiting attribute changes: all that
-    /// were recorded before the call. Callers that wait together share one commit, if it began
-    /// after the last of them came.
+    /// Commits all changes that were recorded before this call: the ends and times of acknowledged
+    /// writes, and deferred attribute changes. Concurrent callers share one commit, if it began
+    /// after the last of them arrived.
     pub(crate) async fn commit(self: &Arc<Self>) -> Result<()> {
         let wanted = self.state().changes;
         let deadline = self.shared.cluster.deadline();
-        let _one = turn(&self.committing, deadline).await?;
+        let _guard = lock_until(&self.committing, deadline).await?;
         let covered = {
             let state = self.state();
-            // After a new file's first commit, attribute changes may no longer wait. So that commit
-            // is needed even if it is empty.
-            !state.fresh && state.committed_changes >= wanted
+            // A new file's first commit runs even if it is empty, because it ends the time in which
+            // attribute changes are deferred.
+            !state.is_new && state.committed_changes >= wanted
         };
         if covered { Ok(()) } else { self.commit_locked(deadline).await }
     }
 
-    /// The same, for a caller that has locked `committing`.
+    /// Like [`Self::commit`], for a caller that has locked `committing`.
     pub(crate) async fn commit_locked(
         self: &Arc<Self>,
         deadline: ebb_rpc::awake::Instant,
@@ -113,7 +117,8 @@ impl OpenInode {
         self.commit_as(&|commit, _| Op::Commit(commit), deadline).await
     }
 
-    /// The same with another operation that has the commit, and a handle of the file.
+    /// Like [`Self::commit_locked`], but `op_of` builds the operation from the commit and a handle
+    /// of the file.
     #[boxed]
     pub(crate) async fn commit_as(
         &self,
@@ -122,14 +127,14 @@ impl OpenInode {
     ) -> Result<()> {
         let Some((commit, changes)) = self.pending_commit() else {
             let mut state = self.state();
-            state.fresh = false;
+            state.is_new = false;
             let lost = state.stale && state.uncommitted();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
         // The commit needs an open handle of the session in which it is sent. If the old session
         // has expired, a new handle is opened first (PROTOCOL §5).
         for _ in 0..3 {
-            let remote = self.live_remote(true, deadline).await.inspect_err(|e| {
+            let remote = self.live_handle(true, deadline).await.inspect_err(|e| {
                 if matches!(e, ClientError::Stale) {
                     self.lost(&commit);
                 }
@@ -140,15 +145,15 @@ impl OpenInode {
             match reply {
                 Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::Through(ref attr)), _)) => {
                     self.state().is_through |= matches!(reply, OpReply::Through(_));
-                    // First the new attributes, then the pending changes are removed: no reader
-                    // misses both.
-                    self.state().see(attr);
+                    // The new attributes are stored before the pending changes are removed. So a
+                    // `stat` in between still sees the changes.
+                    self.state().update_attr(attr);
                     self.committed(&commit, changes);
                     return Ok(());
                 }
                 Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => {}
-                // This is about the new name. The file is still good.
+                // This error is about the new name. The file itself is still valid.
                 Err(e @ ClientError::Fs(FsError::NotFound)) if matches!(op, Op::Publish(_)) => {
                     return Err(e);
                 }
@@ -162,26 +167,26 @@ impl OpenInode {
         Err(FsError::SessionExpired.into())
     }
 
-    /// If the file is write-through, waits until the bucket has what is committed.
-    pub(crate) async fn store_through(&self) -> Result<()> {
+    /// If the file is write-through, waits until the bucket has all committed data.
+    pub(crate) async fn flush_if_write_through(&self) -> Result<()> {
         {
             let mut state = self.state();
             if !state.is_through {
                 return Ok(());
             }
-            state.store_asked = Some(state.committed_changes);
+            state.flush_requested_at = Some(state.committed_changes);
         }
         self.shared.cluster.store(self.id).await
     }
 
-    /// Lets attribute changes wait for the next commit, if this client is writing the file.
-    /// `false`: they can't wait, and must be sent now.
+    /// Defers attribute changes to the next commit, if this client is writing the file. `false`:
+    /// the changes can't be deferred, and the caller must send them now.
     ///
     /// If modes and times of a new file are set, its writer is usually done (tar, cp -p, rsync). So
     /// the buffered data is sent now, and the close has less to wait for.
-    pub(crate) fn ride(self: &Arc<Self>, set: SetAttr) -> bool {
+    pub(crate) fn defer_attrs(self: &Arc<Self>, set: SetAttr) -> bool {
         let mut state = self.state();
-        if !state.may_ride() || !state.holds.values().any(|h| h.handle().is_some()) {
+        if !state.can_defer_attrs() || !state.holds.values().any(|h| h.handle().is_some()) {
             return false;
         }
         if crate::journal::call::begin_effect().is_err() {
@@ -201,19 +206,20 @@ impl OpenInode {
         state.ctime = Some(crate::base::now());
         state.note_uncommitted();
         state.last_set = state.changes;
-        if state.fresh && !state.buffer.is_empty() && !state.may_get_body() {
+        if state.is_new && !state.buffer.is_empty() && !state.can_inline() {
             state.buffer.make_due();
-            let ready = state.buffer.launch();
+            let ready = state.buffer.take_ready();
             drop(state);
             self.send_all(ready);
         }
         true
     }
 
-    /// Waits until earlier attribute changes have arrived, which the last close may be sending.
-    pub(crate) async fn ridden(&self) -> Result<()> {
+    /// Waits for a running commit, which may carry deferred attribute changes. A later change must
+    /// not overtake them.
+    pub(crate) async fn wait_for_deferred_attrs(&self) -> Result<()> {
         if self.state().uncommitted() {
-            drop(turn(&self.committing, self.shared.cluster.deadline()).await?);
+            drop(lock_until(&self.committing, self.shared.cluster.deadline()).await?);
         }
         Ok(())
     }
@@ -221,42 +227,43 @@ impl OpenInode {
     /// Truncates or extends the file. Writes of this client wait meanwhile: earlier ones are
     /// acknowledged first, later ones get the new generation (PROTOCOL §4).
     pub(crate) async fn truncate(self: &Arc<Self>, set: SetAttr) -> Result<()> {
-        self.raise_barrier().await;
+        self.block_writes().await;
         self.drain().await;
         let result = self.shared.cluster.mutate(Op::SetAttr { inode: self.id, set }, None).await;
         if let Ok((OpReply::Attr(attr), _)) = &result {
-            self.cut(attr);
+            self.note_truncate(attr);
         }
-        self.lift_barrier();
+        self.unblock_writes();
         result.map(|_| ())
     }
 
     /// Records that the file was truncated or extended to `attr.size`. Earlier writes of this
     /// client are included in that size, or gone. The old grant and the readahead data are invalid.
-    pub(crate) fn cut(&self, attr: &ebb_metaplane_protocol::Attr) {
+    pub(crate) fn note_truncate(&self, attr: &ebb_metaplane_protocol::Attr) {
         let mut state = self.state();
         state.ends.clear();
-        state.store_asked = None;
-        // The truncate is later than the writes before it, so its time counts.
+        state.flush_requested_at = None;
+        // The truncate is later than the uncommitted writes, so its times replace theirs.
         (state.mtime, state.ctime) = (None, None);
         state.set.mtime = None;
-        state.see(attr);
+        state.update_attr(attr);
         state.grant = None;
         let freed = state.blocks.clear();
         drop(state);
         self.shared.read_budget.give(freed as usize);
     }
 
-    /// Makes writes wait. First waits for the end of another truncate.
-    pub(crate) async fn raise_barrier(&self) {
+    /// Makes writes wait until [`Self::unblock_writes`]. If another truncate runs, waits for its
+    /// end first.
+    pub(crate) async fn block_writes(&self) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             {
                 let mut state = self.state();
-                if !state.barrier {
-                    state.barrier = true;
+                if !state.is_truncating {
+                    state.is_truncating = true;
                     return;
                 }
             }
@@ -264,8 +271,8 @@ impl OpenInode {
         }
     }
 
-    pub(crate) fn lift_barrier(&self) {
-        self.state().barrier = false;
+    pub(crate) fn unblock_writes(&self) {
+        self.state().is_truncating = false;
         self.changed.notify_waiters();
     }
 }

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::journal::file::Entry;
 use crate::open::inode::OpenInode;
-use crate::open::readahead::Detector;
+use crate::open::readahead::PatternDetector;
 use ebb_metaplane_protocol::attr::Attr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -22,7 +22,8 @@ pub struct Owner {
 pub struct FileHandle(pub u64);
 
 impl FileHandle {
-    /// Whether the file was opened for writing. A successor without a journal knows only this.
+    /// Whether the file was opened for writing. The lowest bit of the handle says so, for a next
+    /// server that has no journal.
     pub(crate) fn writes(self) -> bool {
         self.0 & 1 == 1
     }
@@ -50,15 +51,17 @@ pub struct OpenedFile {
     pub created: bool,
 }
 
+/// The state behind a [`FileHandle`].
 pub(crate) struct OpenFile {
-    /// The file's local number.
+    /// The number in the file's [`FileHandle`].
     pub(crate) id: u64,
     pub(crate) inode: Arc<OpenInode>,
     pub(crate) write: bool,
-    pub(crate) detector: Mutex<Detector>,
+    pub(crate) detector: Mutex<PatternDetector>,
     /// Number of the inode's failed background writes that this handle has reported, or that
     /// happened before its open.
     pub(crate) seen_failures: AtomicU64,
+    /// The file's record in the journal.
     pub(crate) entry: OnceLock<Entry>,
 }
 
@@ -74,9 +77,9 @@ impl OpenFile {
         }
     }
 
-    /// The same, but the error counts as not reported. Writes and closes use this. A close isn't
-    /// enough as a report, because a child process also closes its parent's descriptors, and no
-    /// program reads that result.
+    /// Like [`Self::take_failure`], but the error still counts as not reported. Writes and closes
+    /// use this. A close isn't enough as a report, because a child process also closes its parent's
+    /// descriptors, and no program reads that result.
     pub(crate) fn peek_failure(&self) -> Result<()> {
         let state = self.inode.state();
         match &state.failure {

@@ -1,9 +1,9 @@
 //! The grant under which a file's chunks are read and written, and how the client gets a new one.
 
 use crate::Result;
-use crate::base::deadline::turn;
+use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
-use crate::open::inode::{Hold, OpenInode, Remote};
+use crate::open::inode::{Hold, OpenInode, SessionHandle};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{Grant, GrantMode, HandleId, SignedGrant};
 use ebb_metaplane_protocol::op::{OpenMode, Opened};
@@ -33,24 +33,24 @@ impl GrantState {
         }
     }
 
-    /// Whether to keep this grant, and not `other`.
+    /// Whether this grant is at least as new as `other`.
     pub(crate) fn newer_than(&self, other: &Self) -> bool {
         (self.epoch, self.grant.tag()) >= (other.epoch, other.grant.tag())
     }
 }
 
 impl OpenInode {
-    /// The current grant if it is sufficient, otherwise a new one. `bad`: a grant that a core
-    /// refused.
+    /// The current grant if it is sufficient, otherwise a new one. `write_end` is `None` for a
+    /// read. `refused` is a grant that a core has refused, and is not used again.
     pub(crate) async fn grant(
         &self,
         write_end: Option<u64>,
-        bad: Option<&Arc<GrantState>>,
+        refused: Option<&Arc<GrantState>>,
         deadline: Instant,
     ) -> Result<Arc<GrantState>> {
-        match self.usable(write_end, bad)? {
+        match self.usable(write_end, refused)? {
             Some(grant) => Ok(grant),
-            None => self.regrant(write_end, bad, deadline).await,
+            None => self.regrant(write_end, refused, deadline).await,
         }
     }
 
@@ -58,17 +58,17 @@ impl OpenInode {
     async fn regrant(
         &self,
         write_end: Option<u64>,
-        bad: Option<&Arc<GrantState>>,
+        refused: Option<&Arc<GrantState>>,
         deadline: Instant,
     ) -> Result<Arc<GrantState>> {
-        let _one = turn(&self.granting, deadline).await?;
-        if let Some(grant) = self.usable(write_end, bad)? {
+        let _guard = lock_until(&self.granting, deadline).await?;
+        if let Some(grant) = self.usable(write_end, refused)? {
             return Ok(grant);
         }
         let write = write_end.is_some();
         // A new handle comes with a grant.
-        self.live_remote(write, deadline).await?;
-        if let Some(grant) = self.usable(write_end, bad)? {
+        self.live_handle(write, deadline).await?;
+        if let Some(grant) = self.usable(write_end, refused)? {
             return Ok(grant);
         }
         let regrant =
@@ -92,7 +92,7 @@ impl OpenInode {
     ) -> Result<(Box<Opened>, u64)> {
         // The session may expire during each step. Three attempts are enough for a new one.
         for _ in 0..3 {
-            let remote = self.live_remote(write, deadline).await?;
+            let remote = self.live_handle(write, deadline).await?;
             let op = op(remote.handle);
             match self.shared.cluster.mutate_by(op, Some(remote.epoch), deadline).await {
                 Ok((OpReply::Opened(opened), epoch)) => return Ok((opened, epoch)),
@@ -111,17 +111,19 @@ impl OpenInode {
         Err(FsError::SessionExpired.into())
     }
 
-    /// Whether the handle was closed here meanwhile. Then its error says nothing about the file.
-    fn released(&self, remote: &Remote) -> bool {
+    /// Whether this client has closed the handle meanwhile. Then an error for the handle doesn't
+    /// mean that the file is gone.
+    fn released(&self, remote: &SessionHandle) -> bool {
         let state = self.state();
         let mut handles = state.holds.values().filter_map(Hold::handle);
         !handles.any(|r| r.handle == remote.handle && r.epoch == remote.epoch)
     }
 
+    /// The cached grant, if it is of the current session, allows the request, and was not refused.
     fn usable(
         &self,
         write_end: Option<u64>,
-        bad: Option<&Arc<GrantState>>,
+        refused: Option<&Arc<GrantState>>,
     ) -> Result<Option<Arc<GrantState>>> {
         let (_, epoch) = self.shared.cluster.session.current();
         self.check_locks(epoch)?;
@@ -133,30 +135,37 @@ impl OpenInode {
             .grant
             .as_ref()
             .filter(|g| {
-                g.epoch == epoch && g.allows(write_end) && !bad.is_some_and(|b| Arc::ptr_eq(b, g))
+                g.epoch == epoch
+                    && g.allows(write_end)
+                    && !refused.is_some_and(|b| Arc::ptr_eq(b, g))
             })
             .cloned())
     }
 
     /// A handle of the current session: an open one, or a new one in place of a handle of an
     /// expired session. The file must still have the same lineage (PROTOCOL §5).
-    pub(crate) async fn live_remote(&self, write: bool, deadline: Instant) -> Result<Remote> {
+    pub(crate) async fn live_handle(
+        &self,
+        write: bool,
+        deadline: Instant,
+    ) -> Result<SessionHandle> {
         let (_, epoch) = self.shared.cluster.session.current();
         self.check_locks(epoch)?;
         let old = {
             let state = self.state();
             let handles = state.holds.values().filter_map(Hold::handle);
-            // With a write grant, a reader's handle would keep the file from S3 (R107).
+            // A handle for writing is preferred. A write grant on a reader's handle would delay the
+            // file's flush to S3 (R107).
             if let Some(r) = handles.filter(|r| r.epoch == epoch).min_by_key(|r| !r.write) {
                 return Ok(r);
             }
             state.holds.keys().next_back().copied()
         };
         let Some(local) = old else { return Err(ClientError::BadHandle) };
-        let remote = self.open_anew(write, deadline).await?.ok_or(ClientError::Stale)?;
+        let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = self.state().holds.insert(local, Hold::Handle(remote));
         if let Some(old) = old {
-            self.shared.let_go(self.id, old);
+            self.shared.release_hold(self.id, old);
         }
         Ok(remote)
     }
@@ -164,7 +173,11 @@ impl OpenInode {
     /// Opens another handle of this file. `None`: the file no longer exists, and is marked as
     /// stale.
     #[boxed]
-    pub(crate) async fn open_anew(&self, write: bool, deadline: Instant) -> Result<Option<Remote>> {
+    pub(crate) async fn open_new_handle(
+        &self,
+        write: bool,
+        deadline: Instant,
+    ) -> Result<Option<SessionHandle>> {
         let open = OpenMode { write, truncate: false };
         let op = Op::Open { inode: self.id, open };
         let (opened, epoch) = match self.shared.cluster.mutate_by(op, None, deadline).await {
@@ -176,11 +189,11 @@ impl OpenInode {
             }
             Err(e) => return Err(e),
         };
-        let remote = Remote { handle: opened.handle, epoch, write };
+        let remote = SessionHandle { handle: opened.handle, epoch, write };
         match self.install(&opened, epoch) {
             Ok(_) => Ok(Some(remote)),
             Err(ClientError::Stale) => {
-                self.shared.linger(remote);
+                self.shared.queue_release(remote);
                 Ok(None)
             }
             Err(e) => Err(e),
@@ -191,15 +204,16 @@ impl OpenInode {
     /// handles become stale, so that data of two objects is never mixed (PROTOCOL §9).
     pub(crate) fn install(&self, opened: &Opened, epoch: u64) -> Result<Arc<GrantState>> {
         let grant = Arc::new(GrantState::new(opened.grant.clone(), epoch)?);
-        // The handle may be for a lock, after which bytes are read anew, or for a newer grant.
-        self.shared.cluster.leased.withdraw(&opened.attr);
+        // Cached bytes must not be used from now on: the reply may be for a lock, after which the
+        // file is read again, or may bring a newer grant.
+        self.shared.cluster.leased.drop_cached_open(&opened.attr);
         let mut state = self.state();
         state.content = None;
         if opened.lineage != state.lineage {
             state.stale = true;
             return Err(ClientError::Stale);
         }
-        state.see(&opened.attr);
+        state.update_attr(&opened.attr);
         state.is_through |= opened.is_through;
         if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
             state.grant = Some(Arc::clone(&grant));

@@ -10,7 +10,7 @@ use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::{Record, SavedInode};
 use crate::known::contents::Content;
-use crate::known::leased::Loan;
+use crate::known::leased::OpenLease;
 use crate::open::append::Claim;
 use crate::open::buffer::WriteBuffer;
 use crate::open::grant::GrantState;
@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 
 /// A handle at the metadata plane.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Remote {
+pub(crate) struct SessionHandle {
     pub(crate) handle: HandleId,
     /// Epoch of its session.
     pub(crate) epoch: u64,
@@ -43,52 +43,56 @@ pub(crate) struct Remote {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Hold {
     /// A handle in the metadata plane's log.
-    Handle(Remote),
+    Handle(SessionHandle),
     /// A record in the leader's memory (docs/PROTOCOL.md, R59). Only for files opened for reading.
-    Loan(Loan),
+    Lease(OpenLease),
 }
 
 impl Hold {
     /// No session has the epoch 0, so such a file gets a handle when it needs one.
     pub(crate) const MISSING: Self =
-        Self::Handle(Remote { handle: HandleId(0), epoch: 0, write: false });
+        Self::Handle(SessionHandle { handle: HandleId(0), epoch: 0, write: false });
 
     pub(crate) fn is_missing(&self) -> bool {
         self.handle().is_some_and(|remote| remote.epoch == 0)
     }
 
-    pub(crate) fn handle(&self) -> Option<Remote> {
+    pub(crate) fn handle(&self) -> Option<SessionHandle> {
         match self {
             Self::Handle(remote) => Some(*remote),
-            Self::Loan(_) => None,
+            Self::Lease(_) => None,
         }
     }
 }
 
-/// Limit of [`State::writers`], so that the inode's record fits into a slot of the journal. A
-/// successor repeats the writes of older calls. Those have offsets, so that does no harm: the
-/// kernel begins no other call that writes the file while an append waits for its reply.
+/// Limit of [`State::writers`], so that the inode's record fits into a slot of the journal. The
+/// next server repeats the writes of calls that were dropped from the list. That does no harm,
+/// because those writes have fixed offsets. An append is never dropped: the kernel begins no other
+/// write to the file while an append waits for its reply.
 const WRITERS_MAX: usize = 32;
 
 /// A running or finished readahead of one block.
 pub(crate) type Fetch = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
 
+/// The state that all open files of one inode share.
 pub(crate) struct OpenInode {
     pub(crate) id: InodeId,
-    /// Tells it from other open inodes of the same file, in the journal.
+    /// Identifies this open inode in the journal. A file has several after its object was replaced.
     pub(crate) number: u64,
     pub(crate) shared: Arc<Shared>,
     state: Mutex<State>,
-    /// Notified when a write was acknowledged or has failed, or a barrier was lifted.
+    /// Notified when a write was acknowledged or has failed, or a truncate has ended.
     pub(crate) changed: Notify,
     /// Only one task at a time asks for a grant.
     pub(crate) granting: tokio::sync::Mutex<()>,
     /// Only one commit runs at a time.
     pub(crate) committing: tokio::sync::Mutex<()>,
-    /// Its writes count there, too. It is set before the first one.
+    /// A user's part of the write buffer, in which this file's writes count, too. It is set before
+    /// the first write.
     pub(crate) share: OnceLock<Arc<WriteShare>>,
 }
 
+/// The mutable state of an [`OpenInode`].
 pub(crate) struct State {
     attr: Attr,
     /// When `attr` last came from the metadata plane.
@@ -97,22 +101,23 @@ pub(crate) struct State {
     pub(crate) attr_is_old: bool,
     pub(crate) refresh: Refresh,
     pub(crate) lineage: Lineage,
-    /// The bytes of a small file, from its last open under a loan.
+    /// The cached bytes of a small file, from its last open under a lease.
     pub(crate) content: Option<Content>,
     /// Epoch of the session in which this client last had locks.
-    pub(crate) locked: Option<u64>,
-    /// By number of the local file.
+    pub(crate) lock_epoch: Option<u64>,
+    /// What keeps each open file open at the metadata plane, by the file's number.
     pub(crate) holds: BTreeMap<u64, Hold>,
-    /// Number of local files.
+    /// Number of open files.
     pub(crate) opens: usize,
     pub(crate) grant: Option<Arc<GrantState>>,
+    /// The file was replaced or removed, or its locks were lost. Calls fail with ESTALE.
     pub(crate) stale: bool,
-    /// The directory in which the file was made without a request, and (below) whether its body has
-    /// yet to join the queue ([`crate::open::body`]).
+    /// The directory in which the file was created without a request.
     pub(crate) made_in: Option<InodeId>,
-    pub(crate) awaits_body: bool,
-    /// The batch that has its body.
-    pub(crate) body_batch: Option<u64>,
+    /// Whether the file's inline data has yet to join the queue ([`crate::open::body`]).
+    pub(crate) awaits_inline_data: bool,
+    /// The number of the batch that has the file's inline data.
+    pub(crate) inline_batch: Option<u64>,
     pub(crate) buffer: WriteBuffer,
     /// Ends of acknowledged writes that are not committed: per generation, one past the last byte.
     pub(crate) ends: BTreeMap<Generation, u64>,
@@ -120,12 +125,11 @@ pub(crate) struct State {
     pub(crate) mtime: Option<Time>,
     /// Time of the last uncommitted change of any kind.
     pub(crate) ctime: Option<Time>,
-    /// Attribute changes that the next commit includes.
+    /// Deferred attribute changes, which the next commit includes.
     pub(crate) set: SetAttr,
     /// When the oldest uncommitted change was made.
     pub(crate) uncommitted_since: Option<Instant>,
-    /// Number of changes so far, and (below) how many of them are committed. A caller whose changes
-    /// are among these needs no commit.
+    /// Number of changes so far. Each write, acknowledgement and attribute change counts as one.
     pub(crate) changes: u64,
     /// The number of the last change that was a write.
     pub(crate) last_write: u64,
@@ -133,37 +137,43 @@ pub(crate) struct State {
     pub(crate) last_ack: u64,
     /// The number of the last change of `set`.
     pub(crate) last_set: u64,
+    /// How many of the `changes` are committed. A caller whose changes are among them needs no
+    /// commit.
     pub(crate) committed_changes: u64,
     /// The claim to the end of the file ([`crate::open::append`]).
-    pub(crate) end: Option<Claim>,
-    /// This client has created the file, and not committed it yet. Attribute changes may wait.
-    pub(crate) fresh: bool,
-    /// The last failed background write, and (below) their number. Handles remember what they saw.
+    pub(crate) end_claim: Option<Claim>,
+    /// This client has created the file, and not committed it yet. Attribute changes are deferred.
+    pub(crate) is_new: bool,
+    /// The error of the last failed background write.
     pub(crate) failure: Option<ClientError>,
+    /// Number of failed background writes. Each open file remembers how many it has reported.
     pub(crate) failures: u64,
     /// When a write last failed for lack of space.
-    pub(crate) lacked_space: Option<Instant>,
+    pub(crate) last_no_space: Option<Instant>,
     /// A reply has said that the file is write-through (PROTOCOL R109).
     pub(crate) is_through: bool,
-    /// The number of changes when its store was last asked for. `None` after a truncate.
-    pub(crate) store_asked: Option<u64>,
+    /// The value of `committed_changes` when a write-through flush was last requested. `None` after
+    /// a truncate.
+    pub(crate) flush_requested_at: Option<u64>,
     /// Set during a truncate. Writes wait.
-    pub(crate) barrier: bool,
+    pub(crate) is_truncating: bool,
+    /// Readahead data.
     pub(crate) blocks: Blocks<Fetch>,
-    /// System calls that have written, and may have no reply yet, each with its id and offset.
+    /// System calls that have written and may have no reply yet: the call, its id, and the offset.
     pub(crate) writers: Vec<(Weak<SystemCall>, u64, u64)>,
     /// The journal, and the inode's number in it.
     journal: Option<(Arc<Journal>, u64)>,
+    /// The inode's record in the journal, as it was last written.
     pub(crate) saved: Option<(SavedInode, Entry)>,
 }
 
-/// The locked state of an inode. The journal has its changes before the lock is released.
-pub(crate) struct Locked<'a> {
+/// The locked state of an inode. Changes are written to the journal before the lock is released.
+pub(crate) struct StateGuard<'a> {
     state: MutexGuard<'a, State>,
     is_changed: bool,
 }
 
-impl Deref for Locked<'_> {
+impl Deref for StateGuard<'_> {
     type Target = State;
 
     fn deref(&self) -> &State {
@@ -171,14 +181,14 @@ impl Deref for Locked<'_> {
     }
 }
 
-impl DerefMut for Locked<'_> {
+impl DerefMut for StateGuard<'_> {
     fn deref_mut(&mut self) -> &mut State {
         self.is_changed = true;
         &mut self.state
     }
 }
 
-impl Drop for Locked<'_> {
+impl Drop for StateGuard<'_> {
     fn drop(&mut self) {
         if self.is_changed {
             self.state.save();
@@ -202,9 +212,9 @@ impl OpenInode {
         }
     }
 
-    pub(crate) fn state(&self) -> Locked<'_> {
+    pub(crate) fn state(&self) -> StateGuard<'_> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        Locked { state, is_changed: false }
+        StateGuard { state, is_changed: false }
     }
 
     pub(crate) fn mark_stale(&self) {
@@ -234,7 +244,7 @@ impl State {
         Self {
             lineage,
             content: None,
-            locked: None,
+            lock_epoch: None,
             attr_at: Instant::now(),
             attr_is_old: false,
             refresh: Refresh::default(),
@@ -243,8 +253,8 @@ impl State {
             grant: None,
             stale: false,
             made_in: None,
-            awaits_body: false,
-            body_batch: None,
+            awaits_inline_data: false,
+            inline_batch: None,
             buffer: WriteBuffer::new(segment_bytes, journal.clone()),
             ends: BTreeMap::new(),
             mtime: None,
@@ -256,14 +266,14 @@ impl State {
             last_ack: 0,
             last_set: 0,
             committed_changes: 0,
-            end: None,
-            fresh: false,
+            end_claim: None,
+            is_new: false,
             failure: None,
-            lacked_space: None,
+            last_no_space: None,
             is_through: false,
-            store_asked: None,
+            flush_requested_at: None,
             failures: 0,
-            barrier: false,
+            is_truncating: false,
             blocks: Blocks::default(),
             writers: Vec::new(),
             journal,
@@ -285,7 +295,7 @@ impl State {
             set: self.set,
             last_write: self.last_write,
             last_set: self.last_set,
-            locked: self.locked,
+            lock_epoch: self.lock_epoch,
             failures: self.failures,
             stale: self.stale,
             is_through: self.is_through,
@@ -318,7 +328,7 @@ impl State {
 
     /// Takes attributes from the metadata plane, unless they are older than the known ones (replies
     /// may overtake each other), or belong to another object.
-    pub(crate) fn see(&mut self, attr: &Attr) {
+    pub(crate) fn update_attr(&mut self, attr: &Attr) {
         let rank = |a: &Attr| (a.ctime, a.generation);
         if attr.lineage == self.lineage && rank(attr) >= rank(&self.attr) {
             self.refresh.see(&self.attr, attr);
@@ -343,9 +353,10 @@ impl State {
         &self.attr
     }
 
-    /// Takes the attributes of a queued change that has all changes so far.
+    /// Takes the attributes that result from a queued change. That change includes all uncommitted
+    /// changes, so they are cleared.
     pub(crate) fn queued(&mut self, attr: &Attr) {
-        (self.attr, self.attr_at, self.fresh) = (attr.clone(), Instant::now(), false);
+        (self.attr, self.attr_at, self.is_new) = (attr.clone(), Instant::now(), false);
         (self.mtime, self.ctime, self.set, self.uncommitted_since) = Default::default();
         self.committed_changes = self.changes;
     }
@@ -353,12 +364,12 @@ impl State {
     /// The attributes with this client's uncommitted changes.
     pub(crate) fn effective(&self) -> Attr {
         let mut a = self.attr.clone();
-        self.lay_over(&mut a);
+        self.apply_uncommitted(&mut a);
         a
     }
 
     /// Applies the uncommitted changes to attributes from the metadata plane.
-    pub(crate) fn lay_over(&self, a: &mut Attr) {
+    pub(crate) fn apply_uncommitted(&self, a: &mut Attr) {
         a.size = a.size.max(self.local_end());
         a.mtime = self.mtime.unwrap_or(a.mtime);
         if let Some(t) = self.ctime {
@@ -393,8 +404,9 @@ impl State {
         let pending = || {
             let mut set = self.set;
             if self.ctime != self.mtime {
-                // A program that changes attributes of a new file may have read its mtime: keep it.
-                let written = self.mtime.or(self.fresh.then_some(self.attr.mtime));
+                // A program that changes attributes of a new file may have read its mtime, so the
+                // commit must not change the mtime.
+                let written = self.mtime.or(self.is_new.then_some(self.attr.mtime));
                 set.mtime = set.mtime.or(written.map(TimeChange::At));
             }
             CommitWrite {
@@ -407,16 +419,17 @@ impl State {
         (self.uncommitted() && !self.stale).then(|| (pending(), self.changes))
     }
 
-    /// Whether attribute changes may wait for a commit, because this client is writing the file.
-    pub(crate) fn may_ride(&self) -> bool {
-        !self.stale && (self.fresh || self.uncommitted() || !self.buffer.is_empty())
+    /// Whether attribute changes may be deferred to a commit, because this client is writing the
+    /// file.
+    pub(crate) fn can_defer_attrs(&self) -> bool {
+        !self.stale && (self.is_new || self.uncommitted() || !self.buffer.is_empty())
     }
 
     /// Records a failed background write.
     pub(crate) fn fail(&mut self, e: ClientError) {
         self.failures += 1;
         if matches!(e, ClientError::NoSpace(_)) {
-            self.lacked_space = Some(Instant::now());
+            self.last_no_space = Some(Instant::now());
         }
         self.failure = Some(e);
     }
@@ -439,7 +452,7 @@ mod tests {
     use super::*;
     use ebb_metaplane_protocol::attr::FileKind;
 
-    fn told(size: u64, ctime: i64) -> Attr {
+    fn attr_of(size: u64, ctime: i64) -> Attr {
         Attr {
             size,
             ctime: Time(ctime),
@@ -450,12 +463,12 @@ mod tests {
 
     #[test]
     fn an_older_reply_does_not_undo_the_commit_of_a_close() {
-        let mut state = State::new(told(0, 7), Lineage(1), 4096, None);
-        state.see(&told(100, 8));
+        let mut state = State::new(attr_of(0, 7), Lineage(1), 4096, None);
+        state.update_attr(&attr_of(100, 8));
         // The reply to an earlier open arrives only now.
-        state.see(&told(0, 7));
+        state.update_attr(&attr_of(0, 7));
         assert_eq!(state.effective().size, 100);
-        state.see(&told(50, 9));
+        state.update_attr(&attr_of(50, 9));
         assert_eq!(state.effective().size, 50, "another client has truncated the file since");
     }
 }

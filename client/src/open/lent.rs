@@ -1,10 +1,12 @@
-//! Files that are open for reading without a handle in the metadata plane's log (docs/PROTOCOL.md,
-//! R59). Only the leader's memory has a record of them, called a loan. A file that is still open
-//! gets a real handle before the leader removes an unlinked file, and when a new leader is elected.
+//! Files that are open for reading under a lease (docs/PROTOCOL.md, R59).
+//!
+//! Such a file has no handle in the metadata plane's log. Only the leader's memory has a record of
+//! it, the *open lease*. A file that is still open gets a handle when the leader recalls the lease
+//! to remove the unlinked file, and when a new leader is elected.
 
 use crate::Result;
-use crate::base::deadline::turn;
-use crate::known::leased::{INHERITED, Loan};
+use crate::base::deadline::lock_until;
+use crate::known::leased::{INHERITED, OpenLease};
 use crate::open::file::OpenFile;
 use crate::open::inode::{Hold, OpenInode};
 use crate::open::shared::Shared;
@@ -14,45 +16,50 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 impl Shared {
-    /// Releases the handle or loan of a local file.
+    /// Releases the handle or the open lease of an open file.
     pub(crate) fn drop_hold(self: &Arc<Self>, file: &OpenFile) {
         let hold = file.inode.state().holds.remove(&file.id);
         if let Some(hold) = hold {
-            self.let_go(file.inode.id, hold);
+            self.release_hold(file.inode.id, hold);
         }
     }
 
-    /// Releases a handle or loan that is no longer used.
-    pub(crate) fn let_go(self: &Arc<Self>, inode: InodeId, hold: Hold) {
+    /// Releases a handle or an open lease that is no longer used.
+    pub(crate) fn release_hold(self: &Arc<Self>, inode: InodeId, hold: Hold) {
         match hold {
             _ if hold.is_missing() => {}
-            Hold::Handle(remote) => self.linger(remote),
-            Hold::Loan(_) => self.cluster.leased.end_loan(inode),
+            Hold::Handle(remote) => self.queue_release(remote),
+            Hold::Lease(_) => self.cluster.leased.end_open_lease(inode),
         }
     }
 
-    /// Local files whose loan matches `is_one`.
-    fn lent(&self, is_one: impl Fn(InodeId, &Loan) -> bool) -> Vec<Arc<OpenFile>> {
+    /// The files that are open under a lease for which `matches` is true.
+    fn files_under_lease(
+        &self,
+        matches: impl Fn(InodeId, &OpenLease) -> bool,
+    ) -> Vec<Arc<OpenFile>> {
         let has = |file: &&Arc<OpenFile>| match file.inode.state().holds.get(&file.id) {
-            Some(Hold::Loan(loan)) => is_one(file.inode.id, loan),
+            Some(Hold::Lease(open_lease)) => matches(file.inode.id, open_lease),
             _ => false,
         };
         self.files().values().filter(has).cloned().collect()
     }
 
-    /// Returns the loans of these files, and all of other epochs of this epoch's metadata shard.
-    /// Files that are still open get a handle first.
-    pub(crate) async fn return_loans(
+    /// Returns the open leases of the `wanted` inodes. Also returns all open leases that the
+    /// metadata shard of `epoch` has given in other epochs, and those of an earlier process. Files
+    /// that are still open get a handle first.
+    pub(crate) async fn return_open_leases(
         self: &Arc<Self>,
         wanted: &HashSet<InodeId>,
         epoch: u64,
     ) -> Result<()> {
         let is_old =
             |of: u64| of != epoch && shard_of(of) == shard_of(epoch) || of == INHERITED.epoch;
-        let is_one =
-            |inode: InodeId, loan: &Loan| is_old(loan.lease.epoch) || wanted.contains(&inode);
+        let matches = |inode: InodeId, open_lease: &OpenLease| {
+            is_old(open_lease.lease.epoch) || wanted.contains(&inode)
+        };
         let deadline = self.cluster.deadline();
-        for file in self.lent(is_one) {
+        for file in self.files_under_lease(matches) {
             file.inode.take_handle(file.id, deadline).await?;
         }
         Ok(())
@@ -64,43 +71,46 @@ fn lacks_handle(hold: &Hold) -> bool {
 }
 
 impl OpenInode {
-    /// Gives each local file of this inode a handle, in the place of its loan.
+    /// Gets a handle for each open file of this inode that has none.
     pub(crate) async fn take_handles(&self, deadline: ebb_rpc::awake::Instant) -> Result<()> {
-        let lent: Vec<u64> = {
+        let without_handle: Vec<u64> = {
             let state = self.state();
             state.holds.iter().filter(|h| lacks_handle(h.1)).map(|h| *h.0).collect()
         };
-        for local in lent {
+        for local in without_handle {
             self.take_handle(local, deadline).await?;
         }
         Ok(())
     }
 
-    /// Replaces a local file's loan by a handle. A file that no longer exists becomes stale.
+    /// Gets a handle for one open file that has none. If the file no longer exists, the inode
+    /// becomes stale.
     async fn take_handle(&self, local: u64, deadline: ebb_rpc::awake::Instant) -> Result<()> {
-        // A write may wait long for its grant, and other clients wait for a missing handle.
+        // A queued file doesn't wait for `granting`. A write may hold that lock for long, and other
+        // clients wait until this file has its handle.
         let is_missing = self.state().holds.get(&local).is_some_and(Hold::is_missing);
-        let _one = if is_missing { None } else { Some(turn(&self.granting, deadline).await?) };
-        let is_lent = || self.state().holds.get(&local).is_some_and(lacks_handle);
-        if !is_lent() {
+        let _guard =
+            if is_missing { None } else { Some(lock_until(&self.granting, deadline).await?) };
+        let needs_handle = || self.state().holds.get(&local).is_some_and(lacks_handle);
+        if !needs_handle() {
             return Ok(());
         }
         let opened =
-            if self.state().stale { None } else { self.open_anew(false, deadline).await? };
+            if self.state().stale { None } else { self.open_new_handle(false, deadline).await? };
         let ended = {
             let mut state = self.state();
             match (state.holds.get(&local), &opened) {
                 (Some(hold), Some(remote)) if lacks_handle(hold) => {
                     state.holds.insert(local, Hold::Handle(*remote))
                 }
-                (Some(Hold::Loan(_)), None) => state.holds.remove(&local),
-                // The local file was closed meanwhile.
+                (Some(Hold::Lease(_)), None) => state.holds.remove(&local),
+                // The file was closed, or got another handle, meanwhile.
                 (_, Some(remote)) => Some(Hold::Handle(*remote)),
                 (_, None) => None,
             }
         };
         if let Some(hold) = ended {
-            self.shared.let_go(self.id, hold);
+            self.shared.release_hold(self.id, hold);
         }
         Ok(())
     }

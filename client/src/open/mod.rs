@@ -1,4 +1,19 @@
 //! Open files and their bytes: buffers, grants, transfers and commits.
+//!
+//! A write comes through an open file (`file.rs`) to its inode (`inode.rs`). `shared.rs` has the
+//! tables of both. Then:
+//!
+//! 1. `writer.rs` copies the bytes into the inode's `buffer.rs`. For O_APPEND, `append.rs` first
+//!    claims the end of the file.
+//! 2. `grant.rs` gets a grant that allows the write.
+//! 3. `transfer.rs` sends each segment to its primary, and `status.rs` decides about retries.
+//! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane.
+//!
+//! A small new file skips steps 2 to 4: `inline_data.rs` queues its bytes with its metadata.
+//!
+//! A read goes through `reader.rs`, which asks `readahead.rs` how much more to fetch.
+//! `open_lease.rs` and `prefetch.rs` save requests for files that are only read. `refresh.rs` drops
+//! cached bytes that another client has changed. `owners.rs` tracks who may have locks.
 
 pub(crate) mod ahead;
 pub(crate) mod append;

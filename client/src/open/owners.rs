@@ -23,8 +23,9 @@ pub(crate) struct Locker {
 
 /// A locker that may have locks.
 struct Noted {
-    /// The number of its latest note. The threads of a process are one owner. So a reply proves
-    /// that an owner has no locks only if there was no note since the request.
+    /// The number of its latest note. The threads of a process are one owner, so another thread may
+    /// lock while a request is in flight. A reply proves that an owner has no locks only if no note
+    /// was made since the request.
     number: u64,
     entry: Option<Entry>,
 }
@@ -39,11 +40,13 @@ pub(crate) struct Note {
 
 type Lockers = HashMap<InodeId, BTreeMap<Locker, Noted>>;
 
-/// The lockers that may have locks. The log has the ranges; this table only saves requests.
+/// The lockers that may have locks. The metadata plane's log has the locked ranges. This table only
+/// saves unlock requests.
 pub(crate) struct Locks {
     lockers: Mutex<Lockers>,
-    /// No number is used twice.
+    /// The next number for a note. No number is used twice.
     next: AtomicU64,
+    /// Limits the lock requests that wait at the leader.
     pub(crate) waits: Semaphore,
 }
 
@@ -89,7 +92,8 @@ impl Locks {
         Note { number, is_first }
     }
 
-    /// Forgets the lockers that have no locks. `has_none` also gets the number of the latest note.
+    /// Removes the lockers for which `has_none` is true. It gets each locker with the number of its
+    /// latest note.
     pub(crate) fn forget(&self, inode: &OpenInode, has_none: impl Fn(Locker, u64) -> bool) {
         let mut lockers = self.lockers();
         let Some(all) = lockers.get_mut(&inode.id) else { return };
@@ -97,7 +101,7 @@ impl Locks {
         if all.is_empty() {
             lockers.remove(&inode.id);
             // The table is still locked, so no new note can come between.
-            inode.state().locked = None;
+            inode.state().lock_epoch = None;
         }
     }
 }
@@ -106,7 +110,7 @@ impl OpenInode {
     /// Fails if this inode had locks in an earlier session.
     pub(crate) fn check_locks(&self, epoch: u64) -> Result<()> {
         let mut state = self.state();
-        if state.locked.is_some_and(|of| of != epoch) {
+        if state.lock_epoch.is_some_and(|of| of != epoch) {
             state.stale = true;
             return Err(ClientError::Stale);
         }

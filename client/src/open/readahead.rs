@@ -1,4 +1,13 @@
-//! Decides when and how far to read ahead, and records the blocks that were read. Does no I/O.
+//! Decides when and how far to read ahead, and caches the blocks that were read. Does no I/O.
+//!
+//! Each open file has a [`PatternDetector`], which sees all its reads. After
+//! [`SEQUENTIAL_BYTES_MIN`] bytes in a row, the detector opens a *window*: the number of bytes to
+//! fetch beyond the current read. The window doubles with each read that advances, up to the
+//! configured limit. A seek closes it. Advice from the program overrides the detection.
+//!
+//! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
+//! [`Blocks`]. A block leaves when it was read completely, when a write overlaps it, when it is too
+//! old, or when its memory is needed for another read.
 
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::{FLAG_RANDOM, FLAG_SEQUENTIAL};
@@ -8,9 +17,9 @@ use std::time::Instant;
 
 /// A read this far from the expected offset still counts as sequential. The kernel sends several
 /// reads of a stream at once, and they arrive in any order.
-const SLACK_BYTES: u64 = 4 << 20;
+const REORDER_BYTES_MAX: u64 = 4 << 20;
 /// Sequential bytes before readahead starts.
-const STREAK_BYTES: u64 = 256 << 10;
+const SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
 
 /// How a reader will read, if it has given advice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,21 +29,26 @@ pub(crate) enum Pattern {
     Unknown,
     Sequential,
     Random,
-    /// The reader itself reads ahead. `true`: up to the end of the file.
-    Own(bool),
+    /// The caller does its own readahead, so the client does none.
+    CallerReadsAhead {
+        /// The caller will read up to the end of the file.
+        to_end: bool,
+    },
 }
 
 /// Tracks one reader of one file.
 #[derive(Debug, Default)]
-pub(crate) struct Detector {
+pub(crate) struct PatternDetector {
     pattern: Pattern,
     /// One past the furthest byte read.
-    expected: u64,
-    streak: u64,
+    next_offset: u64,
+    /// Bytes that were read sequentially since the last seek.
+    sequential_bytes: u64,
+    /// Bytes to read ahead. 0 while the reads are not sequential.
     window: u64,
 }
 
-impl Detector {
+impl PatternDetector {
     /// Tracks a reader with this advice. Earlier observations are dropped.
     pub(crate) fn of(pattern: Pattern) -> Self {
         Self { pattern, ..Self::default() }
@@ -45,9 +59,9 @@ impl Detector {
     pub(crate) fn hint(&self) -> u16 {
         match self.pattern {
             Pattern::Random => FLAG_RANDOM,
-            Pattern::Sequential | Pattern::Own(true) => FLAG_SEQUENTIAL,
+            Pattern::Sequential | Pattern::CallerReadsAhead { to_end: true } => FLAG_SEQUENTIAL,
             Pattern::Unknown if self.window > 0 => FLAG_SEQUENTIAL,
-            Pattern::Unknown | Pattern::Own(false) => 0,
+            Pattern::Unknown | Pattern::CallerReadsAhead { to_end: false } => 0,
         }
     }
 
@@ -56,23 +70,24 @@ impl Detector {
         match self.pattern {
             Pattern::Unknown => {}
             Pattern::Sequential => return window_max.max(block),
-            Pattern::Random | Pattern::Own(_) => return 0,
+            Pattern::Random | Pattern::CallerReadsAhead { .. } => return 0,
         }
-        let near = offset <= self.expected.saturating_add(SLACK_BYTES)
-            && offset.saturating_add(SLACK_BYTES) >= self.expected;
-        let forward = offset + len > self.expected;
-        let contiguous = offset == self.expected || (self.streak >= STREAK_BYTES && near);
+        let near = offset <= self.next_offset.saturating_add(REORDER_BYTES_MAX)
+            && offset.saturating_add(REORDER_BYTES_MAX) >= self.next_offset;
+        let forward = offset + len > self.next_offset;
+        let contiguous =
+            offset == self.next_offset || (self.sequential_bytes >= SEQUENTIAL_BYTES_MIN && near);
         if contiguous {
-            self.streak = self.streak.saturating_add(len);
+            self.sequential_bytes = self.sequential_bytes.saturating_add(len);
             if forward {
-                self.expected = offset + len;
+                self.next_offset = offset + len;
             }
         } else {
-            self.streak = 0;
+            self.sequential_bytes = 0;
             self.window = 0;
-            self.expected = offset + len;
+            self.next_offset = offset + len;
         }
-        if self.streak < STREAK_BYTES {
+        if self.sequential_bytes < SEQUENTIAL_BYTES_MIN {
             return 0;
         }
         if forward {
@@ -82,21 +97,23 @@ impl Detector {
     }
 }
 
-/// A block that is being fetched, or was.
-pub(crate) struct Entry<F> {
+/// A readahead block, which may still be in flight.
+pub(crate) struct Block<F> {
     /// The range of the file that the block covers.
     pub(crate) range: Range<u64>,
     /// Resolves to the bytes of that range.
     pub(crate) fetch: F,
     /// Bytes of the block that were not returned to a reader yet.
-    left: u64,
-    born: Instant,
-    used: u64,
+    unread_bytes: u64,
+    created: Instant,
+    /// The value of [`Blocks::clock`] at the last use.
+    last_used: u64,
 }
 
 /// The blocks of one file, by their first byte.
 pub(crate) struct Blocks<F> {
-    entries: BTreeMap<u64, Entry<F>>,
+    entries: BTreeMap<u64, Block<F>>,
+    /// Counts uses, to find the least recently used block.
     clock: u64,
 }
 
@@ -107,9 +124,9 @@ impl<F> Default for Blocks<F> {
 }
 
 impl<F: Clone> Blocks<F> {
-    /// The block that starts at `start` and covers the range up to `end`, if it is new enough. The
-    /// caller passes `take` bytes to its reader. A completely read block is dropped, because the
-    /// kernel's page cache has it. The second value is the number of freed bytes.
+    /// The block that starts at `start`, if it reaches to `end` and is not older than `oldest`. The
+    /// caller will pass `take` bytes of it to its reader. A completely read block is dropped,
+    /// because the kernel's page cache has it. The second value is the number of freed bytes.
     pub(crate) fn get(
         &mut self,
         start: u64,
@@ -120,13 +137,13 @@ impl<F: Clone> Blocks<F> {
         self.clock += 1;
         let clock = self.clock;
         let Some(e) = self.entries.get_mut(&start) else { return (None, 0) };
-        if e.range.end < end || oldest.is_some_and(|oldest| e.born < oldest) {
+        if e.range.end < end || oldest.is_some_and(|oldest| e.created < oldest) {
             return (None, self.forget(start));
         }
-        e.used = clock;
-        e.left = e.left.saturating_sub(take);
+        e.last_used = clock;
+        e.unread_bytes = e.unread_bytes.saturating_sub(take);
         let fetch = e.fetch.clone();
-        let freed = if e.left == 0 { self.forget(start) } else { 0 };
+        let freed = if e.unread_bytes == 0 { self.forget(start) } else { 0 };
         (Some(fetch), freed)
     }
 
@@ -136,9 +153,10 @@ impl<F: Clone> Blocks<F> {
 
     pub(crate) fn insert(&mut self, range: Range<u64>, fetch: F, now: Instant) {
         self.clock += 1;
-        let left = range.end - range.start;
-        let used = self.clock;
-        self.entries.insert(range.start, Entry { range, fetch, left, born: now, used });
+        let unread_bytes = range.end - range.start;
+        let last_used = self.clock;
+        self.entries
+            .insert(range.start, Block { range, fetch, unread_bytes, created: now, last_used });
     }
 
     fn forget(&mut self, start: u64) -> u64 {
@@ -165,14 +183,14 @@ impl<F: Clone> Blocks<F> {
 
     /// Drops the block that was unused for the longest time. Returns the freed bytes, 0 if none.
     pub(crate) fn evict_one(&mut self) -> u64 {
-        let oldest = self.entries.iter().min_by_key(|(_, e)| e.used).map(|(s, _)| *s);
+        let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_used).map(|(s, _)| *s);
         oldest.map_or(0, |s| self.forget(s))
     }
 
     /// Drops blocks older than `limit`. Returns the freed bytes.
     pub(crate) fn expire(&mut self, limit: Instant) -> u64 {
         let old: Vec<u64> =
-            self.entries.iter().filter(|(_, e)| e.born < limit).map(|(s, _)| *s).collect();
+            self.entries.iter().filter(|(_, e)| e.created < limit).map(|(s, _)| *s).collect();
         old.into_iter().map(|s| self.forget(s)).sum()
     }
 }
@@ -209,7 +227,7 @@ mod tests {
                     offsets.swap(i, i + 1);
                 }
             }
-            let mut d = Detector::default();
+            let mut d = PatternDetector::default();
             let windows: Vec<u64> =
                 offsets.iter().map(|o| d.observe(*o, 128 * 1024, MIB, 8 * MIB)).collect();
             assert!(windows[8..].iter().all(|w| *w > 0), "seed {seed}: {windows:?}");
@@ -219,17 +237,17 @@ mod tests {
 
     #[test]
     fn advice_overrides_the_observed_read_pattern() {
-        let mut d = Detector::of(Pattern::Sequential);
+        let mut d = PatternDetector::of(Pattern::Sequential);
         for at in [900 * MIB, 0, 77] {
             assert_eq!(d.observe(at, 4096, MIB, 8 * MIB), 8 * MIB);
             assert_eq!(d.hint(), FLAG_SEQUENTIAL);
         }
-        let mut d = Detector::of(Pattern::Random);
+        let mut d = PatternDetector::of(Pattern::Random);
         for at in 0..100 {
             assert_eq!(d.observe(at * MIB, MIB, MIB, 8 * MIB), 0);
             assert_eq!(d.hint(), FLAG_RANDOM);
         }
-        let mut d = Detector::default();
+        let mut d = PatternDetector::default();
         assert_eq!((d.observe(0, 4096, MIB, 8 * MIB), d.hint()), (0, 0));
         d.observe(4096, MIB, MIB, 8 * MIB);
         assert_eq!(d.hint(), FLAG_SEQUENTIAL, "its reads are sequential");
@@ -241,7 +259,7 @@ mod tests {
     fn random_reads_never_read_ahead() {
         for seed in 0..100 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut d = Detector::default();
+            let mut d = PatternDetector::default();
             for _ in 0..1000 {
                 let at = rng.random_range(0..1u64 << 20) * 4096;
                 assert_eq!(d.observe(at, 4096, MIB, 8 * MIB), 0, "seed {seed} at {at}");

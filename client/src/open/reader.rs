@@ -9,7 +9,7 @@ use crate::base::config::READ_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::known::contents::Content;
 use crate::open::inode::{Fetch, OpenInode, State};
-use crate::open::readahead::{Detector, lay_over};
+use crate::open::readahead::{PatternDetector, lay_over};
 use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
@@ -29,7 +29,7 @@ enum Part {
         len: usize,
     },
     /// `hint`: flags of the request's header.
-    Ask {
+    Request {
         start: u64,
         end: u64,
         hint: u16,
@@ -37,8 +37,8 @@ enum Part {
 }
 
 /// Stops a fetch when its result is no longer needed.
-struct Abandon(JoinHandle<Result<Bytes>>);
-impl Drop for Abandon {
+struct AbortOnDrop(JoinHandle<Result<Bytes>>);
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -48,7 +48,7 @@ impl OpenInode {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub(crate) async fn read(
         self: &Arc<Self>,
-        detector: &std::sync::Mutex<Detector>,
+        detector: &std::sync::Mutex<PatternDetector>,
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
@@ -105,17 +105,18 @@ impl OpenInode {
         Ok(lay_over(base, start, &overlay))
     }
 
-    /// The file's content, if it is current, and this client has written nothing over it.
+    /// The cached bytes of a small file, if they are current, and this client has neither changed
+    /// nor locked the file.
     fn content(&self) -> Option<Content> {
         let content = {
             let state = self.state();
-            let is_plain = !state.stale && state.changes == 0 && state.locked.is_none();
+            let is_plain = !state.stale && state.changes == 0 && state.lock_epoch.is_none();
             state.content.as_ref().filter(|c| is_plain && c.is_of(state.known()))?.clone()
         };
         self.shared.cluster.leased.is_current(&content).then_some(content)
     }
 
-    /// The bytes of a content. Reads them if no other task has.
+    /// The bytes of a cached small file. Fetches them if no other task has.
     #[boxed]
     async fn read_whole(&self, content: &Content) -> Result<Bytes> {
         let mut bytes = content.bytes.lock().await;
@@ -123,18 +124,19 @@ impl OpenInode {
             return Ok(bytes.clone());
         }
         let read = transfer::read(self, 0, content.version.size, 0).await?;
-        // The reply has whole blocks, and may share its buffer with others.
+        // Copied, because the reply has whole blocks, and may share its buffer with other replies.
         Ok(bytes.insert(Bytes::copy_from_slice(&read)).clone())
     }
 
     async fn fetch(&self, part: Part) -> Result<Bytes> {
         match part {
-            Part::Ask { start, end, hint } => transfer::read(self, start, end, hint).await,
+            Part::Request { start, end, hint } => transfer::read(self, start, end, hint).await,
             Part::Block { fetch, skip, len } => Ok(fetch.await?.slice(skip..skip + len)),
         }
     }
 
-    /// Parts from readahead blocks. Starts missing ones, also up to `ahead` bytes after the end.
+    /// Splits a read into parts of readahead blocks. Starts to fetch the missing blocks, and those
+    /// up to `ahead` bytes after the read's end.
     fn by_block(
         self: &Arc<Self>,
         state: &mut State,
@@ -163,7 +165,7 @@ impl OpenInode {
                 Some(fetch) => {
                     Part::Block { fetch, skip: (at - first) as usize, len: (upto - at) as usize }
                 }
-                None => Part::Ask { start: at, end: upto, hint },
+                None => Part::Request { start: at, end: upto, hint },
             });
             at = upto;
         }
@@ -177,7 +179,9 @@ impl OpenInode {
         parts
     }
 
-    /// Starts to fetch the block at `first`. If `demanded`, older blocks are dropped for it.
+    /// Starts to fetch the block at `first`. `false`: the budget is used up, or the file ends
+    /// before the block. If a reader waits for the block (`demanded`), older blocks are evicted for
+    /// it.
     fn begin_block(
         self: &Arc<Self>,
         state: &mut State,
@@ -204,7 +208,7 @@ impl OpenInode {
             let inode = weak.upgrade().ok_or(ClientError::BadHandle)?;
             transfer::read(&inode, first, end, hint).await
         });
-        let mut task = Abandon(task);
+        let mut task = AbortOnDrop(task);
         let fetch: Fetch = async move {
             match (&mut task.0).await {
                 Ok(result) => result,
@@ -224,7 +228,7 @@ fn by_chunk(offset: u64, end: u64, hint: u16) -> Vec<Part> {
     let mut start = offset;
     while start < end {
         let upto = end.min(ChunkIndex::of_offset(start).start() + u64::from(CHUNK_BYTES));
-        parts.push(Part::Ask { start, end: upto, hint });
+        parts.push(Part::Request { start, end: upto, hint });
         start = upto;
     }
     parts
@@ -240,7 +244,7 @@ mod tests {
         for (a, b) in [(0, 1), (0, chunk), (chunk - 1, chunk + 1), (5, 3 * chunk + 7)] {
             let mut at = a;
             for part in by_chunk(a, b, 0) {
-                let Part::Ask { start, end, .. } = part else { panic!("asked") };
+                let Part::Request { start, end, .. } = part else { panic!("asked") };
                 assert_eq!(start, at);
                 assert_eq!(start / chunk, (end - 1) / chunk);
                 at = end;

@@ -24,18 +24,18 @@ const REFRESHES_MAX: usize = 16;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause after a request that has brought no lease.
 const UNLEASED_PAUSE: Duration = Duration::from_millis(750);
-/// A file that has not changed for this time has not changed during a takeover.
+/// A file whose last change is older than this can't have changed during a takeover.
 const TAKEOVER_MAX: Duration = Duration::from_secs(3_600);
 
-/// Drops the cached bytes of an open file. If the file has grown, it also gets the attributes and
-/// the last byte.
+/// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
+/// gets the new attributes and the last byte.
 pub type DropBytes =
     Box<dyn Fn(InodeId, Option<(Attr, u8)>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The state that the refreshes of a file system share.
 pub(crate) struct Refreshes {
     permits: Semaphore,
-    /// Functions of other caches, such as a mount's kernel.
+    /// Callbacks that drop bytes from other caches, such as the kernel's page cache.
     caches: Mutex<Vec<DropBytes>>,
 }
 
@@ -100,7 +100,7 @@ impl State {
 
     /// Whether the metadata plane may have another version of the file than the known one.
     fn may_be_old(&self, leased: Option<&Attr>) -> bool {
-        // The queue has such a file, in a directory that no other client uses.
+        // The file was created in a delegated directory, so no other client can have changed it.
         let is_queued = self.made_in.is_some() && self.is_only_here();
         !leased.is_some_and(|attr| self.has_version_of(attr))
             && !is_queued
@@ -177,15 +177,16 @@ impl OpenInode {
         Some((attr, last))
     }
 
-    /// Drops the cached bytes if they are old: first this client's, then those that were read from
-    /// them.
+    /// Drops the cached bytes if they are old: first this client's readahead data, then the caches
+    /// that were filled from it.
     async fn drop_old_bytes(self: &Arc<Self>) {
         {
             let mut state = self.state();
             if !std::mem::take(&mut state.refresh.has_old_bytes) {
                 return;
             }
-            // A truncate doesn't wait for readers, so a node may still accept their old view (R14).
+            // A truncate doesn't wait for readers, so a node may still accept their old layout
+            // (R14).
             let generation = state.known().generation;
             state.grant.take_if(|old| {
                 old.grant.mode == GrantMode::Read && old.grant.generation < generation
@@ -221,7 +222,7 @@ impl OpenInode {
 }
 
 impl Shared {
-    /// Starts the refreshes that are due. Called every turn, by one task.
+    /// Starts the refreshes that are due. One task calls this at each tick.
     pub(crate) fn refresh_open_files(&self) {
         // The table of inodes lacks those whose object was replaced.
         let open = Vec::from_iter(self.files().values().map(|file| Arc::clone(&file.inode)));

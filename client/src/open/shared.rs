@@ -5,9 +5,9 @@ use crate::base::budget::Budget;
 use crate::base::config::READ_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::connection::cluster::{self};
-use crate::known::leased::{Borrower, Why};
+use crate::known::leased::{OpenFiles, Why};
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::inode::{OpenInode, Remote};
+use crate::open::inode::{OpenInode, SessionHandle};
 use crate::open::owners::Locks;
 use crate::open::refresh::Refreshes;
 use ebb_dataplane_protocol::InodeId;
@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 /// Limit of ranges that one file system fetches into the nodes' caches at the same time. Advice for
 /// further ranges is ignored.
 const RANGES_MAX: usize = 64;
-/// Interval at which buffers are checked for old data.
+/// Interval of the background work, such as the check of buffers for old data.
 pub(crate) const TURN: Duration = Duration::from_millis(250);
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -45,21 +45,21 @@ pub(crate) struct Shared {
     pub(crate) window: Semaphore,
     inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
     files: Mutex<HashMap<u64, Arc<OpenFile>>>,
-    /// For files and open inodes.
+    /// The next number for an open file or an open inode.
     next_number: AtomicU64,
     /// Files with lower numbers were opened by earlier processes.
     pub(crate) first_number: u64,
-    /// Closed handles that the metadata plane doesn't know of yet. They are sent every [`TURN`], or
+    /// Closed handles that the metadata plane doesn't know of yet. They are sent at each tick, or
     /// when there are many.
-    lingering: Mutex<Vec<Remote>>,
+    pending_releases: Mutex<Vec<SessionHandle>>,
     /// Opens for reading since the last read.
     pub(crate) unread_opens: AtomicU32,
     pub(crate) locks: Locks,
     pub(crate) refreshes: Refreshes,
-    /// Locks: only one task at a time claims or returns the end of a file.
-    ending: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
-    /// When this client last removed a name. Link counts from before are old.
-    names_went: Mutex<Option<Instant>>,
+    /// A lock for each file, so that only one task at a time claims or returns its end.
+    end_claim_locks: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
+    /// When this client last removed a name. Link counts from before that time may be wrong.
+    last_name_removal: Mutex<Option<Instant>>,
 }
 
 pub(crate) fn no_attr() -> ClientError {
@@ -81,15 +81,15 @@ impl Shared {
             files: Mutex::default(),
             next_number: AtomicU64::new(first_number),
             first_number,
-            lingering: Mutex::default(),
+            pending_releases: Mutex::default(),
             unread_opens: AtomicU32::new(0),
             locks: Locks::default(),
             refreshes: Refreshes::default(),
-            ending: Mutex::default(),
-            names_went: Mutex::default(),
+            end_claim_locks: Mutex::default(),
+            last_name_removal: Mutex::default(),
             cluster: Arc::clone(cluster),
         });
-        tokio::spawn(look_after(Arc::downgrade(&shared)));
+        tokio::spawn(run_maintenance(Arc::downgrade(&shared)));
         let files = Arc::downgrade(&shared);
         cluster.leased.on_forget(Box::new(move |inodes, why| {
             let shared = files.upgrade()?;
@@ -100,7 +100,7 @@ impl Shared {
             }
             None
         }));
-        cluster.leased.add_borrower(Arc::downgrade(&shared) as Weak<dyn Borrower>);
+        cluster.leased.add_open_files(Arc::downgrade(&shared) as Weak<dyn OpenFiles>);
         shared
     }
 
@@ -126,15 +126,15 @@ impl Shared {
     }
 
     /// The lock under which the end of a file is claimed or returned.
-    pub(crate) fn ending(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut ending = lock(&self.ending);
+    pub(crate) fn end_claim_lock(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut end_claim_locks = lock(&self.end_claim_locks);
         // Removes locks that no task uses.
-        ending.retain(|other, turn| *other == id || Arc::strong_count(turn) > 1);
-        Arc::clone(ending.entry(id).or_default())
+        end_claim_locks.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
+        Arc::clone(end_claim_locks.entry(id).or_default())
     }
 
     /// Records new attributes of an open file, and returns them with its uncommitted changes.
-    pub(crate) fn noticed(&self, attr: Attr) -> Attr {
+    pub(crate) fn merge_attr(&self, attr: Attr) -> Attr {
         match self.inode(attr.inode) {
             None => attr,
             Some(open) => {
@@ -142,7 +142,7 @@ impl Shared {
                 if state.lineage != attr.lineage {
                     return attr;
                 }
-                state.see(&attr);
+                state.update_attr(&attr);
                 state.effective()
             }
         }
@@ -150,7 +150,7 @@ impl Shared {
 
     pub(crate) async fn attr_query(&self, query: Query) -> Result<Attr> {
         match self.cluster.query(query).await? {
-            QueryReply::Attr(attr) => Ok(self.noticed(attr)),
+            QueryReply::Attr(attr) => Ok(self.merge_attr(attr)),
             _ => Err(no_attr()),
         }
     }
@@ -160,19 +160,19 @@ impl Shared {
     }
 
     /// Whether this client has removed no name since `seen`.
-    pub(crate) fn names_stayed_since(&self, seen: Instant) -> bool {
-        lock(&self.names_went).is_none_or(|went| went < seen)
+    pub(crate) fn no_name_removed_since(&self, seen: Instant) -> bool {
+        lock(&self.last_name_removal).is_none_or(|went| went < seen)
     }
 
     /// Records that a name was removed or replaced, or may have been.
-    pub(crate) fn names_went(&self) {
-        *lock(&self.names_went) = Some(Instant::now());
+    pub(crate) fn note_name_removed(&self) {
+        *lock(&self.last_name_removal) = Some(Instant::now());
     }
 
     /// Sends an operation whose reply has the attributes of an inode.
     pub(crate) async fn attr_op(&self, op: Op) -> Result<Attr> {
         match self.cluster.mutate(op, None).await?.0 {
-            OpReply::Attr(attr) => Ok(self.noticed(attr)),
+            OpReply::Attr(attr) => Ok(self.merge_attr(attr)),
             OpReply::Through(attr) => self.cluster.store(attr.inode).await.map(|()| attr),
             _ => Err(no_attr()),
         }
@@ -182,35 +182,35 @@ impl Shared {
         self.cluster.mutate(op, None).await.map(|_| ())
     }
 
-    /// Sends everything that is buffered, because a writer waits for room.
-    pub(crate) fn make_room(&self) {
+    /// Sends all buffered writes of all files, because a writer waits for buffer space.
+    pub(crate) fn send_all_buffers(&self) {
         let open: Vec<_> = self.inodes().values().cloned().collect();
         for inode in open {
             let ready = {
                 let mut state = inode.state();
                 state.buffer.make_due();
-                state.buffer.launch()
+                state.buffer.take_ready()
             };
             inode.send_all(ready);
         }
     }
 
-    /// Takes a closed handle that has nothing to commit.
-    pub(crate) fn linger(self: &Arc<Self>, remote: Remote) {
+    /// Queues the release of a closed handle that has nothing to commit.
+    pub(crate) fn queue_release(self: &Arc<Self>, remote: SessionHandle) {
         let many = {
-            let mut lingering = lock(&self.lingering);
-            lingering.push(remote);
-            lingering.len() >= RELEASES_MAX / 2
+            let mut pending_releases = lock(&self.pending_releases);
+            pending_releases.push(remote);
+            pending_releases.len() >= RELEASES_MAX / 2
         };
         if many {
-            self.release_lingering();
+            self.send_releases();
         }
     }
 
     /// Sends closed handles to the metadata plane. Handles of an expired session are already gone;
     /// handles that can't be sent end with the session.
-    fn release_lingering(self: &Arc<Self>) {
-        let closed = std::mem::take(&mut *lock(&self.lingering));
+    fn send_releases(self: &Arc<Self>) {
+        let closed = std::mem::take(&mut *lock(&self.pending_releases));
         let (_, epoch) = self.cluster.session.current();
         let handles: Vec<_> =
             closed.iter().filter(|r| r.epoch == epoch).map(|r| r.handle).collect();
@@ -230,15 +230,15 @@ impl Shared {
 }
 
 /// Sends and commits old changes, drops old readahead data, and refreshes open files.
-async fn look_after(shared: Weak<Shared>) {
-    let mut turn = tokio::time::interval(TURN);
-    turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+async fn run_maintenance(shared: Weak<Shared>) {
+    let mut ticks = tokio::time::interval(TURN);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        turn.tick().await;
+        ticks.tick().await;
         let Some(shared) = shared.upgrade() else { return };
-        shared.release_lingering();
+        shared.send_releases();
         shared.refresh_open_files();
-        shared.cluster.journal.as_ref().inspect(|journal| journal.look_after());
+        shared.cluster.journal.as_ref().inspect(|journal| journal.free_idle_pages());
         let open: Vec<_> = shared.inodes().values().cloned().collect();
         let config = &shared.cluster.config;
         for inode in open {
@@ -247,12 +247,12 @@ async fn look_after(shared: Weak<Shared>) {
                 Some(limit) => {
                     let mut state = inode.state();
                     let due = state.buffer.make_due_if_older(limit);
-                    let ready = if due { state.buffer.launch() } else { Vec::new() };
+                    let ready = if due { state.buffer.take_ready() } else { Vec::new() };
                     (state.uncommitted_since.is_some_and(|since| since <= limit), ready)
                 }
             };
             inode.send_all(ready);
-            shared.look_after_end(&inode, TURN);
+            shared.return_end_if_due(&inode, TURN);
             if let Some(limit) = Instant::now().checked_sub(READ_AGE_MAX) {
                 inode.state().content.take_if(|content| content.since < limit);
                 let freed = inode.state().blocks.expire(limit);
@@ -273,16 +273,16 @@ async fn look_after(shared: Weak<Shared>) {
     }
 }
 
-impl Borrower for Shared {
-    fn loans_wanted(
+impl OpenFiles for Shared {
+    fn recall_open_leases(
         self: Arc<Self>,
         wanted: &HashSet<InodeId>,
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.return_loans(wanted, epoch).await })
+        Box::pin(async move { self.return_open_leases(wanted, epoch).await })
     }
 
-    fn handles_wanted(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
+    fn acquire_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
             let Some(open) = self.inode(file) else { return Ok(()) };
             open.take_handles(self.cluster.deadline()).await

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// What to do after a data request whose reply was not `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Send the grant to the core, then the request again.
+    /// Send ("present") the grant to the core, then the request again.
     Present,
     /// Get a new grant, then send again.
     Regrant,
@@ -18,15 +18,16 @@ pub(crate) enum Action {
     WaitThenMap(Duration),
     /// The nodes are full: wait while flushes make progress.
     WaitForSpace(Duration),
-    /// The file's object was changed in S3. The metadata plane compares the file with it, then a
-    /// new grant follows (ESTALE if another tool changed the object). A few more tries, then EIO.
+    /// The file's object was changed in S3. Have the metadata plane compare the file with the
+    /// object, then get a new grant. That fails with ESTALE if another tool changed the object.
+    /// Retries are limited, and end in EIO.
     BackingChanged,
     /// The payload was damaged on the network: send it again.
     SendAgain,
     /// Connect again, then send again.
     Reconnect,
     /// Try a few more times, because the session or the map may just be changing. Then EIO.
-    FewTries,
+    RetryLimited,
     /// Fail with EIO now.
     Fail,
     /// S3 refuses the object, for this reason: fail with EACCES now.
@@ -66,7 +67,7 @@ pub(crate) fn action(status: Status, retry_after_ms: u32) -> Option<Action> {
         }
         Status::Corrupt => Action::SendAgain,
         Status::Superseded => Action::Reconnect,
-        Status::Forbidden | Status::Internal => Action::FewTries,
+        Status::Forbidden | Status::Internal => Action::RetryLimited,
         Status::Io
         | Status::BadRequest
         | Status::NotLeader

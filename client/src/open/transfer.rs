@@ -9,7 +9,7 @@ use crate::Result;
 use crate::base::config::{LANES, REQUEST_TIMEOUT, SPACE_PATIENCE};
 use crate::base::error::ClientError;
 use crate::connection::cluster::Shared;
-use crate::connection::pool::Link;
+use crate::connection::pool::{Address, Link};
 use crate::open::grant::GrantState;
 use crate::open::inode::OpenInode;
 use crate::open::status::{Action, action};
@@ -31,21 +31,21 @@ use tracing::Instrument;
 
 /// Reads up to this size have their own connection.
 const SMALL_READ_BYTES: u64 = 64 << 10;
-/// That connection.
+/// The lane of the connection for small reads.
 pub(crate) const SMALL_LANE: u32 = LANES;
 /// Attempts after `BackingChanged`, `Forbidden`, `Internal` and `Corrupt`, before EIO.
-const FEW_TRIES: u32 = 6;
+const RETRIES_MAX: u32 = 6;
 /// Pauses between attempts after a lost connection. Each one is twice as long as the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Longest pause while nodes are being started. All requests of a client share one request for the
 /// map.
 const PAUSE_WAKE_MAX: Duration = Duration::from_millis(50);
-/// Without a reply for this time, the client gets a new map. A node that hangs keeps its
-/// connections, and another node may have its groups by now.
-const SILENCE: Duration = Duration::from_secs(1);
+/// After this time without a reply, the client checks the cluster map. A node that hangs keeps its
+/// connections open, and another node may have taken over its groups.
+const MAP_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// Interval at which a write that waits for space checks whether flushes make progress.
-const SPACE_LOOK: Duration = Duration::from_secs(1);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads `start..end`, which lies in one chunk. The result has exactly that length, and its
 /// checksums were compared. `hint`: header flags that tell the node of the reads that will follow.
@@ -59,7 +59,7 @@ pub(crate) async fn read(inode: &OpenInode, start: u64, end: u64, hint: u16) -> 
             Ok(bytes) => return Ok(bytes),
             Err(why) => {
                 tracing::warn!(inode = inode.id.0, start, end, why, "damaged read reply");
-                t.few(why.to_owned()).await?;
+                t.retry_limited(why.to_owned()).await?;
             }
         }
     }
@@ -89,14 +89,15 @@ pub(crate) async fn write(
         let span = tracing::debug_span!(target: RequestId::LOG, "write", request = %t.id());
         tracing::debug!(target: RequestId::LOG, parent: &span, inode = inode.id.0, start, end, "sent");
         let (frame, grant) = t.run().instrument(span).await?;
-        // Not always the grant's: a repeated write belongs to the generation of its first attempt.
-        // Its end must be reported under that one (R19), or it undoes a truncate that came between.
+        // A repeated write belongs to the generation of its first attempt, which may not be the
+        // grant's. Its end must be committed under that generation (R19). Otherwise the commit
+        // would undo a truncate that came between the attempts.
         if let Some(reply) = WriteReply::decode(&frame.body) {
             return Ok(reply.generation);
         }
-        t.unknown_under = Some(grant);
+        t.in_doubt_grant = Some(grant);
         t.unanswered();
-        t.few("the reply to a write has no generation".to_owned()).await?;
+        t.retry_limited("the reply to a write has no generation".to_owned()).await?;
     }
 }
 
@@ -147,30 +148,32 @@ pub(crate) async fn exchange(
 ) -> std::result::Result<(Status, Frame, u32), RpcError> {
     let inode = request.header.inode;
     let tag = grant.grant.tag();
-    if link.was_shown(inode, tag) {
+    if link.was_presented(inode, tag) {
         let [frame] = link.connection.call_all([request]).await?;
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         return Ok((status, frame, retry));
     }
     // Marked before the reply, so that other requests can follow under this grant at once.
-    link.mark_shown(inode, Some(tag));
-    let [shown, frame] = link.present_and_call(&grant.signed, request).await?;
+    link.mark_presented(inode, Some(tag));
+    let [presented, frame] = link.present_and_call(&grant.signed, request).await?;
     let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
-    if shown.header.status != Status::Ok {
-        link.mark_shown(inode, None);
+    if presented.header.status != Status::Ok {
+        link.mark_presented(inode, None);
         if status == Status::NeedGrant {
-            return Ok((shown.header.status, frame, shown.header.retry_after_ms));
+            return Ok((presented.header.status, frame, presented.header.retry_after_ms));
         }
     }
     Ok((status, frame, retry))
 }
 
+/// The payload of a write.
 struct Outgoing {
     data: Bytes,
     crcs: Vec<u8>,
     sequence: Sequence,
 }
 
+/// One read or write, with the state of its retries.
 struct Transfer<'a> {
     inode: &'a OpenInode,
     shared: &'a Shared,
@@ -180,12 +183,12 @@ struct Transfer<'a> {
     /// Flags of the request's header.
     flags: u16,
     deadline: Instant,
-    /// Set at the first NoSpace. At its end the write fails with ENOSPC.
-    space: Option<Space>,
+    /// Set at the first `NoSpace` reply.
+    space: Option<SpaceWait>,
     /// A grant that a core has refused.
-    bad: Option<Arc<GrantState>>,
-    /// The grant under which the result of this write is unknown.
-    unknown_under: Option<Arc<GrantState>>,
+    refused: Option<Arc<GrantState>>,
+    /// The grant of an attempt that got no reply. The write must be repeated under the same grant.
+    in_doubt_grant: Option<Arc<GrantState>>,
     /// The group's epoch at the last attempt.
     sent_in: PgEpoch,
     /// The epoch of the first attempt without a reply. If the group's record of applied writes was
@@ -196,10 +199,12 @@ struct Transfer<'a> {
     pause: Duration,
 }
 
-struct Space {
+/// A write's wait for space on the nodes.
+struct SpaceWait {
+    /// When the write fails with ENOSPC, unless flushes make progress.
     until: Instant,
-    looked: Instant,
-    /// Dirty bytes and upload steps at the last look.
+    polled: Instant,
+    /// Dirty bytes and upload steps at the last poll.
     seen: Option<(u64, u64)>,
 }
 
@@ -215,8 +220,8 @@ impl<'a> Transfer<'a> {
             flags: 0,
             deadline: Instant::now() + shared.config.patience,
             space: None,
-            bad: None,
-            unknown_under: None,
+            refused: None,
+            in_doubt_grant: None,
             sent_in: PgEpoch(0),
             unanswered_in: None,
             tries: 0,
@@ -231,9 +236,9 @@ impl<'a> Transfer<'a> {
         self.unanswered_in.get_or_insert(self.sent_in);
     }
 
-    /// The request's id. A write without a reply keeps that of its old session.
+    /// The request's id. A write that got no reply keeps the id from the session that sent it.
     fn id(&self) -> RequestId {
-        let sent_by = self.unknown_under.as_ref().map(|grant| grant.grant.session);
+        let sent_by = self.in_doubt_grant.as_ref().map(|grant| grant.grant.session);
         let session = sent_by.unwrap_or_else(|| self.shared.session.current().0);
         match &self.outgoing {
             Some(out) => RequestId(session, out.sequence),
@@ -270,10 +275,10 @@ impl<'a> Transfer<'a> {
         self.wait(pause, why).await
     }
 
-    /// Counts an attempt of the [`FEW_TRIES`], and waits.
-    async fn few(&mut self, why: String) -> Result<()> {
+    /// Counts a failed attempt and waits, or fails after [`RETRIES_MAX`] attempts.
+    async fn retry_limited(&mut self, why: String) -> Result<()> {
         self.tries += 1;
-        if self.tries >= FEW_TRIES {
+        if self.tries >= RETRIES_MAX {
             return Err(self.failed(why));
         }
         self.wait(PAUSE_MIN * (1 << self.tries), why).await
@@ -284,24 +289,24 @@ impl<'a> Transfer<'a> {
         self.shared.map.refresh(&self.shared.meta, map.version, wake, deadline).await
     }
 
-    /// The connection to use. Small reads have their own, so that none waits behind a large reply,
-    /// and many of them share a system call on both sides.
+    /// The connection to use. Small reads have their own, so that they don't wait behind a large
+    /// reply, and many of them share a system call on both sides.
     fn lane(&self, chunk: ChunkIndex) -> u32 {
         let small = self.outgoing.is_none() && self.end - self.start <= SMALL_READ_BYTES;
         if small { SMALL_LANE } else { chunk.0 % LANES }
     }
 
     /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
-    /// its rare steps have boxes of their own.
+    /// rare steps are boxed to keep it small.
     #[boxed]
     async fn run(&mut self) -> Result<(Frame, Arc<GrantState>)> {
         loop {
-            let grant = match &self.unknown_under {
+            let grant = match &self.in_doubt_grant {
                 Some(grant) if grant.epoch == self.shared.session.current().1 => Arc::clone(grant),
                 Some(_) => return Err(self.lost()),
                 None => {
                     let write_end = self.outgoing.as_ref().map(|_| self.end);
-                    self.inode.grant(write_end, self.bad.as_ref(), self.deadline).await?
+                    self.inode.grant(write_end, self.refused.as_ref(), self.deadline).await?
                 }
             };
             let mut map = self.shared.map.get();
@@ -332,37 +337,38 @@ impl<'a> Transfer<'a> {
                 .await?;
                 continue;
             };
-            let Some(at) = map.address(primary) else {
+            let Some((host, port)) = map.address(primary) else {
                 self.map_newer_than(&map, false).await?;
                 self.wait_longer(format!("node {} is not in the map", primary.node)).await?;
                 continue;
             };
-            let lane = self.lane(chunk);
+            let (address, lane) = (Address { host, port }, self.lane(chunk));
             let (session, epoch) = self.shared.session.current();
             if epoch != grant.epoch {
                 continue;
             }
-            let who = || self.shared.identity(map.cluster, session, lane);
-            let link = match self.shared.pool.link(&map, primary, at, lane, epoch, who).await {
-                Ok(link) => link,
-                Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
-                Err(e) => {
-                    self.wait_longer(e.to_string()).await?;
-                    self.map_newer_than(&map, false).await?;
-                    continue;
-                }
-            };
+            let identity = || self.shared.identity(map.cluster, session, lane);
+            let link =
+                match self.shared.pool.link(&map, primary, address, lane, epoch, identity).await {
+                    Ok(link) => link,
+                    Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
+                    Err(e) => {
+                        self.wait_longer(e.to_string()).await?;
+                        self.map_newer_than(&map, false).await?;
+                        continue;
+                    }
+                };
             self.sent_in = entry.epoch;
             let sent = std::time::Instant::now();
             let answer = tokio::select! {
                 biased;
                 answer = self.exchange(&link, &grant, &map, pg, entry) => answer,
-                e = self.silence(&link, &map, pg, primary) => Err(e),
+                e = self.timeout_or_move(&link, &map, pg, primary) => Err(e),
             };
             self.count(sent, answer.as_ref().ok().map(|(_, frame, _)| &frame.header));
             match answer {
                 Ok((status, frame, retry)) => {
-                    self.unknown_under = None;
+                    self.in_doubt_grant = None;
                     match action(status, retry) {
                         None => return Ok((frame, grant)),
                         Some(a) => self.react(a, status, &frame, &link, grant, &map).await?,
@@ -370,7 +376,7 @@ impl<'a> Transfer<'a> {
                 }
                 Err(e) => {
                     if self.outgoing.is_some() && e.may_have_happened() {
-                        self.unknown_under = Some(grant);
+                        self.in_doubt_grant = Some(grant);
                         self.unanswered();
                     }
                     link.close();
@@ -396,11 +402,17 @@ impl<'a> Transfer<'a> {
 
     /// Returns when an attempt has timed out, or another core is the group's primary. An attempt
     /// with a quick reply costs only one timer.
-    async fn silence(&self, link: &Link, map: &ClusterMap, pg: PgId, from: CoreRef) -> RpcError {
-        tokio::time::sleep(SILENCE).await;
+    async fn timeout_or_move(
+        &self,
+        link: &Link,
+        map: &ClusterMap,
+        pg: PgId,
+        from: CoreRef,
+    ) -> RpcError {
+        tokio::time::sleep(MAP_CHECK_AFTER).await;
         let moved = self.moved(map, pg, from);
-        match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - SILENCE, moved).await {
-            Ok(()) => link.silent(),
+        match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - MAP_CHECK_AFTER, moved).await {
+            Ok(()) => link.abandoned_error(),
             Err(_) => link.connection.timed_out(REQUEST_TIMEOUT),
         }
     }
@@ -418,7 +430,7 @@ impl<'a> Transfer<'a> {
                 }
                 known = map.version;
             }
-            tokio::time::sleep(SILENCE).await;
+            tokio::time::sleep(MAP_CHECK_AFTER).await;
         }
     }
 
@@ -468,25 +480,27 @@ impl<'a> Transfer<'a> {
         grant: Arc<GrantState>,
         map: &ClusterMap,
     ) -> Result<()> {
-        let said = String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]).into_owned();
-        let why = format!("{status:?} {said}").trim_end().to_owned();
+        let message =
+            String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]).into_owned();
+        let why = format!("{status:?} {message}").trim_end().to_owned();
         tracing::debug!(target: RequestId::LOG, request = %self.id(), start = self.start, ?status, ?action, "refused");
         match action {
             Action::Present => {
-                link.mark_shown(self.inode.id, None);
-                // The core still has another grant than this one: only a newer one replaces it.
+                link.mark_presented(self.inode.id, None);
+                // If the core asks again, it has another grant for the file. Only a newer grant
+                // replaces that one.
                 if self.regrants > 0 {
-                    self.bad = Some(grant);
+                    self.refused = Some(grant);
                 }
                 self.regrant_slowly(why).await?;
             }
             Action::Regrant => {
-                self.bad = Some(grant);
+                self.refused = Some(grant);
                 self.regrant_slowly(why).await?;
             }
             Action::MapAndRegrant => {
                 self.map_newer_than(map, false).await?;
-                self.bad = Some(grant);
+                self.refused = Some(grant);
                 self.regrant_slowly(why).await?;
             }
             Action::Wait(pause) => self.wait(pause, why).await?,
@@ -497,15 +511,15 @@ impl<'a> Transfer<'a> {
             Action::WaitForSpace(pause) => self.wait_for_space(pause).await?,
             Action::BackingChanged => {
                 // If another tool has changed the object, the next grant fails with `Stale`. If it
-                // was a flush or a rename of this cluster, the next grant has a new view.
+                // was a flush or a rename of this cluster, the next grant has a new layout.
                 let _ = self.shared.query(Query::Compare(self.inode.id)).await;
-                self.bad = Some(grant);
-                self.few(why).await?;
+                self.refused = Some(grant);
+                self.retry_limited(why).await?;
             }
-            Action::SendAgain => self.few(why).await?,
-            Action::FewTries => {
-                self.bad = Some(grant);
-                self.few(why).await?;
+            Action::SendAgain => self.retry_limited(why).await?,
+            Action::RetryLimited => {
+                self.refused = Some(grant);
+                self.retry_limited(why).await?;
             }
             Action::Reconnect => {
                 link.close();
@@ -531,19 +545,19 @@ impl<'a> Transfer<'a> {
 
     async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
         let now = Instant::now();
-        let space = self.space.get_or_insert(Space {
+        let space = self.space.get_or_insert(SpaceWait {
             until: now + SPACE_PATIENCE,
-            looked: now,
+            polled: now,
             seen: None,
         });
         // A write that was queued behind a failed write has already waited, and fails at once.
-        let lacked = self.inode.state().lacked_space;
-        if now >= space.until || lacked.is_some_and(|at| at.elapsed() < SPACE_LOOK) {
+        let lacked = self.inode.state().last_no_space;
+        if now >= space.until || lacked.is_some_and(|at| at.elapsed() < SPACE_POLL_INTERVAL) {
             return Err(ClientError::NoSpace(self.id()));
         }
         tokio::time::sleep(pause).await;
-        if space.seen.is_none() || space.looked.elapsed() >= SPACE_LOOK {
-            space.looked = Instant::now();
+        if space.seen.is_none() || space.polled.elapsed() >= SPACE_POLL_INTERVAL {
+            space.polled = Instant::now();
             if let Ok(QueryReply::StatFs(s)) = self.shared.query(Query::StatFs).await {
                 // Full nodes take no new data, so a change means that flushes make progress.
                 let seen = (s.dirty_bytes, s.upload_steps);
@@ -581,10 +595,10 @@ mod tests {
             let (a, b) = (a.min(b), a.max(b) + 1);
             let got = check_read(&good, base + a as u64, base + b as u64).expect("intact");
             assert_eq!(got, data[a..b], "seed {seed}");
-            let mut bad = data;
-            let at = rng.random_range(0..bad.len());
-            bad[at] ^= 1 << rng.random_range(0..8);
-            let damaged = Frame { payload: bad.into(), ..good };
+            let mut flipped = data;
+            let at = rng.random_range(0..flipped.len());
+            flipped[at] ^= 1 << rng.random_range(0..8);
+            let damaged = Frame { payload: flipped.into(), ..good };
             assert!(check_read(&damaged, base, base + 100).is_err(), "seed {seed}");
         }
     }

@@ -5,7 +5,7 @@ use crate::base::begin::begin;
 use crate::base::budget::Budget;
 use crate::base::config::Config;
 use crate::base::error::ClientError;
-use crate::journal::call::{begin_effect, unless_given_up, written_earlier};
+use crate::journal::call::{begin_effect, replayed_write_offset, unless_aborted};
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{OpenInode, State};
 use crate::open::transfer;
@@ -16,14 +16,15 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Semaphore;
 
-/// Largest segment that the writing thread itself sends.
+/// The writing thread sends segments up to this size itself. Larger ones get a task.
 const SEND_HERE_MAX: usize = 64 << 10;
 
 /// Segments to be sent.
 pub(crate) type Ready = Vec<(u64, Bytes)>;
 
-/// The part of a client's buffer and window that the files of one user may have. Their writes can
-/// wait for a grant as long as that user likes (R126).
+/// The part of a client's write buffer and of its writes in flight that the files of one user may
+/// take. The limit protects other users, because a user can make their own writes wait for a grant
+/// indefinitely (R126).
 #[derive(Debug)]
 pub struct WriteShare {
     bytes: Budget,
@@ -31,7 +32,7 @@ pub struct WriteShare {
 }
 
 impl WriteShare {
-    /// Three quarters of what a client with these limits has.
+    /// A share of three quarters of the limits in `config`.
     pub fn of(config: &Config) -> Self {
         let part = |all: usize| (all - all / 4).max(1);
         let window = Semaphore::new(part(config.write_window));
@@ -66,8 +67,9 @@ impl Drop for Unsent {
 }
 
 impl OpenInode {
-    /// Takes room in the buffer, if there is some.
-    pub(crate) fn try_take_room(&self, bytes: usize) -> bool {
+    /// Reserves space in the write buffer, and in the user's share of it. `false`: one of them is
+    /// full.
+    pub(crate) fn try_reserve_buffer(&self, bytes: usize) -> bool {
         let own = self.share.get().map(|share| &share.bytes);
         if !own.is_none_or(|own| own.try_take(bytes)) {
             return false;
@@ -79,45 +81,46 @@ impl OpenInode {
         is_taken
     }
 
-    /// Waits for room in the buffer, and takes it.
-    pub(crate) async fn take_room(&self, bytes: usize) -> Result<()> {
+    /// Waits for space in the write buffer, and reserves it.
+    pub(crate) async fn reserve_buffer(&self, bytes: usize) -> Result<()> {
         let own = self.share.get().map(|share| &share.bytes);
-        // It has nothing while it waits, because its caller may give up.
-        while !self.try_take_room(bytes) {
+        // Nothing is reserved during the wait, because the caller may be interrupted.
+        while !self.try_reserve_buffer(bytes) {
             for budget in own.into_iter().chain([&self.shared.write_budget]) {
-                unless_given_up(budget.wait_for(bytes, || self.shared.make_room()).map(Ok)).await?;
+                unless_aborted(budget.wait_for(bytes, || self.shared.send_all_buffers()).map(Ok))
+                    .await?;
             }
         }
         Ok(())
     }
 
-    pub(crate) fn give_room(&self, bytes: usize) {
+    pub(crate) fn release_buffer(&self, bytes: usize) {
         self.share.get().inspect(|share| share.bytes.give(bytes));
         self.shared.write_budget.give(bytes);
     }
 
-    /// Copies a write into the buffer if there is room and no truncate runs. Never blocks, so a
+    /// Copies a write into the buffer if there is space and no truncate runs. Never blocks, so a
     /// FUSE thread may call it and reply at once. `Ok(None)`: use [`Self::write`].
     pub(crate) fn try_write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<Option<Unsent>> {
         check_end(offset, data.len())?;
-        if written_earlier().is_some() {
+        if replayed_write_offset().is_some() {
             return Ok(Some(Unsent::new(self, Ready::new())));
         }
         let mut state = self.state();
         if state.stale {
             return Err(ClientError::Stale);
         }
-        if state.barrier || !self.try_take_room(data.len()) {
+        if state.is_truncating || !self.try_reserve_buffer(data.len()) {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
         Ok(Some(Unsent::new(self, ready)))
     }
 
-    /// Copies a write into the buffer. Waits for room, and for a running truncate.
+    /// Copies a write into the buffer. Waits for space, and for a running truncate.
     pub(crate) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
         check_end(offset, data.len())?;
-        if written_earlier().is_some() {
+        if replayed_write_offset().is_some() {
             return Ok(());
         }
         // In pieces, so that a write can be larger than the buffer.
@@ -129,7 +132,7 @@ impl OpenInode {
     }
 
     async fn write_piece(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
-        self.take_room(data.len()).await?;
+        self.reserve_buffer(data.len()).await?;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -138,10 +141,10 @@ impl OpenInode {
                 let mut state = self.state();
                 if state.stale {
                     drop(state);
-                    self.give_room(data.len());
+                    self.release_buffer(data.len());
                     return Err(ClientError::Stale);
                 }
-                if !state.barrier {
+                if !state.is_truncating {
                     let ready = self.buffer_write(&mut state, offset, data)?;
                     drop(state);
                     self.send_all(ready);
@@ -159,20 +162,21 @@ impl OpenInode {
         offset: u64,
         data: &[u8],
     ) -> Result<Ready> {
-        begin_effect().inspect_err(|_| self.give_room(data.len()))?;
+        begin_effect().inspect_err(|_| self.release_buffer(data.len()))?;
         state.note_writer(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
         state.note_write(crate::base::now());
         // A write after utimes replaces the time that was set.
         state.set.mtime = None;
-        if state.fresh && !state.awaits_body {
-            state.buffer.begin_early();
+        if state.is_new && !state.awaits_inline_data {
+            state.buffer.send_first_write_early();
         }
-        self.give_room(data.len() - grown);
-        Ok(state.buffer.launch())
+        self.release_buffer(data.len() - grown);
+        Ok(state.buffer.take_ready())
     }
 
-    /// Sends segments from the buffer. Not under the state's lock, because replies need it.
+    /// Sends segments from the buffer. The caller must not hold the state's lock, because replies
+    /// need it.
     pub(crate) fn send_all(self: &Arc<Self>, ready: Ready) {
         for (start, data) in ready {
             let len = data.len();
@@ -197,7 +201,7 @@ impl OpenInode {
             let ticket = self.state().buffer.ticket(start, &self.shared.cluster.data_sequences);
             (transfer::write(&self, start, data, ticket.sequence()).await, ticket)
         };
-        let (landed, freed, ready) = {
+        let (completed, freed, ready) = {
             let mut state = self.state();
             // Readahead data lacks these bytes, and from now on the buffer doesn't add them.
             let freed = state.blocks.invalidate(start, end);
@@ -213,24 +217,24 @@ impl OpenInode {
                     state.fail(e);
                 }
             }
-            // The journal gets the result before it loses the segment.
+            // The result must be in the journal before the segment leaves it.
             state.save();
-            (state.buffer.landed(start), freed, state.buffer.launch())
+            (state.buffer.complete(start), freed, state.buffer.take_ready())
         };
         drop(ticket);
         self.send_all(ready);
-        self.give_room(landed);
+        self.release_buffer(completed);
         self.shared.read_budget.give(freed as usize);
         self.changed.notify_waiters();
     }
 
     /// Sends everything written so far, and waits until it is acknowledged or has failed.
     pub(crate) async fn drain(self: &Arc<Self>) {
-        let (mark, launched): (SegmentId, _) = {
+        let (mark, ready): (SegmentId, _) = {
             let mut state = self.state();
-            (state.buffer.make_due(), state.buffer.launch())
+            (state.buffer.make_due(), state.buffer.take_ready())
         };
-        self.send_all(launched);
+        self.send_all(ready);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);

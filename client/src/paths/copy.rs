@@ -4,6 +4,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::advise::Advice;
 use crate::calls::fs::FileSystem;
+use crate::calls::nameless::NewFile;
 use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InodeId;
@@ -37,12 +38,12 @@ impl Drop for Unfinished {
 }
 
 impl FileSystem {
-    /// Copies a file, or a directory with everything below it, also across the border of a job. The
-    /// copy gets its name last: before that, no client sees a part of it, and a file of that name
-    /// stays. EINVAL for a copy of a directory into itself.
+    /// Copies a file, or a directory with everything below it, also into or out of a job. The copy
+    /// gets its name last: before that, no client sees a part of it, and an existing file of that
+    /// name stays. EINVAL for a copy of a directory into itself.
     ///
-    /// If this process dies, a part of the copy may stay beside the target, as `.ebb-copy-…`. Not
-    /// for a single file.
+    /// If this process dies while it copies a directory, a partial copy may stay beside the target,
+    /// as `.ebb-copy-…`. The copy of a single file leaves nothing behind.
     #[boxed]
     pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
         let source = self.resolve_following(from).await?;
@@ -115,8 +116,8 @@ impl FileSystem {
                 }
                 kind => {
                     // The size of a device is its number.
-                    let special = (kind, source.size as u32);
-                    let made = self.mknod(dir, &name, special, source.mode, owner).await?;
+                    let device = source.size as u32;
+                    let made = self.mknod(dir, &name, kind, device, source.mode, owner).await?;
                     times.push((made.inode, mtime_of(&source)));
                 }
             }
@@ -155,9 +156,10 @@ impl FileSystem {
             let _ = self.release(from).await;
             let bytes = bytes?;
             let mut inode = to.attr.inode;
-            if let Some(place) = place {
-                let owner = (source.mode, Owner { uid: source.uid, gid: source.gid });
-                inode = self.name_file(to.handle, place, owner, Replace::Any).await?.inode;
+            if let Some((parent, name)) = place {
+                let owner = Owner { uid: source.uid, gid: source.gid };
+                let new = NewFile { mode: source.mode, owner, replace: Replace::Any };
+                inode = self.name_file(to.handle, parent, name, new).await?.inode;
             }
             self.setattr(inode, mtime_of(source)).await?;
             self.flush(to.handle).await?;

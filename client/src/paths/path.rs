@@ -63,11 +63,12 @@ fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 impl FileSystem {
-    /// The result of a call on names in `dirs`. If one of these was removed, the error is ENOENT,
-    /// as in Linux, and not ESTALE.
+    /// Passes on the result of a call on names in `dirs`. If one of these directories was removed,
+    /// turns ESTALE into ENOENT, as Linux does.
     pub async fn in_dirs<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
-            for dir in dirs.iter().filter(|dir| self.shared.cluster.made_up_path(**dir).is_none()) {
+            for dir in dirs.iter().filter(|dir| self.shared.cluster.synthetic_path(**dir).is_none())
+            {
                 // Not from the cache: the removal may still be waiting for this client's lease.
                 let cluster = &self.shared.cluster;
                 let found =
@@ -82,14 +83,14 @@ impl FileSystem {
         result
     }
 
-    /// Whether ESTALE for an inode means that it was removed. `false`: it is from before an
-    /// `ebb down`, or the token has lost the volume, so its files may well exist.
+    /// Whether ESTALE for an inode means that it was removed. `false`: the inode number is from
+    /// before an `ebb down`, or the token has lost the volume, so the file may still exist.
     /// [`VolumeId::NONE`] stands for an unknown volume. Takes up to two requests.
     #[async_recursion::async_recursion]
     pub async fn is_in_reach(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
-        // The cached map and rights may be from before.
+        // The leader is asked, because the cached map and rights may be out of date.
         let ask = |query| self.shared.cluster.query_as(SessionId(0), query);
-        if self.shared.cluster.above.is_some()
+        if self.shared.cluster.synthetic.is_some()
             && volume != VolumeId::NONE
             && let QueryReply::Rights(rights) = ask(Query::Rights(None)).await?
             && rights.right_in(volume).is_none()
@@ -164,7 +165,7 @@ impl FileSystem {
         let Some(name) = parts.pop() else {
             return Err(ClientError::Path("the root has no parent".into()));
         };
-        let known = |dir| self.shared.cluster.known(&Query::GetAttr(dir));
+        let known = |dir| self.shared.cluster.cached_reply(&Query::GetAttr(dir));
         if let Some(Ok(QueryReply::Attr(parent))) = self.cached_inode(&parts).and_then(known)
             && parent.kind == FileKind::Directory
         {
@@ -180,7 +181,7 @@ impl FileSystem {
     /// The inode at a path, if the cache has all names on the way.
     fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
         let cluster = &self.shared.cluster;
-        let top = cluster.above.as_ref().and_then(|above| above.top_on(path));
+        let top = cluster.synthetic.as_ref().and_then(|synthetic| synthetic.volume_root_on(path));
         let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
         cluster.leased.inode_at(from, &path[depth..])
     }
@@ -190,8 +191,8 @@ impl FileSystem {
     pub async fn open_path(&self, path: &[u8]) -> Result<OpenedFile> {
         if self.cached_inode(&components(path)?).is_none() {
             let (dir, name) = self.resolve_parent(path).await?;
-            let borrowed = Box::pin(self.borrow_name(dir.inode, &name)).await;
-            if let Some(file) = self.in_dirs(&[dir.inode], borrowed).await? {
+            let leased_open = Box::pin(self.open_name_under_lease(dir.inode, &name)).await;
+            if let Some(file) = self.in_dirs(&[dir.inode], leased_open).await? {
                 return Ok(file);
             }
         }
@@ -221,13 +222,14 @@ impl FileSystem {
             return Ok(bytes);
         }
         match self.read_opened(self.open_path(path).await?).await {
-            // The file was replaced outside, or lost with its node. The path says which.
+            // Another tool has replaced the file, or it was lost with its node. A second open by
+            // path finds the new file, or fails.
             Err(ClientError::Stale) => self.read_opened(self.open_path(path).await?).await,
             result => result,
         }
     }
 
-    /// The same for an inode.
+    /// Like [`Self::read_file`], by inode.
     pub async fn read_inode(&self, attr: &Attr) -> Result<Bytes> {
         self.read_opened(self.open_inode(attr).await?).await
     }
@@ -276,7 +278,7 @@ impl FileSystem {
             take(&piece);
             at += piece.len() as u64;
             if at < end {
-                // If readahead is faster than `take`, no read waits.
+                // Yields, because no read waits if readahead is faster than `take`.
                 tokio::task::yield_now().await;
             }
         }
@@ -324,11 +326,11 @@ impl FileSystem {
         }
         // The deepest entries first, without recursion, and a directory when it is empty.
         let mut stack = vec![(parent, name.to_vec(), attr.inode)];
-        while let Some((above, name, dir)) = stack.last().cloned() {
+        while let Some((parent, name, dir)) = stack.last().cloned() {
             let listed = self.in_dirs(&[dir], self.read_names(dir, b"", 256).await).await;
             let (page, _) = unless_removed(listed)?.unwrap_or_default();
             if page.is_empty() {
-                let removed = self.in_dirs(&[above], self.rmdir(above, &name).await).await;
+                let removed = self.in_dirs(&[parent], self.rmdir(parent, &name).await).await;
                 if unless_removed(removed)?.is_none() && !self.is_in_reach(dir, attr.volume).await?
                 {
                     return Err(FsError::Stale.into());
@@ -417,17 +419,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_cut_into_names() {
-        let cut = |p: &str| {
+    fn paths_are_split_into_names() {
+        let split = |p: &str| {
             components(p.as_bytes())
                 .expect("valid")
                 .into_iter()
                 .map(|c| String::from_utf8(c).expect("text"))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(cut("/a//b/./c/"), ["a", "b", "c"]);
-        assert_eq!(cut("a/../../b"), ["b"]);
-        assert!(cut("/").is_empty());
+        assert_eq!(split("/a//b/./c/"), ["a", "b", "c"]);
+        assert_eq!(split("a/../../b"), ["b"]);
+        assert!(split("/").is_empty());
         assert!(components(b"a\0b").is_err());
         assert!(components(&[b'x'; 256]).is_err());
     }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 /// Limit for every wait in these tests.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const BUCKET: &str = "tide";
 
 /// See the head of this file.
@@ -58,7 +58,7 @@ impl Node {
 
     async fn stop(self) -> ebb_dataplane::NodeConfig {
         let _ = self.stop.send(true);
-        let _ = tokio::time::timeout(PATIENCE, self.task).await;
+        let _ = tokio::time::timeout(TIMEOUT, self.task).await;
         self.config
     }
 }
@@ -70,9 +70,14 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl F
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+        assert!(began.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// The options of a put with the mode 644.
+pub fn new_file(owner: ebb_client::Owner, replace: ebb_client::Replace) -> ebb_client::NewFile {
+    ebb_client::NewFile { mode: 0o644, owner, replace }
 }
 
 /// The settings of a client that queues its changes.
@@ -88,12 +93,12 @@ impl TestCluster {
 
     /// The same, with another size of the nodes.
     pub async fn start_with(nodes: usize, capacity_bytes: u64) -> Self {
-        Self::start_as(nodes, capacity_bytes, None, (1, 60_000, false)).await
+        Self::start_as(nodes, capacity_bytes, None, 1, 60_000, false).await
     }
 
-    /// One data node, any number of metadata shards, and a frequent census.
+    /// One data node, any number of metadata shards, and a frequent usage scan.
     pub async fn start_with_shards(shards: u8) -> Self {
-        Self::start_as(1, 512 << 20, None, (shards, 500, false)).await
+        Self::start_as(1, 512 << 20, None, shards, 500, false).await
     }
 
     /// The same, with a proxy before each node that can drop replies.
@@ -102,20 +107,22 @@ impl TestCluster {
         // same ports on the second.
         let [a, b, ..] = std::process::id().to_le_bytes();
         let address = |last: u8| format!("127.{}.{b}.{last}", a | 1);
-        Self::start_as(nodes, 512 << 20, Some((address(1), address(2))), (1, 60_000, false)).await
+        Self::start_as(nodes, 512 << 20, Some((address(1), address(2))), 1, 60_000, false).await
     }
 
     /// One data node. The metadata server advertises a dead address, so that a client behind a
     /// relay finds no way around it.
     pub async fn start_hidden() -> Self {
-        Self::start_as(1, 512 << 20, None, (1, 500, true)).await
+        Self::start_as(1, 512 << 20, None, 1, 500, true).await
     }
 
     async fn start_as(
         nodes: usize,
         capacity_bytes: u64,
         proxied: Option<(String, String)>,
-        (shards, census_ms, is_hidden): (u8, u64, bool),
+        shards: u8,
+        census_ms: u64,
+        is_hidden: bool,
     ) -> Self {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
@@ -217,14 +224,14 @@ impl TestCluster {
         .await;
         for node in &map.nodes {
             let call = AdminCall::SetNodeState { node: node.id, state: NodeState::Active };
-            admin.admin(call, PATIENCE).await.expect("a node becomes active");
+            admin.admin(call, TIMEOUT).await.expect("a node becomes active");
         }
         if nodes > 0 {
             for pg in 0..map.pgs.len() as u16 {
                 let node = map.nodes[usize::from(pg) % nodes].id;
                 let to = vec![CoreRef { node, core: CoreId(0) }];
                 let call = AdminCall::MovePg { pg: PgId(pg), to };
-                admin.admin(call, PATIENCE).await.expect("a group gets its holder");
+                admin.admin(call, TIMEOUT).await.expect("a group gets its holder");
             }
             until("the groups are placed", || async {
                 let map = admin.refresh_map().await.ok()?;
@@ -240,7 +247,7 @@ impl TestCluster {
         let admin = self.connect("mover").await;
         let to: Vec<CoreRef> = to.into_iter().collect();
         let call = AdminCall::MovePg { pg, to: to.clone() };
-        admin.admin(call, PATIENCE).await.expect("a group moves");
+        admin.admin(call, TIMEOUT).await.expect("a group moves");
         until("the group is there", || async {
             let map = admin.refresh_map().await.ok()?;
             let entry = &map.pgs[usize::from(pg.0)];
@@ -326,7 +333,7 @@ impl TestCluster {
     /// The cluster's status.
     pub async fn status(&self) -> ClusterStatus {
         let admin = Request::Admin(AdminCall::Status);
-        match self.meta_client().call(&admin, PATIENCE).await.expect("an answer") {
+        match self.meta_client().call(&admin, TIMEOUT).await.expect("an answer") {
             Response::Admin(Ok(AdminReply::Status(status))) => *status,
             other => panic!("{other:?}"),
         }
@@ -335,15 +342,15 @@ impl TestCluster {
     /// Ends a session without its client's knowledge.
     pub async fn end_session(&self, session: SessionId) {
         let close = Request::Session(SessionCall::Close(session));
-        let ended = self.meta_client().call(&close, PATIENCE).await.expect("an answer");
+        let ended = self.meta_client().call(&close, TIMEOUT).await.expect("an answer");
         assert!(matches!(ended, Response::Session(Ok(_))), "{ended:?}");
     }
 
     /// Does the controller's work after a node was cut off: groups that don't wait for the node get
-    /// `to`.
-    pub async fn stand_in(&self, lost: NodeId, to: NodeId) -> ClusterStatus {
+    /// `to` as their replacement.
+    pub async fn replace_node(&self, lost: NodeId, to: NodeId) -> ClusterStatus {
         let admin = self.connect("controller").await;
-        let status = until("the groups have a stand-in", || async {
+        let status = until("the groups have a replacement", || async {
             let s = self.status().await;
             let cut = s.cut_off.iter().find(|c| c.node == lost)?;
             let free = |pg: &PgId| !cut.waiting.contains(pg);
@@ -354,7 +361,7 @@ impl TestCluster {
             for pg in left {
                 let call =
                     AdminCall::MovePg { pg, to: vec![CoreRef { node: to, core: CoreId(0) }] };
-                admin.admin(call, PATIENCE).await.expect("begun");
+                admin.admin(call, TIMEOUT).await.expect("begun");
             }
             None
         })
@@ -374,7 +381,7 @@ impl TestCluster {
             node.stop().await;
         }
         let _ = self.stop.send(true);
-        let _ = tokio::time::timeout(PATIENCE, self.meta).await;
+        let _ = tokio::time::timeout(TIMEOUT, self.meta).await;
         self.s3.shutdown().await;
     }
 }

@@ -20,12 +20,12 @@ use tokio::sync::watch;
 /// The state of all proxies of a cluster.
 #[derive(Clone)]
 pub struct Rules {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ProxyState>>,
     changed: watch::Sender<u64>,
 }
 
 #[derive(Default)]
-struct State {
+struct ProxyState {
     /// The reply to this session's next write is to be dropped.
     lose: Option<SessionId>,
     /// This session's writes are held.
@@ -39,14 +39,14 @@ impl Default for Rules {
 }
 
 impl Rules {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ProxyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    fn set(&self, f: impl FnOnce(&mut State)) {
+    fn set(&self, f: impl FnOnce(&mut ProxyState)) {
         f(&mut self.state());
         self.changed.send_modify(|n| *n += 1);
     }
-    async fn until(&self, f: impl Fn(&State) -> bool) {
+    async fn until(&self, f: impl Fn(&ProxyState) -> bool) {
         let mut changed = self.changed.subscribe();
         loop {
             changed.mark_unchanged();
@@ -63,7 +63,7 @@ impl Rules {
     /// Waits until the reply was dropped.
     pub async fn lost(&self, session: SessionId) {
         let dropped = self.until(|s| s.held.contains(&session));
-        tokio::time::timeout(super::PATIENCE, dropped).await.expect("a reply is dropped");
+        tokio::time::timeout(super::TIMEOUT, dropped).await.expect("a reply is dropped");
     }
     /// Lets the session's writes pass again.
     pub fn release(&self, session: SessionId) {

@@ -1,8 +1,8 @@
-//! Messages with descriptors, over a Unix socket: between a keeper and its server, from
-//! `ebb mount --upgrade`, and to systemd. Later versions must still understand these messages,
-//! because an upgrade leaves the keeper as it is.
+//! Messages with descriptors, over a Unix socket: between a supervisor and its server, from `ebb
+//! mount --upgrade`, and to systemd. Later versions must still understand these messages, because
+//! an upgrade doesn't replace the supervisor.
 
-use crate::mountinfo::Place;
+use crate::mountinfo::MountPlace;
 use rustix::net::{
     self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
@@ -17,13 +17,13 @@ use std::time::Duration;
 /// Limit of a message.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// Who gave the keeper its descriptors.
+/// Where the supervisor's descriptors come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
     /// A server, which has mounted the file system.
     #[default]
     Server,
-    /// The same, and systemd has copies.
+    /// A server, and systemd has copies.
     Systemd,
     /// The caller, which mounts and unmounts. It may also keep the journal.
     Caller { has_journal: bool },
@@ -34,12 +34,12 @@ pub(crate) enum Message {
     /// A server asks for the mount. It can read journals of this format.
     Take { format: String },
     /// The reply, with the device and the journal if they exist.
-    Taken { origin: Origin, memo: Option<String>, place: Option<Place> },
-    /// The device and the journal, and a text for the successors.
-    Keep { format: String, place: Place, memo: String },
+    Taken { origin: Origin, memo: Option<String>, place: Option<MountPlace> },
+    /// A server hands the device and the journal to the supervisor, with a text for later servers.
+    Keep { format: String, place: MountPlace, memo: String },
     /// The server has answered the requests that it found. Also the reply to an upgrade.
     Serving,
-    /// The server ends, and needs no successor.
+    /// The server exits on purpose, and must not be replaced.
     Ending,
     /// Why an upgrade has failed.
     Failed(String),
@@ -47,7 +47,7 @@ pub(crate) enum Message {
     Upgrade,
 }
 
-/// One end of a socket that keeps the borders of messages.
+/// One end of a socket that preserves message boundaries (`SOCK_SEQPACKET`).
 #[derive(Debug)]
 pub struct Link(pub(crate) OwnedFd);
 
@@ -117,8 +117,8 @@ impl Link {
     }
 
     /// From now on [`Self::receive`] gives up after this time.
-    pub fn set_patience(&self, patience: Option<Duration>) -> io::Result<()> {
-        Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, patience)?)
+    pub fn set_patience(&self, timeout: Option<Duration>) -> io::Result<()> {
+        Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, timeout)?)
     }
 
     /// The user at the other end.
@@ -158,8 +158,8 @@ pub(crate) fn receive(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedF
     Ok((bytes, descriptors.flatten().collect()))
 }
 
-/// Takes a descriptor that this process was started with. It goes through a socket, because only
-/// `unsafe` code can own a bare number.
+/// Takes ownership of a descriptor that this process was started with. The descriptor is passed
+/// through a socket, because only `unsafe` code can own a bare number.
 pub(crate) fn take_descriptor(number: RawFd) -> io::Result<OwnedFd> {
     use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
     // Otherwise one of the sockets could get this number.

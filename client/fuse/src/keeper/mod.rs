@@ -1,18 +1,27 @@
-//! The keeper: a small process that holds a mount's device and journal open, and starts a new
+//! The supervisor: a small process that holds a mount's device and journal open, and starts a new
 //! server when the old one has died (docs/adr/0019-keeper.md).
 //!
-//! The kernel ends a mount only when the last descriptor of its device is closed. The keeper reads
-//! no request, has one thread, and never uses the mount. Both processes run the same command line;
-//! a variable tells them their roles. If only the keeper dies, the server starts a new one.
+//! The kernel ends a mount only when the last descriptor of its device is closed. The supervisor
+//! reads no request, has one thread, and never uses the mount. Both processes run the same command
+//! line; an environment variable tells them their roles. If only the supervisor dies, the server
+//! starts a new one.
+//!
+//! When a server dies:
+//!
+//! 1. This file sees the server's link (`link.rs`) close, and starts the next server.
+//! 2. That server (`server.rs`) sends [`Message::Take`], and gets the device and the journal.
+//! 3. It locks the journal, has the kernel resend the unanswered requests, and takes the session
+//!    over.
+//! 4. When it has answered those requests, it sends [`Message::Serving`].
 
 mod link;
 mod server;
 
 pub use link::Link;
 pub(crate) use link::receive;
-pub use server::{Handed, ToKeeper, UNSEEN_IS_DEAD};
+pub use server::{Handover, ToKeeper, UNSEEN_IS_DEAD};
 
-use crate::mountinfo::{self, Place};
+use crate::mountinfo::{self, MountPlace};
 use link::{Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
@@ -30,19 +39,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// The variable with a process's role.
+/// The environment variable with a process's role.
 const ROLE: &str = "EBB_MOUNT_ROLE";
-/// The allocator's switch for them.
+/// The environment variable that lets the allocator use huge pages.
 const HUGE_PAGES: &str = "MIMALLOC_ALLOW_THP";
-/// The role of a keeper that a server has started.
-const LATER_KEEPER: &str = "keeper-of-parent";
-/// The keeper gives up when so many servers in a row have died before they served, and for so long.
+/// The role of a supervisor that a server has started, after the first one died.
+const RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
+/// The supervisor gives up when at least so many servers in a row have died before they served,
+/// over at least [`FAILING_MAX`].
 const FAILURES_MAX: u32 = 5;
 const FAILING_MAX: Duration = Duration::from_secs(10);
-/// Interval at which the keeper looks for a dead server whose link is still open, in ms.
-const LOOK_MS: u8 = 100;
+/// Interval at which the supervisor checks for a dead server whose link is still open, in ms.
+const POLL_INTERVAL_MS: u8 = 100;
 /// How long a new program may take until it asks for the mount.
-const UPGRADE_PATIENCE: Duration = Duration::from_secs(15);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The names of the device and the journal in systemd's store.
 const STORED: [&str; 2] = ["fuse", "journal"];
 /// The number of the device /dev/fuse.
@@ -51,13 +61,14 @@ const FUSE: u64 = makedev(10, 229);
 /// What a process of `ebb mount --foreground` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The user has started it. It checks its arguments, and calls [`become_keeper`].
+    /// The process that the user has started. It checks its arguments, and calls [`become_keeper`].
     First,
-    /// It calls [`keep`], before all else: each page of the program that it runs is its memory.
+    /// The supervisor. It calls [`keep`] before anything else, because each page of code that it
+    /// runs adds to its memory.
     Keeper,
-    /// It serves the mount ([`ToKeeper`]).
+    /// The server of the mount ([`ToKeeper`]).
     Server,
-    /// The same, but an older server is still running. It should first check that it can serve.
+    /// A server that is to replace a running one. It should first check that it can serve.
     Upgrade,
 }
 
@@ -67,7 +78,7 @@ impl Role {
         match std::env::var(ROLE).as_deref() {
             Ok("server") => Self::Server,
             Ok("upgrade") => Self::Upgrade,
-            Ok(role) if role.starts_with("keeper") => Self::Keeper,
+            Ok(role) if role.starts_with("supervisor") => Self::Keeper,
             _ => Self::First,
         }
     }
@@ -77,32 +88,32 @@ impl Role {
 fn command(program: &str, role: &str) -> Command {
     let (mut command, mut args) = (Command::new(program), std::env::args_os());
     command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE, role);
-    // With huge pages, the heap of a keeper would have 6 MiB.
-    match role.starts_with("keeper") {
+    // With huge pages, a supervisor's heap would take 6 MiB.
+    match role.starts_with("supervisor") {
         true => command.env(HUGE_PAGES, "0"),
         false => command.env_remove(HUGE_PAGES),
     };
     command
 }
 
-/// Starts a program with a link. An open file is still the same program after a package has
-/// replaced it.
+/// Starts a program, with a link as its standard input. The program is an open file, so that it
+/// stays the same after a package upgrade has replaced its path.
 fn start(program: &File, role: &str) -> io::Result<(Child, Link)> {
     let (own, other) = Link::pair()?;
     let program = format!("/proc/self/fd/{}", program.as_raw_fd());
     Ok((command(&program, role).stdin(other.0).spawn()?, own))
 }
 
-/// Runs this program again in this process, as [`Role::Keeper`]. Returns only if that fails.
-/// `passed`: the descriptors of a mounted /dev/fuse and of a file for the journal, or only the
-/// first, or none.
+/// Runs this program again in this process, as the supervisor. Returns only if that fails. `passed`
+/// has up to two descriptors: a mounted /dev/fuse, and a file for the journal.
 pub fn become_keeper(passed: &[RawFd]) -> io::Error {
-    let role = passed.iter().fold("keeper".to_owned(), |role, number| format!("{role} {number}"));
+    let role =
+        passed.iter().fold("supervisor".to_owned(), |role, number| format!("{role} {number}"));
     command("/proc/self/exe", &role).exec()
 }
 
 /// Whether a process runs no code any more. One of its threads may still wait in the kernel, for a
-/// request that only a successor can answer. Then its descriptors stay open.
+/// request that only the next server can answer. Then its descriptors stay open.
 fn has_died(pid: Pid) -> bool {
     let state = |dir: &Path| {
         let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
@@ -113,19 +124,20 @@ fn has_died(pid: Pid) -> bool {
     "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
 }
 
-/// Whether this process sees a dead server that still has a thread, and no keeper.
+/// Whether this process sees a dead server that still has a thread, and has no supervisor.
 pub(crate) fn has_dead_orphan() -> bool {
     let field = |pid: &str, name: &str| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
     };
-    let is_one = |pid: &str| {
+    let is_dead_orphan = |pid: &str| {
         let is_server = field(pid, "Name:")? == "ebb" && field(pid, "Threads:")? != "1";
-        let is_kept = field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-keeper");
-        Some(is_server && !is_kept && has_died(Pid::from_raw(pid.parse().ok()?)))
+        let is_supervised =
+            field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-keeper");
+        Some(is_server && !is_supervised && has_died(Pid::from_raw(pid.parse().ok()?)))
     };
     let mut all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.any(|entry| is_one(&entry.file_name().to_string_lossy()) == Some(true))
+    all.any(|entry| is_dead_orphan(&entry.file_name().to_string_lossy()) == Some(true))
 }
 
 /// Whether the device belongs to a mount.
@@ -134,12 +146,13 @@ pub fn is_connected(device: &OwnedFd) -> bool {
     poll(&mut asked, PollTimeout::ZERO) == Ok(0)
 }
 
-/// How the name of a keeper's socket begins. Each user can take any name, so its end is random.
+/// The prefix of the name of a supervisor's socket. The rest is random, because any user could take
+/// a predictable name first.
 fn socket_prefix(device: &str) -> String {
     format!("ebb-keeper-{device}-")
 }
 
-/// A link to the keeper of the mount at an absolute path, if it is in this network namespace.
+/// A link to the supervisor of the mount at an absolute path, if it is in this network namespace.
 pub(crate) fn find(path: &Path) -> Option<Link> {
     let (mounted, sockets) = (mountinfo::at(path)?, std::fs::read("/proc/net/unix").ok()?);
     let (prefix, sockets) = (socket_prefix(&mounted.device), String::from_utf8_lossy(&sockets));
@@ -155,7 +168,7 @@ pub(crate) fn find(path: &Path) -> Option<Link> {
 
 struct Server {
     pid: Pid,
-    /// `None`: it has started this keeper.
+    /// `None` if the server is this supervisor's parent.
     child: Option<Child>,
     link: Link,
     is_serving: bool,
@@ -173,35 +186,36 @@ impl Server {
     }
 }
 
-struct Keeper {
+struct Supervisor {
     program: File,
     server: Server,
     origin: Origin,
     /// The device, and then the journal.
-    kept: Vec<OwnedFd>,
-    /// From the last [`Message::Keep`].
+    fds: Vec<OwnedFd>,
+    /// The journal's format. This field, `memo` and `place` are from the last [`Message::Keep`].
     format: String,
     memo: Option<String>,
-    place: Option<Place>,
+    place: Option<MountPlace>,
+    /// The socket on which `ebb mount --upgrade` connects.
     upgrades: Option<Link>,
     /// During an upgrade: its caller, and the program to go back to.
     upgrading: Option<(Link, File)>,
     /// Dead servers with a thread in the kernel.
     dying: Vec<Child>,
-    /// Servers in a row that have not served, and when the first one died.
+    /// How many servers in a row have died before they served, and when the first one died.
     failures: Option<(u32, Instant)>,
     has_served: bool,
     is_stopping: bool,
 }
 
-/// Runs the keeper until the mount ends, and returns the last server's exit code.
+/// Runs the supervisor until the mount ends, and returns the last server's exit code.
 ///
 /// # Errors
 /// A passed descriptor is wrong, or no server stays alive.
 pub fn keep() -> io::Result<u8> {
     let role = std::env::var(ROLE).unwrap_or_default();
     let passed: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
-    let (origin, kept) = descriptors(&passed)?;
+    let (origin, fds) = descriptors(&passed)?;
     let _ = nix::sys::prctl::set_name(c"ebb-keeper");
     let (mut signals, signalled) = UnixStream::pair()?;
     for signal in [libc::SIGTERM, libc::SIGINT] {
@@ -209,14 +223,14 @@ pub fn keep() -> io::Result<u8> {
     }
     let program = File::open("/proc/self/exe")?;
     let server = match role.as_str() {
-        LATER_KEEPER => Server::of(getppid(), None, Link::standard_input()?),
+        RESTARTED_SUPERVISOR => Server::of(getppid(), None, Link::standard_input()?),
         _ => Server::start(&program, "server")?,
     };
-    let mut keeper = Keeper {
+    let mut supervisor = Supervisor {
         program,
         server,
         origin,
-        kept,
+        fds,
         format: String::new(),
         memo: None,
         place: None,
@@ -227,12 +241,12 @@ pub fn keep() -> io::Result<u8> {
         has_served: false,
         is_stopping: false,
     };
-    let ended = keeper.run(&mut signals);
-    if ended.is_err() && (!keeper.dying.is_empty() || matches!(origin, Origin::Caller { .. })) {
-        // Another process has the device, too.
-        keeper.place.iter().for_each(crate::mount::abort);
+    let ended = supervisor.run(&mut signals);
+    if ended.is_err() && (!supervisor.dying.is_empty() || matches!(origin, Origin::Caller { .. })) {
+        // Another process has the device open, too, so this exit alone would not end the mount.
+        supervisor.place.iter().for_each(crate::mount::abort);
     }
-    // With systemd's copy of the device, calls would hang.
+    // systemd must drop its copy of the device, or calls on the mount would hang.
     STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
     ended
 }
@@ -246,19 +260,19 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
         {
             return Err(wrong(closed, "this descriptor is not open"));
         }
-        let kept: Vec<_> = passed.iter().map(|n| take_descriptor(*n)).collect::<io::Result<_>>()?;
-        let kind = |at: usize| File::from(kept[at].try_clone()?).metadata();
+        let fds: Vec<_> = passed.iter().map(|n| take_descriptor(*n)).collect::<io::Result<_>>()?;
+        let kind = |at: usize| File::from(fds[at].try_clone()?).metadata();
         return match journal.first() {
             _ if !kind(0)?.file_type().is_char_device() || kind(0)?.rdev() != FUSE => {
                 Err(wrong(device, "this is no descriptor of /dev/fuse"))
             }
-            _ if !is_connected(&kept[0]) => {
+            _ if !is_connected(&fds[0]) => {
                 Err(wrong(device, "this descriptor is not mounted: call mount(2) with it first"))
             }
             Some(journal) if !kind(1)?.is_file() => {
                 Err(wrong(journal, "a journal must be a file, such as one of memfd_create(2)"))
             }
-            journal => Ok((Origin::Caller { has_journal: journal.is_some() }, kept)),
+            journal => Ok((Origin::Caller { has_journal: journal.is_some() }, fds)),
         };
     }
     let variable = |name| std::env::var(name).unwrap_or_default();
@@ -270,15 +284,15 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
     let number =
         |wanted: &&str| names.split(':').zip(3..).find(|(name, _)| is_ours && name == wanted);
     let stored = STORED.iter().map_while(number).map(|(_, number)| take_descriptor(number));
-    let mut kept: Vec<_> = stored.collect::<io::Result<_>>()?;
-    if !kept.first().is_some_and(is_connected) {
+    let mut fds: Vec<_> = stored.collect::<io::Result<_>>()?;
+    if !fds.first().is_some_and(is_connected) {
         STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
-        kept.clear();
+        fds.clear();
     }
-    Ok((Origin::Systemd, kept))
+    Ok((Origin::Systemd, fds))
 }
 
-impl Keeper {
+impl Supervisor {
     fn run(&mut self, signals: &mut UnixStream) -> io::Result<u8> {
         loop {
             let sockets = [
@@ -288,7 +302,7 @@ impl Keeper {
             ];
             let mut asked: Vec<_> =
                 sockets.into_iter().flatten().map(|s| PollFd::new(s, PollFlags::POLLIN)).collect();
-            let _ = poll(&mut asked, LOOK_MS);
+            let _ = poll(&mut asked, POLL_INTERVAL_MS);
             let ready = |at: usize| asked.get(at).and_then(|fd| fd.any()) == Some(true);
             let (is_signalled, has_message, has_caller) = (ready(0), ready(1), ready(2));
             if is_signalled {
@@ -303,7 +317,7 @@ impl Keeper {
                     if has_caller && self.upgrading.is_none() {
                         self.accept_upgrade();
                     } else if has_caller {
-                        std::thread::sleep(Duration::from_millis(LOOK_MS.into()));
+                        std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS.into()));
                     }
                 }
                 _ => {
@@ -323,20 +337,20 @@ impl Keeper {
     fn take(&mut self, message: Message, descriptors: Vec<OwnedFd>) {
         match message {
             Message::Take { .. } => {
-                let kept: Vec<BorrowedFd<'_>> = self.kept.iter().map(AsFd::as_fd).collect();
+                let fds: Vec<BorrowedFd<'_>> = self.fds.iter().map(AsFd::as_fd).collect();
                 // If the server has died, its link says so next.
-                let _ = self.server.link.send(&self.taken(), &kept);
+                let _ = self.server.link.send(&self.taken(), &fds);
                 if self.is_stopping {
                     let _ = kill(self.server.pid, Signal::SIGTERM);
                 }
             }
             Message::Keep { format, place, memo } => {
                 if self.origin == Origin::Systemd {
-                    for (name, new) in STORED.iter().zip(&descriptors).skip(self.kept.len()) {
+                    for (name, new) in STORED.iter().zip(&descriptors).skip(self.fds.len()) {
                         notify(&format!("FDSTORE=1\nFDNAME={name}"), &[new.as_fd()]);
                     }
                 }
-                (self.kept, self.format, self.memo) = (descriptors, format, Some(memo));
+                (self.fds, self.format, self.memo) = (descriptors, format, Some(memo));
                 if self.upgrades.is_none() {
                     let listening = listen(&place.device);
                     let warn = |e: &_| tracing::warn!(error = %e, "`ebb mount --upgrade` will not find this mount");
@@ -356,7 +370,7 @@ impl Keeper {
         }
     }
 
-    /// Starts a successor of the dead server. Returns its exit code if it needs none.
+    /// Replaces the dead server. If no new server is needed, returns the exit code instead.
     fn replace_server(&mut self, has_closed: bool) -> io::Result<Option<u8>> {
         let status = match self.server.child.take() {
             Some(mut child) if has_closed => Some(child.wait()?),
@@ -367,9 +381,9 @@ impl Keeper {
         };
         let code = status.and_then(|status| status.code()).map(|code| code as u8);
         let how = status.map_or("ended".to_owned(), |status| status.to_string());
-        // Such a server has printed its own error.
+        // A first server that exits with a code has printed its own error.
         let has_refused = !self.has_served && code.is_some();
-        if self.server.is_ending || has_refused || !self.kept.first().is_some_and(is_connected) {
+        if self.server.is_ending || has_refused || !self.fds.first().is_some_and(is_connected) {
             return Ok(Some(code.unwrap_or((!self.server.is_ending).into())));
         }
         if let Some((caller, program)) = self.upgrading.take() {
@@ -385,7 +399,7 @@ impl Keeper {
             if *count >= FAILURES_MAX && since.elapsed() >= FAILING_MAX {
                 return Err(io::Error::other(format!(
                     "giving up: {count} servers in a row have died before they served (the last one: {how}). \
-                     Calls get ENOTCONN, and unsynced writes are lost. Mend the cause, and run `ebb mount` again"
+                     Calls get ENOTCONN, and unsynced writes are lost. Fix the cause, and run `ebb mount` again"
                 )));
             }
             std::thread::sleep(Duration::from_millis(20) * count.saturating_sub(2).min(25));
@@ -393,7 +407,7 @@ impl Keeper {
         tracing::error!(
             pid = self.server.pid.as_raw(),
             how,
-            "the mount's server has died: a successor takes over"
+            "the mount's server has died: the next server takes over"
         );
         self.server = Server::start(&self.program, "server")?;
         Ok(None)
@@ -424,7 +438,7 @@ impl Keeper {
         };
         let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
         let mut new = Server::start(&program, "upgrade")?;
-        new.link.set_patience(Some(UPGRADE_PATIENCE))?;
+        new.link.set_patience(Some(UPGRADE_TIMEOUT))?;
         let _ = new.link.send(&self.taken(), &[]);
         let refusal = match new.link.receive() {
             Some((Message::Take { format }, _)) if format == self.format => None,
@@ -442,7 +456,7 @@ impl Keeper {
             self.dying.extend(new.child.take());
             return Err(io::Error::other(why));
         }
-        // An upgrade is a crash, so there is only one way to hand over.
+        // An upgrade kills the old server like a crash, so that there is only one way to hand over.
         let old = std::mem::replace(&mut self.server, new);
         let _ = kill(old.pid, Signal::SIGKILL);
         while !has_died(old.pid) {
@@ -459,7 +473,7 @@ fn listen(device: &str) -> io::Result<Link> {
     Link::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
 }
 
-/// Has this program serve the mount at `path` from now on. Returns when it does.
+/// Makes this program the server of the mount at `path`. Returns when it serves.
 ///
 /// # Errors
 /// There is no such mount, or this program can't serve it. Then the old one goes on.
@@ -472,23 +486,23 @@ pub fn upgrade(path: &Path) -> io::Result<()> {
     }
     let program = File::open("/proc/self/exe")?;
     let device = program.metadata()?.dev();
-    if Place::of(&path).device == format!("{}:{}", major(device), minor(device)) {
-        // Its successor could never start.
+    if MountPlace::of(&path).device == format!("{}:{}", major(device), minor(device)) {
+        // The next server could never start, because its program would be on the mount.
         return Err(io::Error::other(
             "this program is on the mount: copy it to a local disk first",
         ));
     }
-    let keeper = find(&path).ok_or_else(|| {
+    let supervisor = find(&path).ok_or_else(|| {
         io::Error::other(
-            "its keeper is dead, or in another network namespace: unmount, and mount again",
+            "its supervisor is dead, or in another network namespace: unmount, and mount again",
         )
     })?;
-    // A keeper that refuses this user doesn't read the request.
-    let _ = keeper.send(&Message::Upgrade, &[program.as_fd()]);
-    keeper.set_patience(Some(ebb_client::Config::default().patience))?;
-    match keeper.receive().or_else(|| keeper.receive()) {
+    // A supervisor that refuses this user doesn't read the request, so the send may fail.
+    let _ = supervisor.send(&Message::Upgrade, &[program.as_fd()]);
+    supervisor.set_patience(Some(ebb_client::Config::default().patience))?;
+    match supervisor.receive().or_else(|| supervisor.receive()) {
         Some((Message::Serving, _)) => Ok(()),
         Some((Message::Failed(why), _)) => Err(io::Error::other(why)),
-        _ => Err(io::Error::other("its keeper has not answered: see the mount's log")),
+        _ => Err(io::Error::other("its supervisor has not answered: see the mount's log")),
     }
 }

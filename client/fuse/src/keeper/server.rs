@@ -1,13 +1,13 @@
-//! The server's side of a kept mount: takes the device and the journal, goes on with them, and
-//! replaces a keeper that has died.
+//! The server's side of a supervised mount. It takes the device and the journal, serves the mount
+//! with them, and replaces a supervisor that has died.
 
 use super::link::{Link, Message, Origin};
-use super::{LATER_KEEPER, has_died, start};
+use super::{RESTARTED_SUPERVISOR, has_died, start};
 use crate::kernel_cache::CACHED_MAX;
 use crate::mount::{MountConfig, MountError, attach, finish, prepare, sync, unmount_own};
-use crate::mountinfo::Place;
+use crate::mountinfo::MountPlace;
 use crate::notes::Notes;
-use crate::session::{Left, Session, answered};
+use crate::session::{InheritedState, Session, answered};
 use ebb_client::{ClientError, FileSystem, JOURNAL_FORMAT, Journal, Takeover};
 use ebb_dataplane_protocol::codec;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -18,32 +18,33 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a server waits before it replaces a dead keeper. A signal for both may be on its way.
-const KEEPER_PAUSE: Duration = Duration::from_millis(300);
+/// How long a server waits before it replaces a dead supervisor. The signal that killed the
+/// supervisor may be on its way to the server, too.
+const SUPERVISOR_PAUSE: Duration = Duration::from_millis(300);
 /// How long a server waits for the end of another one that has the same journal.
-const JOURNAL_PATIENCE: Duration = Duration::from_secs(5);
-/// A variable with which the caller of `ebb mount --fd` says: an earlier server in another PID
-/// namespace has got SIGKILL. The new server can't see that itself.
+const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// An environment variable with which the caller of `ebb mount --fd` says that it has killed an
+/// earlier server in another PID namespace. The new server can't see that process itself.
 pub const UNSEEN_IS_DEAD: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
 /// How long such a server may take to finish a write to the journal.
-const UNSEEN_PATIENCE: Duration = Duration::from_secs(1);
+const UNSEEN_GRACE: Duration = Duration::from_secs(1);
 
-/// A server's link to its keeper.
+/// A server's link to its supervisor.
 #[derive(Debug)]
 pub struct ToKeeper(Mutex<Arc<Link>>);
 
-/// What a keeper hands to a server.
+/// What a supervisor hands to a server.
 #[derive(Debug)]
-pub struct Handed {
+pub struct Handover {
     origin: Origin,
     device: Option<OwnedFd>,
     journal: Option<OwnedFd>,
-    place: Option<Place>,
+    place: Option<MountPlace>,
     /// The text that an earlier server has left.
     pub memo: Option<String>,
 }
 
-impl Handed {
+impl Handover {
     /// Whether the file system is mounted already. Then this process must not use the mount point:
     /// it would wait for itself.
     pub fn is_mounted(&self) -> bool {
@@ -56,7 +57,7 @@ impl ToKeeper {
     /// process: it only makes the journal fail.
     pub fn new() -> io::Result<Arc<Self>> {
         let _ = nix::sys::prctl::set_name(c"ebb");
-        // The keeper's allocator has turned them off, also for its children.
+        // The supervisor's allocator has turned huge pages off, also for its children.
         let _ = nix::sys::prctl::set_thp_disable(false);
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
         Ok(Arc::new(Self(Mutex::new(Arc::new(Link::standard_input()?)))))
@@ -66,18 +67,25 @@ impl ToKeeper {
         Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn handed(&self) -> io::Result<Handed> {
+    fn handover(&self) -> io::Result<Handover> {
         let Some((Message::Taken { origin, memo, place }, descriptors)) = self.link().receive()
         else {
-            return Err(io::Error::other("the mount's keeper has died"));
+            return Err(io::Error::other("the mount's supervisor has died"));
         };
         let mut descriptors = descriptors.into_iter();
-        Ok(Handed { origin, device: descriptors.next(), journal: descriptors.next(), place, memo })
+        Ok(Handover {
+            origin,
+            device: descriptors.next(),
+            journal: descriptors.next(),
+            place,
+            memo,
+        })
     }
 
-    /// For [`super::Role::Upgrade`], before all else: the text that the running server has left.
+    /// For [`super::Role::Upgrade`]: the text that the running server has left. This must be the
+    /// first call.
     pub fn memo(&self) -> io::Result<Option<String>> {
-        Ok(self.handed()?.memo)
+        Ok(self.handover()?.memo)
     }
 
     /// For [`super::Role::Upgrade`]: this program can't serve the mount.
@@ -86,12 +94,13 @@ impl ToKeeper {
     }
 
     /// Asks for the mount. When it returns, the earlier server is dead.
-    pub fn take(&self) -> io::Result<Handed> {
+    pub fn take(&self) -> io::Result<Handover> {
         self.link().send(&Message::Take { format: JOURNAL_FORMAT.to_owned() }, &[])?;
-        self.handed()
+        self.handover()
     }
 
-    /// Gives the descriptors to the keeper, and to each later one.
+    /// Gives the descriptors to the supervisor. Starts a thread that replaces a dead supervisor,
+    /// and gives them to the new one.
     fn hand_over(
         self: &Arc<Self>,
         origin: Origin,
@@ -99,7 +108,7 @@ impl ToKeeper {
         device: OwnedFd,
         journal: Arc<Journal>,
     ) -> io::Result<()> {
-        // If the keeper has died, its link says so next.
+        // If the supervisor has died, the next receive on its link shows that.
         let _ = self.link().send(&keep, &[device.as_fd(), journal.as_fd()]);
         let own = Arc::clone(self);
         let replace = move || -> io::Result<()> {
@@ -107,40 +116,41 @@ impl ToKeeper {
             loop {
                 while own.link().receive::<Message>().is_some() {}
                 if origin != Origin::Server {
-                    // The keeper's caller has the descriptors, and starts both again.
+                    // The supervisor's caller has the descriptors, and restarts both processes.
                     journal.freeze();
                     let _ = signal_hook::low_level::raise(libc::SIGKILL);
                 }
                 child.take().map(|mut child| child.wait());
-                std::thread::sleep(KEEPER_PAUSE);
-                tracing::error!("the mount's keeper has died: a new one starts");
-                let (keeper, link) = start(&File::open("/proc/self/exe")?, LATER_KEEPER)?;
-                // If this one is dead already, its link says so next.
+                std::thread::sleep(SUPERVISOR_PAUSE);
+                tracing::error!("the mount's supervisor has died: a new one starts");
+                let (supervisor, link) =
+                    start(&File::open("/proc/self/exe")?, RESTARTED_SUPERVISOR)?;
+                // If the new supervisor is dead already, the next receive shows that.
                 let _ = link.send(&keep, &[device.as_fd(), journal.as_fd()]);
                 let _ = link.send(&Message::Serving, &[]);
                 *own.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(link);
-                child = Some(keeper);
+                child = Some(supervisor);
             }
         };
         let watch = move || {
             if let Err(e) = replace() {
-                tracing::error!(error = %e, "cannot start a keeper: the mount ends with this process");
+                tracing::error!(error = %e, "cannot start a supervisor: the mount ends with this process");
             }
         };
         std::thread::Builder::new().name("ebb-watch".to_owned()).spawn(watch).map(drop)
     }
 
     /// Serves a mount as [`crate::mount`] does, and then closes the session. Mounts first, unless
-    /// that was done. `connect` calls [`FileSystem::take_over`]. Successors get `memo`.
+    /// that was done. `connect` calls [`FileSystem::take_over`]. Later servers get `memo`.
     pub async fn serve(
         self: &Arc<Self>,
-        handed: Handed,
+        handover: Handover,
         config: MountConfig,
         memo: String,
         connect: impl AsyncFnOnce(Takeover) -> Result<FileSystem, ClientError>,
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), MountError> {
-        let Handed { origin, device, journal, place, .. } = handed;
+        let Handover { origin, device, journal, place, .. } = handover;
         let path = config.mount_point.clone();
         let failed = |error| MountError::Serve { path: path.clone(), error };
         let file = journal.map_or_else(Journal::new_file, Ok).map_err(failed)?;
@@ -154,20 +164,20 @@ impl ToKeeper {
         };
         if !is_locked {
             let journal = Arc::clone(&journal);
-            std::thread::spawn(move || fcntl(&*journal, FcntlArg::F_SETLKW(&whole())));
+            std::thread::spawn(move || fcntl(&*journal, FcntlArg::F_SETLKW(&whole_file())));
         }
         let noted = inherited.take_notes().map_err(frozen)?.into_iter();
         let noted = noted.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
         let (notes, has_session) = (Notes(Some(Arc::clone(&journal))), inherited.has_session());
-        let left = Left { notes, noted: noted.collect(), has_session };
+        let state = InheritedState { notes, noted: noted.collect(), has_session };
         let mut takeover =
             Takeover { inherited, repeated: Vec::new(), cached_until: Instant::now() + CACHED_MAX };
         let begin = |device: OwnedFd| {
-            let place = place.unwrap_or_else(|| Place::of(&path));
+            let place = place.unwrap_or_else(|| MountPlace::of(&path));
             let keep =
                 Message::Keep { format: JOURNAL_FORMAT.to_owned(), place: place.clone(), memo };
             self.hand_over(origin, keep, device.try_clone()?, Arc::clone(&journal))?;
-            Session::begin(device, &config, left).map(|session| (session, place))
+            Session::begin(device, &config, state).map(|session| (session, place))
         };
         let is_ours = !matches!(origin, Origin::Caller { .. });
         let ending = |result| {
@@ -210,8 +220,8 @@ impl ToKeeper {
                 () = shutdown => {
                     fs.stop_queueing();
                     sync(&fs).await;
-                    // The caller may start a successor. Without the journal, that one gets a new
-                    // session.
+                    // The caller may start another server. If the caller doesn't keep the journal,
+                    // that server gets a new session, so this session is closed.
                     journal.freeze();
                     if origin == (Origin::Caller { has_journal: true }) {
                         return ending(Ok(()));
@@ -226,24 +236,25 @@ impl ToKeeper {
     }
 }
 
-fn whole() -> libc::flock {
+/// A write lock on a whole file.
+fn whole_file() -> libc::flock {
     libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
-/// Waits until no other process writes the journal. `false`: a dead one still has its lock.
+/// Waits until no other process writes the journal. `false`: a dead process still has the lock.
 fn lock(journal: &OwnedFd) -> io::Result<bool> {
     let began = Instant::now();
-    while fcntl(journal, FcntlArg::F_SETLK(&whole())).is_err() {
-        let mut other = whole();
+    while fcntl(journal, FcntlArg::F_SETLK(&whole_file())).is_err() {
+        let mut other = whole_file();
         fcntl(journal, FcntlArg::F_GETLK(&mut other))?;
         let is_dead = match other.l_pid {
-            0 => std::env::var_os(UNSEEN_IS_DEAD).is_some() && began.elapsed() >= UNSEEN_PATIENCE,
+            0 => std::env::var_os(UNSEEN_IS_DEAD).is_some() && began.elapsed() >= UNSEEN_GRACE,
             pid => has_died(Pid::from_raw(pid)),
         };
         if is_dead {
             return Ok(false);
         }
-        if began.elapsed() >= JOURNAL_PATIENCE {
+        if began.elapsed() >= JOURNAL_LOCK_TIMEOUT {
             return Err(io::Error::other(format!("process {} still serves it", other.l_pid)));
         }
         std::thread::sleep(Duration::from_millis(2));

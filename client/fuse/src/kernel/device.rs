@@ -11,7 +11,7 @@ const NOTIFY_INVAL_INODE: i32 = 2;
 const NOTIFY_STORE: i32 = 4;
 const NOTIFY_RESEND: i32 = 7;
 
-/// See the head of this file. Threads may share it.
+/// An open /dev/fuse. Threads may share it.
 #[derive(Debug)]
 pub(crate) struct Device(File);
 
@@ -20,8 +20,9 @@ impl Device {
         Self(device.into())
     }
 
-    /// Room for any request. It is not zeros, so it has all its pages: if the process is killed
-    /// while the kernel waits for a page, the request fails, and is not sent again.
+    /// A buffer for any request. It is filled with ones, so that all its pages are allocated. If
+    /// the process were killed while the kernel waits for a page, the request would fail, and not
+    /// be resent.
     pub(crate) fn buffer() -> Vec<u8> {
         vec![1; REQUEST_BYTES as usize + 4096]
     }
@@ -48,7 +49,7 @@ impl Device {
         }
     }
 
-    /// The device takes a message whole, or not at all.
+    /// Writes one message. The device takes it whole, or not at all.
     fn write(&self, unique: u64, code: i32, body: &[u8], data: &[u8]) -> io::Result<()> {
         let mut header = [0; 16];
         header[..4].copy_from_slice(&((16 + body.len() + data.len()) as u32).to_ne_bytes());
@@ -71,14 +72,14 @@ impl Device {
         written.is_ok()
     }
 
-    /// Makes the kernel send all requests again that were read and have no reply. `false`: it is
-    /// older than Linux 6.9.
+    /// Makes the kernel resend all requests that were read and have no reply. `false`: the kernel
+    /// is older than Linux 6.9.
     pub(crate) fn resend(&self) -> bool {
         self.write(0, NOTIFY_RESEND, &[], &[]).is_ok()
     }
 
-    /// Puts bytes of a file into the kernel's pages. It waits for reads and writes of these pages,
-    /// and makes the file longer if it ends before them. `false`: the kernel has no such node.
+    /// Puts bytes of a file into the page cache. The kernel waits for reads and writes of these
+    /// pages, and extends the file if it ends before them. `false`: the kernel has no such node.
     pub(crate) fn store(&self, node: u64, offset: u64, data: &[u8]) -> bool {
         let body = Body::default().u64(node).u64(offset).u32(data.len() as u32).u32(0);
         self.write(0, NOTIFY_STORE, &body, data).is_ok()

@@ -1,5 +1,10 @@
-//! The kernel's FUSE protocol, as in `linux/fuse.h` and fuse(4): requests, replies, and the device
-//! that carries them. It knows no file system. Numbers are in the machine's byte order.
+//! The kernel's FUSE protocol, as in `linux/fuse.h` and fuse(4). This module knows no file system.
+//! Numbers are in the machine's byte order.
+//!
+//! `device.rs` reads the bytes of one request from /dev/fuse. `request.rs` parses them into a
+//! [`Request`] with its [`Operation`]. When the mount has the result, `reply.rs` encodes it as a
+//! [`Body`], and `device.rs` writes that under the request's number. `device.rs` also sends the
+//! notifications that drop or fill the kernel's caches.
 
 mod device;
 mod reply;

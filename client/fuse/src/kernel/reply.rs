@@ -13,8 +13,9 @@ pub(crate) mod open {
     pub(crate) const KEEP_CACHE: u32 = 2;
 }
 
-/// The versions of the protocol: that of Linux 4.20, and the one that this code speaks.
+/// The oldest supported minor version of the protocol, that of Linux 4.20.
 const MINOR_MIN: u32 = 28;
+/// The minor version that this code speaks.
 const MINOR: u32 = 40;
 /// Limit of background requests (such as readahead) in flight.
 const BACKGROUND_MAX: u16 = 64;
@@ -179,26 +180,28 @@ impl Body {
 /// The reply to READDIR or READDIRPLUS.
 pub(crate) struct Listing {
     pub(crate) body: Body,
-    room: usize,
+    capacity: usize,
     is_plus: bool,
 }
 
 impl Listing {
-    pub(crate) fn new(room: u32, is_plus: bool) -> Self {
-        Self { body: Body::default(), room: room as usize, is_plus }
+    pub(crate) fn new(capacity: u32, is_plus: bool) -> Self {
+        Self { body: Body::default(), capacity: capacity as usize, is_plus }
     }
 
     /// Adds a name, and the offset after it. `false`: the reply is full. `entry` is called only if
     /// the kernel gets its result.
     pub(crate) fn add<'a>(
         &mut self,
-        (name, offset): (&[u8], u64),
-        (number, kind): (u64, Option<FileKind>),
+        name: &[u8],
+        offset: u64,
+        number: u64,
+        kind: Option<FileKind>,
         entry: impl FnOnce() -> Option<Entry<'a>>,
     ) -> bool {
         let before = if self.is_plus { ENTRY_BYTES } else { 0 };
         let end = self.body.len() + (before + DIRENT_BYTES + name.len()).next_multiple_of(8);
-        if end > self.room {
+        if end > self.capacity {
             return false;
         }
         let body = std::mem::take(&mut self.body);

@@ -2,12 +2,13 @@
 
 use ebb_client::{FileHandle, Lock, LockMode, Owner, SetAttr, Time, TimeChange};
 
-/// In the number of a request that the kernel sends again.
+/// This bit is set in the number of a request that the kernel sends again.
 pub(crate) const RESENT: u64 = 1 << 63;
 /// The kernel's largest offset; in a lock it means the end of the file.
 pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
 /// Set in the kernel's handle of a file that was opened with [`super::open::DIRECT_IO`]. The flags
-/// of a write don't show that: `fcntl` can remove O_APPEND. A successor gets the same handles.
+/// of a write don't show that, because `fcntl` can remove O_APPEND. The bit is in the handle so
+/// that the next server sees it, too.
 pub(super) const DIRECT_HANDLE: u64 = 1 << 63;
 
 /// A request.
@@ -24,7 +25,7 @@ pub(crate) struct Request<'a> {
     pub(crate) operation: Operation<'a>,
 }
 
-/// What the kernel offers in its first request.
+/// The version and features that the kernel announces in its first request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Init {
     pub(crate) version: (u32, u32),
@@ -39,7 +40,7 @@ pub(crate) struct Io {
     pub(crate) offset: u64,
     pub(crate) size: u32,
     /// A write of a mapping's pages.
-    pub(crate) is_of_cache: bool,
+    pub(crate) is_writeback: bool,
     /// A write that must remove the set-user-ID and set-group-ID bits.
     pub(crate) ends_privileges: bool,
     /// The flags of the open file, with those of `pwritev2` for syncs.
@@ -54,7 +55,7 @@ impl Io {
     /// cache, or after an asynchronous write with O_DIRECT.
     pub(crate) fn needs_sync(&self) -> bool {
         // O_SYNC includes the bit of O_DSYNC.
-        let is_synchronous = self.flags & libc::O_DSYNC != 0 && !self.is_of_cache;
+        let is_synchronous = self.flags & libc::O_DSYNC != 0 && !self.is_writeback;
         is_synchronous && (self.bypasses_cache || self.flags & libc::O_DIRECT != 0)
     }
 }
@@ -196,7 +197,7 @@ impl<'a> Fields<'a> {
             file: FileHandle(handle & !DIRECT_HANDLE),
             offset,
             size,
-            is_of_cache: how & 1 != 0,
+            is_writeback: how & 1 != 0,
             ends_privileges: how & 4 != 0,
             flags,
             bypasses_cache: handle & DIRECT_HANDLE != 0,
@@ -343,7 +344,7 @@ impl<'a> Request<'a> {
 }
 
 impl Operation<'_> {
-    /// The open file that it needs.
+    /// The open file that the request needs.
     pub(crate) fn file(&self) -> Option<FileHandle> {
         match self {
             Self::Read(io) | Self::Write(io, _) => Some(io.file),
@@ -353,7 +354,7 @@ impl Operation<'_> {
         }
     }
 
-    /// Whether it may have another result if it is carried out twice.
+    /// Whether the request may have another result if it is carried out twice.
     pub(crate) fn changes(&self) -> bool {
         use Operation::*;
         match self {
