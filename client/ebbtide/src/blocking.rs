@@ -1,4 +1,4 @@
-//! The same client for programs without async code.
+//! A blocking [`Client`], for programs without async code.
 //!
 //! ```no_run
 //! use ebbtide::{Config, blocking::Client};

@@ -22,23 +22,23 @@ pub struct Config {
 /// Arguments of [`Config::find`], each in place of an environment variable.
 #[derive(Clone, Default)]
 pub struct Lookup {
-    /// For `EBB_CLUSTER`.
+    /// Overrides `EBB_CLUSTER`.
     pub cluster: Option<String>,
-    /// For `EBB_DIR`.
+    /// Overrides `EBB_DIR`.
     pub directory: Option<PathBuf>,
-    /// For `EBB_TOKEN`.
+    /// Overrides `EBB_TOKEN`.
     pub token: Option<String>,
-    /// For `EBB_TOKEN_FILE`.
+    /// Overrides `EBB_TOKEN_FILE`.
     pub token_file: Option<PathBuf>,
-    /// For `EBB_KEY_FILE`.
+    /// Overrides `EBB_KEY_FILE`.
     pub key_file: Option<PathBuf>,
 }
 
 /// The secret of a [`Config`], as text. Keep it out of logs.
 pub enum Secret {
-    /// For [`Config::with_key`].
+    /// The cluster key, for [`Config::with_key`].
     Key(String),
-    /// For [`Config::with_token`], and its file if it has one.
+    /// A token, for [`Config::with_token`], and its file if it has one.
     Token(String, Option<PathBuf>),
 }
 

@@ -7,17 +7,17 @@ use std::time::{Duration, SystemTime};
 /// The metadata of a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Its path from the root, without a slash at the beginning.
+    /// The path from the root, without a slash at the beginning.
     pub path: String,
     /// The file's type.
     pub kind: Kind,
     /// The size of a file in bytes; 0 for other kinds.
     pub size: u64,
-    /// When it was last written.
+    /// When the file was last written.
     pub modified: SystemTime,
     /// Changes whenever the file or its attributes change.
     pub version: Version,
-    /// Whether S3 has all of it. Otherwise only data nodes have its latest changes.
+    /// Whether S3 has the whole file. Otherwise only the cluster has its latest changes.
     /// Always false in a job.
     pub in_s3: bool,
 }

@@ -208,7 +208,7 @@ impl Shared {
         if set.size.is_some() {
             self.versions.written(inode);
         }
-        // For a chown, the metadata plane removes the bits.
+        // Only a truncate removes the set-user-ID bits here. For a chown, the metadata plane does.
         let ends_privileges = set.size.is_some() && ends_privileges;
         self.start(Call::Setattr, reply, async move |s, reply| {
             let result = async {

@@ -108,7 +108,7 @@ pub(crate) struct KernelCache {
 /// The files in [`KernelCache::extend`], each with a lock that is held until that has ended.
 type Extensions = HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>;
 
-/// A guard that is held while a reply is sent. Notifications wait until it is dropped.
+/// A reply is being sent while this exists.
 pub(crate) struct Turn<'a> {
     kernel: &'a KernelCache,
     _lock: RwLockReadGuard<'a, ()>,

@@ -160,7 +160,7 @@ impl Shared {
     ) -> Result<Bytes> {
         let inode = InodeId::of_number(node);
         let range = io.offset..io.offset.saturating_add(io.size.into());
-        // These reads bypass the kernel's pages.
+        // Direct reads bypass the kernel's pages, so a stream is of no use to them.
         let is_direct = io.flags & libc::O_DIRECT != 0;
         let (mut stream, mut is_watched, mut leaps) = (None, false, false);
         if let Some(watched) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {

@@ -39,7 +39,7 @@ pub struct MountConfig {
 }
 
 impl MountConfig {
-    /// The defaults.
+    /// The default settings for a mount point.
     pub fn new(mount_point: impl Into<PathBuf>) -> Self {
         Self {
             mount_point: mount_point.into(),
@@ -69,7 +69,7 @@ pub enum MountError {
         path: PathBuf,
         /// Type of that mount.
         kind: String,
-        /// Its source.
+        /// The source of that mount.
         source_name: String,
     },
     /// The mount of another program's dead process is still there.

@@ -60,7 +60,7 @@ pub enum ClientError {
     /// The handle is not open, or not open for this call.
     #[error("bad file handle")]
     BadHandle,
-    /// Not a valid path.
+    /// The path is not valid.
     #[error("invalid path: {0}")]
     Path(String),
     /// Larger than the largest possible file.

@@ -45,11 +45,11 @@ pub(crate) type Core = Delegated<Recorder>;
 
 /// The client's own data about a batch that has not ended.
 pub(crate) struct Pending {
-    /// The times of its first and its last change.
+    /// The times of the batch's first and last change.
     pub(crate) made: (Instant, Instant),
-    /// The leases that its changes have ended.
+    /// The leases that the batch's changes have ended.
     pub(crate) dropped: Vec<(InodeId, u64)>,
-    /// Its directories that are in jobs.
+    /// The changed directories that are in jobs. Their changes are dropped if the job ends (R87).
     pub(crate) in_jobs: BTreeSet<InodeId>,
     shard: u8,
     /// Whether the batch does more than return delegations.

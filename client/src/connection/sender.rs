@@ -115,7 +115,8 @@ impl Shared {
         (state.sent, state.denied) = (None, None);
         state.core.ended(taken, reply, sent, now);
         if let Err(error) = result {
-            // All later batches are dropped, too, because no later change may exist without these.
+            // All later batches are dropped, too, because no later change may exist without these
+            // (R165).
             let mut dirs = BTreeSet::from_iter(changed_dirs(taken));
             while let Some(later) = state.core.queue.take() {
                 dirs.extend(changed_dirs(&later));
@@ -154,7 +155,7 @@ impl Shared {
             {
                 Ok((OpReply::Batched(done), _)) => return Ok(*done),
                 Ok(_) => return Err(ClientError::Metadata("no batch in the reply".into())),
-                // The log applies a batch once, also in a later session.
+                // The log applies a batch once, also in a later session (R165).
                 Err(ClientError::OutcomeLost(_) | ClientError::Fs(FsError::SessionExpired))
                     if is_used() => {}
                 Err(e) if e.is_outage() && is_used() => tokio::time::sleep(PAUSE).await,
@@ -178,7 +179,7 @@ pub(crate) fn check_nothing_dropped(done: &Batched, in_jobs: &BTreeSet<InodeId>)
     }
 }
 
-/// Returns recalled and idle delegations, until the client has none.
+/// Returns recalled and idle delegations, until the client has none (R161, R162).
 async fn return_delegations(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         let open = {

@@ -18,7 +18,7 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// Keeps the leases until the client ends. One call is always waiting at the leader of each
 /// metadata shard. The leader replies when it recalls something, or after a while.
 pub(crate) async fn watch(shared: Weak<Shared>) {
-    // These tasks end with this function.
+    // The tasks for the other metadata shards. They are aborted when this function ends.
     let mut others = JoinSet::new();
     let (mut watched, mut saved, mut answered) = (1, Vec::new(), Instant::now());
     loop {

@@ -74,7 +74,7 @@ impl Sequencer {
 }
 
 impl Ticket {
-    /// The number.
+    /// The ticket's sequence number.
     pub(crate) fn sequence(&self) -> Sequence {
         Sequence(self.sequence)
     }

@@ -1,5 +1,5 @@
 //! Prefetches the bytes of small files whose open leases came with the open of another file
-//! (docs/PROTOCOL.md, R59).
+//! (docs/PROTOCOL.md, R169).
 //!
 //! All requests to one core are sent together, and none is retried. If a prefetch fails, the file's
 //! first read sends its own request, and reports any error.
@@ -35,8 +35,8 @@ pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LentFile
     let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Prefetch>>::new());
     let map = cluster.map.get();
     for file in files {
-        if let Some((core, prefetches)) = plan(cluster, &map, file, epoch) {
-            by_core.entry(core).or_default().push(prefetches);
+        if let Some((core, prefetch)) = plan(cluster, &map, file, epoch) {
+            by_core.entry(core).or_default().push(prefetch);
         }
     }
     for (core, prefetches) in by_core {

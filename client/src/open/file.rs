@@ -32,7 +32,7 @@ impl FileHandle {
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenFlags {
-    /// For writing (O_WRONLY, O_RDWR). The grant then comes with the open.
+    /// Open for writing (O_WRONLY, O_RDWR). The grant then comes with the open.
     pub write: bool,
     /// O_TRUNC.
     pub truncate: bool,
@@ -43,7 +43,7 @@ pub struct OpenFlags {
 /// An opened file.
 #[derive(Clone, Debug)]
 pub struct OpenedFile {
-    /// For later calls.
+    /// Identifies the open file in later calls.
     pub handle: FileHandle,
     /// Attributes as of the open, with this client's own unflushed writes.
     pub attr: Attr,

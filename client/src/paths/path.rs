@@ -69,7 +69,8 @@ impl FileSystem {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
             for dir in dirs.iter().filter(|dir| self.shared.cluster.synthetic_path(**dir).is_none())
             {
-                // Not from the cache: the removal may still be waiting for this client's lease.
+                // The cache is bypassed, because the removal may still be waiting for this client's
+                // lease.
                 let cluster = &self.shared.cluster;
                 let found =
                     cluster.query_as(cluster.session.current().0, Query::GetAttr(*dir)).await;

@@ -88,7 +88,7 @@ impl ToKeeper {
         Ok(self.handover()?.memo)
     }
 
-    /// For [`super::Role::Upgrade`]: this program can't serve the mount.
+    /// For [`super::Role::Upgrade`]: tells the supervisor that this program can't serve the mount.
     pub fn refuse(&self, why: String) {
         let _ = self.link().send(&Message::Failed(why), &[]);
     }

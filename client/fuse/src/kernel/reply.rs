@@ -72,7 +72,7 @@ pub(crate) struct Entry<'a> {
 }
 
 impl Init {
-    /// The reply. `None`: the kernel is too old.
+    /// The reply to INIT, with the features that both sides support. `None`: the kernel is too old.
     pub(crate) fn reply(&self, with_locks: bool) -> Option<Body> {
         let wanted =
             FEATURES.iter().fold(if with_locks { LOCKS } else { 0 }, |all, bit| all | 1 << bit);

@@ -11,10 +11,10 @@ pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
 /// that the next server sees it, too.
 pub(super) const DIRECT_HANDLE: u64 = 1 << 63;
 
-/// A request.
+/// A parsed request of the kernel.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
-    /// Its number, which the reply repeats.
+    /// The request's number, which the reply repeats.
     pub(crate) unique: u64,
     /// The inode, or the directory of the name, by its number in the kernel.
     pub(crate) node: u64,
@@ -70,7 +70,7 @@ pub(crate) enum Operation<'a> {
     /// Nodes, each with the number of look-ups that the kernel has dropped. It gets no reply.
     Forget(Vec<(u64, u64)>),
     Lookup(&'a [u8]),
-    /// With the open file, if the kernel asks for a read or a seek.
+    /// Names the open file if the kernel needs the attributes for a read or a seek.
     Getattr(Option<FileHandle>),
     Setattr {
         set: SetAttr,
