@@ -96,7 +96,7 @@ impl Reader {
     /// Whether the file has this size, and this client has it open only for reading.
     pub fn is_unchanged(&self, size: u64) -> bool {
         let state = self.0.state();
-        state.size() == size && !state.holds.keys().any(|file| FileHandle(*file).writes())
+        state.size() == size && !state.phases.keys().any(|file| FileHandle(*file).writes())
     }
 
     /// Returns when the nodes have fetched the whole file from S3.

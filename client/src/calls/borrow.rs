@@ -9,7 +9,7 @@ use crate::known::leased::{OpenLease, Opening};
 use crate::open::ahead::read_ahead;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
-use crate::open::inode::Hold;
+use crate::open::phase::Phase;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::lease::Borrowed;
@@ -117,7 +117,7 @@ impl FileSystem {
         let (handle, attr) = self.register_file(
             self.shared.new_file(false),
             Arc::clone(&inode),
-            Hold::Lease(open_lease),
+            Phase::Leased(open_lease),
         );
         // The lease is checked only after the file is registered, so that a later recall finds the
         // file.
@@ -127,7 +127,7 @@ impl FileSystem {
         let file = self.shared.files().remove(&handle.0);
         // The file may have a handle by now.
         if let Some(file) = file {
-            self.shared.drop_hold(&file);
+            self.shared.end_phase(&file);
         }
         self.detach(&inode);
         None

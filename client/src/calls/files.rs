@@ -8,7 +8,8 @@ use crate::journal::call::{SystemCall, begin_effect, unless_aborted};
 use crate::journal::saved::{Record, SavedFile};
 use crate::open::append::Claim;
 use crate::open::file::{FileHandle, OpenFile, OpenFlags, OpenedFile, Owner};
-use crate::open::inode::{Hold, OpenInode, SessionHandle};
+use crate::open::inode::{OpenInode, SessionHandle};
+use crate::open::phase::Phase;
 use crate::open::writer::Unsent;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -211,7 +212,7 @@ impl FileSystem {
         // Only a writer's close commits, so only a writer may defer attribute changes.
         inode.state().is_new |= opened.created && file.writes();
         let remote = SessionHandle { handle: opened.handle, epoch, write: file.writes() };
-        let (handle, attr) = self.register_file(file, inode, Hold::Handle(remote));
+        let (handle, attr) = self.register_file(file, inode, Phase::Handle(remote));
         Ok(OpenedFile { handle, attr, created: opened.created })
     }
 
@@ -220,12 +221,12 @@ impl FileSystem {
         &self,
         file: FileHandle,
         inode: Arc<OpenInode>,
-        hold: Hold,
+        phase: Phase,
     ) -> (FileHandle, Attr) {
         let (id, write) = (file.0, file.writes());
         let (attr, failures) = {
             let mut state = inode.state();
-            state.holds.insert(id, hold);
+            state.phases.insert(id, phase);
             (state.effective(), state.failures)
         };
         let file = OpenFile {
@@ -430,11 +431,11 @@ impl FileSystem {
             Ok(()) => self.release_handle(&file).await,
             Err(e) => Err(e),
         };
-        self.shared.drop_hold(&file);
+        self.shared.end_phase(&file);
         self.detach(inode);
         let made_in = {
             let mut state = inode.state();
-            let is_done = !state.holds.values().any(Hold::is_missing);
+            let is_done = !state.phases.values().any(Phase::is_local);
             state.made_in.take_if(|_| is_done)
         };
         if let Some(dir) = made_in {
@@ -447,21 +448,21 @@ impl FileSystem {
     /// Sends the commit that is still due, and releases the file's handle at the metadata plane.
     async fn release_handle(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.shared.cluster.deadline());
-        if matches!(inode.state().holds.get(&file.id), Some(Hold::Lease(_))) {
+        if matches!(inode.state().phases.get(&file.id), Some(Phase::Leased(_))) {
             // An open lease is only for reading, so there is nothing to commit.
             return Ok(());
         }
         let _guard = lock_until(&inode.committing, deadline).await?;
-        let hold = loop {
+        let phase = loop {
             inode.commit_locked(deadline).await?;
             // Commits until no deferred attribute change is left. After the last close no commit
             // would include it.
             let mut state = inode.state();
             if state.stale || state.set == SetAttr::default() {
-                break state.holds.remove(&file.id);
+                break state.phases.remove(&file.id);
             }
         };
-        hold.into_iter().for_each(|hold| self.shared.release_hold(inode.id, hold));
+        phase.into_iter().for_each(|phase| self.shared.release_phase(inode.id, phase));
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use crate::calls::fs::FileSystem;
 use crate::connection::queue::Core;
 use crate::journal::call::{begin_effect, replayed_inode};
 use crate::open::file::{OpenFlags, OpenedFile, Owner};
-use crate::open::inode::Hold;
+use crate::open::phase::Phase;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 use ebb_metaplane_protocol::delegated::{Decided, New, Now};
@@ -70,11 +70,11 @@ impl FileSystem {
                 let inode = self.attach(attr, attr.lineage);
                 {
                     let mut state = inode.state();
-                    (state.made_in, state.awaits_inline_data, state.is_new) =
-                        (Some(parent), true, true);
+                    (state.made_in, state.is_new) = (Some(parent), true);
+                    state.buffer.keep_first_write();
                 }
-                let (handle, attr) =
-                    self.register_file(self.shared.new_file(true), inode, Hold::MISSING);
+                let phase = Phase::Queued { awaits_inline_data: true };
+                let (handle, attr) = self.register_file(self.shared.new_file(true), inode, phase);
                 file = Some(OpenedFile { handle, attr, created: true });
             }
             decided

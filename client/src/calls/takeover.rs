@@ -20,8 +20,9 @@ use crate::journal::sequence::Ticket;
 use crate::open::append::Claim;
 use crate::open::buffer::JournalCopy;
 use crate::open::file::FileHandle;
-use crate::open::inode::{Hold, OpenInode, SessionHandle, State};
+use crate::open::inode::{OpenInode, SessionHandle, State};
 use crate::open::owners::Locker;
+use crate::open::phase::Phase;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
 use ebb_metaplane_protocol::batch::ALL;
@@ -327,9 +328,11 @@ impl FileSystem {
             let open_lease = may_be_leased.then(|| cluster.leased.inherit_open_lease(id));
             let remote =
                 handle.map(|h| SessionHandle { handle: h.handle, epoch, write: file.writes() });
-            let hold =
-                remote.map(Hold::Handle).or(open_lease.map(Hold::Lease)).unwrap_or(Hold::MISSING);
-            self.register_file(file, Arc::clone(&inode), hold);
+            let phase = remote
+                .map(Phase::Handle)
+                .or(open_lease.map(Phase::Leased))
+                .unwrap_or(Phase::Restored);
+            self.register_file(file, Arc::clone(&inode), phase);
             let file = self.file(file).ok()?;
             file.seen_failures.store(saved.seen_failures, Ordering::Release);
             file.entry.get_or_init(|| entry);

@@ -8,6 +8,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::journal::call::unless_aborted;
 use crate::open::inode::{OpenInode, State};
+use crate::open::phase::Phase;
 use ebb_dataplane_protocol::Body;
 use ebb_metaplane_protocol::batch::Stat;
 use ebb_metaplane_protocol::delegated::Decided;
@@ -16,13 +17,13 @@ impl State {
     /// Whether the metadata plane doesn't know that the file is open: it is open at most once,
     /// without a handle and without a grant. Also `false` during a truncate, and for a stale inode.
     pub(crate) fn is_only_here(&self) -> bool {
-        let is_unknown = self.holds.values().all(|hold| hold.is_missing());
+        let is_unknown = self.phases.values().all(Phase::is_local);
         is_unknown && self.opens <= 1 && self.grant.is_none() && !self.is_truncating && !self.stale
     }
 
     /// Whether all written bytes can still become the file's inline data.
     pub(crate) fn can_inline(&self) -> bool {
-        self.awaits_inline_data
+        self.phases.values().any(Phase::awaits_inline_data)
             && self.is_only_here()
             && self.failures == 0
             && self.buffer.is_unsent()
@@ -70,8 +71,13 @@ impl OpenInode {
             if let Decided::Made(attr) = &decided {
                 // The journal has the queued inline data by now, so the segments may leave it.
                 self.release_buffer(state.buffer.clear());
-                (state.awaits_inline_data, state.inline_batch) =
-                    (!has_data, Some(core.queue.begun()));
+                // `can_inline` has shown that the only open file is a queued one.
+                for phase in state.phases.values_mut() {
+                    if let Phase::Queued { awaits_inline_data } = phase {
+                        *awaits_inline_data = !has_data;
+                    }
+                }
+                state.inline_batch = Some(core.queue.begun());
                 state.queued(attr);
             }
             decided

@@ -64,6 +64,8 @@ pub(crate) struct WriteBuffer {
     next_id: SegmentId,
     /// Dirty segments up to this number are *due*: they are sent although they are not full.
     due_upto: SegmentId,
+    /// Set by [`Self::keep_first_write`].
+    keeps_first_write: bool,
     /// The journal, and the number of the open inode in it.
     journal: Option<(Arc<Journal>, u64)>,
 }
@@ -77,6 +79,7 @@ impl WriteBuffer {
             in_flight: BTreeMap::new(),
             next_id: 1,
             due_upto: 0,
+            keeps_first_write: false,
         }
     }
 
@@ -252,10 +255,15 @@ impl WriteBuffer {
     /// in one call and then closed. This way their data is sent while the program still sets times
     /// and modes. Later writes are collected as usual.
     pub(crate) fn send_first_write_early(&mut self) {
-        let first = self.next_id == 2 && self.due_upto == 0;
+        let first = self.next_id == 2 && self.due_upto == 0 && !self.keeps_first_write;
         if first && self.dirty.values().all(|d| d.data.len() < STREAM_BYTES) {
             self.make_due();
         }
+    }
+
+    /// Turns [`Self::send_first_write_early`] off, for a file whose bytes may become inline data.
+    pub(crate) fn keep_first_write(&mut self) {
+        self.keeps_first_write = true;
     }
 
     /// Makes all buffered data due. Returns the mark for [`Self::pending_upto`].
@@ -519,6 +527,15 @@ mod tests {
         stream.write(0, &[1; STREAM_BYTES], Instant::now());
         stream.send_first_write_early();
         assert!(stream.take_ready().is_empty(), "a long write is sent in whole segments");
+    }
+
+    #[test]
+    fn a_first_write_that_may_become_inline_data_stays_in_the_buffer() {
+        let mut b = WriteBuffer::new(1 << 20, None);
+        b.keep_first_write();
+        b.write(0, &[1; 10], Instant::now());
+        b.send_first_write_early();
+        assert!(b.take_ready().is_empty());
     }
 
     #[test]

@@ -8,6 +8,7 @@ use crate::connection::change::Sending;
 use crate::journal::saved::Purpose;
 use crate::journal::sequence::Ticket;
 use crate::open::inode::OpenInode;
+use crate::open::phase::Phase;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
@@ -186,7 +187,8 @@ impl OpenInode {
     /// the buffered data is sent now, and the close has less to wait for.
     pub(crate) fn defer_attrs(self: &Arc<Self>, set: SetAttr) -> bool {
         let mut state = self.state();
-        if !state.can_defer_attrs() || !state.holds.values().any(|h| h.handle().is_some()) {
+        // The close of a file that is open under a lease commits nothing.
+        if !state.can_defer_attrs() || state.phases.values().all(Phase::is_leased) {
             return false;
         }
         if crate::journal::call::begin_effect().is_err() {

@@ -3,7 +3,8 @@
 use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
-use crate::open::inode::{Hold, OpenInode, SessionHandle};
+use crate::open::inode::{OpenInode, SessionHandle};
+use crate::open::phase::Phase;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{Grant, GrantMode, HandleId, SignedGrant};
 use ebb_metaplane_protocol::op::{OpenMode, Opened};
@@ -115,7 +116,7 @@ impl OpenInode {
     /// mean that the file is gone.
     fn released(&self, remote: &SessionHandle) -> bool {
         let state = self.state();
-        let mut handles = state.holds.values().filter_map(Hold::handle);
+        let mut handles = state.phases.values().filter_map(Phase::handle);
         !handles.any(|r| r.handle == remote.handle && r.epoch == remote.epoch)
     }
 
@@ -153,19 +154,19 @@ impl OpenInode {
         self.check_locks(epoch)?;
         let old = {
             let state = self.state();
-            let handles = state.holds.values().filter_map(Hold::handle);
+            let handles = state.phases.values().filter_map(Phase::handle);
             // A handle for writing is preferred. A write grant on a reader's handle would delay the
             // file's flush to S3 (R107).
             if let Some(r) = handles.filter(|r| r.epoch == epoch).min_by_key(|r| !r.write) {
                 return Ok(r);
             }
-            state.holds.keys().next_back().copied()
+            state.phases.keys().next_back().copied()
         };
         let Some(local) = old else { return Err(ClientError::BadHandle) };
         let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
-        let old = self.state().holds.insert(local, Hold::Handle(remote));
+        let old = self.state().phases.insert(local, Phase::Handle(remote));
         if let Some(old) = old {
-            self.shared.release_hold(self.id, old);
+            self.shared.release_phase(self.id, old);
         }
         Ok(remote)
     }

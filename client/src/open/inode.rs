@@ -10,10 +10,10 @@ use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::{Record, SavedInode};
 use crate::known::contents::Content;
-use crate::known::leased::OpenLease;
 use crate::open::append::Claim;
 use crate::open::buffer::WriteBuffer;
 use crate::open::grant::GrantState;
+use crate::open::phase::Phase;
 use crate::open::readahead::Blocks;
 use crate::open::refresh::Refresh;
 use crate::open::shared::Shared;
@@ -37,32 +37,6 @@ pub(crate) struct SessionHandle {
     pub(crate) epoch: u64,
     /// Whether it was opened for writing.
     pub(crate) write: bool,
-}
-
-/// What keeps a file open at the metadata plane.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Hold {
-    /// A handle in the metadata plane's log.
-    Handle(SessionHandle),
-    /// A record in the leader's memory (docs/PROTOCOL.md, R59). Only for files opened for reading.
-    Lease(OpenLease),
-}
-
-impl Hold {
-    /// No session has the epoch 0, so such a file gets a handle when it needs one.
-    pub(crate) const MISSING: Self =
-        Self::Handle(SessionHandle { handle: HandleId(0), epoch: 0, write: false });
-
-    pub(crate) fn is_missing(&self) -> bool {
-        self.handle().is_some_and(|remote| remote.epoch == 0)
-    }
-
-    pub(crate) fn handle(&self) -> Option<SessionHandle> {
-        match self {
-            Self::Handle(remote) => Some(*remote),
-            Self::Lease(_) => None,
-        }
-    }
 }
 
 /// Limit of [`State::writers`], so that the inode's record fits into a slot of the journal. The
@@ -105,18 +79,19 @@ pub(crate) struct State {
     pub(crate) content: Option<Content>,
     /// Epoch of the session in which this client last had locks.
     pub(crate) lock_epoch: Option<u64>,
-    /// What keeps each open file open at the metadata plane, by the file's number.
-    pub(crate) holds: BTreeMap<u64, Hold>,
+    /// The phase of each open file, by the file's number.
+    pub(crate) phases: BTreeMap<u64, Phase>,
     /// Number of open files.
     pub(crate) opens: usize,
     pub(crate) grant: Option<Arc<GrantState>>,
     /// The file was replaced or removed, or its locks were lost. Calls fail with ESTALE.
     pub(crate) stale: bool,
-    /// The directory in which the file was created without a request.
+    /// The directory in which the file was created without a request. It outlasts
+    /// [`Phase::Queued`], because a later close must tell the delegation that the file needs no
+    /// handle.
     pub(crate) made_in: Option<InodeId>,
-    /// Whether the file's inline data has yet to join the queue ([`crate::open::body`]).
-    pub(crate) awaits_inline_data: bool,
-    /// The number of the batch that has the file's inline data.
+    /// The number of the batch that has the file's inline data. It outlasts [`Phase::Queued`],
+    /// because an fsync through any handle must report the loss of that batch.
     pub(crate) inline_batch: Option<u64>,
     pub(crate) buffer: WriteBuffer,
     /// Ends of acknowledged writes that are not committed: per generation, one past the last byte.
@@ -248,12 +223,11 @@ impl State {
             attr_at: Instant::now(),
             attr_is_old: false,
             refresh: Refresh::default(),
-            holds: BTreeMap::new(),
+            phases: BTreeMap::new(),
             opens: 0,
             grant: None,
             stale: false,
             made_in: None,
-            awaits_inline_data: false,
             inline_batch: None,
             buffer: WriteBuffer::new(segment_bytes, journal.clone()),
             ends: BTreeMap::new(),

@@ -8,7 +8,8 @@ use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::known::leased::{INHERITED, OpenLease};
 use crate::open::file::OpenFile;
-use crate::open::inode::{Hold, OpenInode};
+use crate::open::inode::OpenInode;
+use crate::open::phase::Phase;
 use crate::open::shared::Shared;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::lease::shard_of;
@@ -16,20 +17,20 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 impl Shared {
-    /// Releases the handle or the open lease of an open file.
-    pub(crate) fn drop_hold(self: &Arc<Self>, file: &OpenFile) {
-        let hold = file.inode.state().holds.remove(&file.id);
-        if let Some(hold) = hold {
-            self.release_hold(file.inode.id, hold);
+    /// Ends an open file's phase, and releases its handle or its open lease.
+    pub(crate) fn end_phase(self: &Arc<Self>, file: &OpenFile) {
+        let phase = file.inode.state().phases.remove(&file.id);
+        if let Some(phase) = phase {
+            self.release_phase(file.inode.id, phase);
         }
     }
 
-    /// Releases a handle or an open lease that is no longer used.
-    pub(crate) fn release_hold(self: &Arc<Self>, inode: InodeId, hold: Hold) {
-        match hold {
-            _ if hold.is_missing() => {}
-            Hold::Handle(remote) => self.queue_release(remote),
-            Hold::Lease(_) => self.cluster.leased.end_open_lease(inode),
+    /// Releases the handle or the open lease of a phase that has ended.
+    pub(crate) fn release_phase(self: &Arc<Self>, inode: InodeId, phase: Phase) {
+        match phase {
+            Phase::Queued { .. } | Phase::Restored => {}
+            Phase::Handle(remote) => self.queue_release(remote),
+            Phase::Leased(_) => self.cluster.leased.end_open_lease(inode),
         }
     }
 
@@ -38,8 +39,8 @@ impl Shared {
         &self,
         matches: impl Fn(InodeId, &OpenLease) -> bool,
     ) -> Vec<Arc<OpenFile>> {
-        let has = |file: &&Arc<OpenFile>| match file.inode.state().holds.get(&file.id) {
-            Some(Hold::Lease(open_lease)) => matches(file.inode.id, open_lease),
+        let has = |file: &&Arc<OpenFile>| match file.inode.state().phases.get(&file.id) {
+            Some(Phase::Leased(open_lease)) => matches(file.inode.id, open_lease),
             _ => false,
         };
         self.files().values().filter(has).cloned().collect()
@@ -66,16 +67,12 @@ impl Shared {
     }
 }
 
-fn lacks_handle(hold: &Hold) -> bool {
-    hold.handle().is_none() || hold.is_missing()
-}
-
 impl OpenInode {
     /// Gets a handle for each open file of this inode that has none.
     pub(crate) async fn take_handles(&self, deadline: ebb_rpc::awake::Instant) -> Result<()> {
         let without_handle: Vec<u64> = {
             let state = self.state();
-            state.holds.iter().filter(|h| lacks_handle(h.1)).map(|h| *h.0).collect()
+            state.phases.iter().filter(|h| h.1.lacks_handle()).map(|h| *h.0).collect()
         };
         for local in without_handle {
             self.take_handle(local, deadline).await?;
@@ -88,10 +85,10 @@ impl OpenInode {
     async fn take_handle(&self, local: u64, deadline: ebb_rpc::awake::Instant) -> Result<()> {
         // A queued file doesn't wait for `granting`. A write may hold that lock for long, and other
         // clients wait until this file has its handle.
-        let is_missing = self.state().holds.get(&local).is_some_and(Hold::is_missing);
+        let is_local = self.state().phases.get(&local).is_some_and(Phase::is_local);
         let _guard =
-            if is_missing { None } else { Some(lock_until(&self.granting, deadline).await?) };
-        let needs_handle = || self.state().holds.get(&local).is_some_and(lacks_handle);
+            if is_local { None } else { Some(lock_until(&self.granting, deadline).await?) };
+        let needs_handle = || self.state().phases.get(&local).is_some_and(Phase::lacks_handle);
         if !needs_handle() {
             return Ok(());
         }
@@ -99,18 +96,18 @@ impl OpenInode {
             if self.state().stale { None } else { self.open_new_handle(false, deadline).await? };
         let ended = {
             let mut state = self.state();
-            match (state.holds.get(&local), &opened) {
-                (Some(hold), Some(remote)) if lacks_handle(hold) => {
-                    state.holds.insert(local, Hold::Handle(*remote))
+            match (state.phases.get(&local), &opened) {
+                (Some(phase), Some(remote)) if phase.lacks_handle() => {
+                    state.phases.insert(local, Phase::Handle(*remote))
                 }
-                (Some(Hold::Lease(_)), None) => state.holds.remove(&local),
+                (Some(Phase::Leased(_)), None) => state.phases.remove(&local),
                 // The file was closed, or got another handle, meanwhile.
-                (_, Some(remote)) => Some(Hold::Handle(*remote)),
+                (_, Some(remote)) => Some(Phase::Handle(*remote)),
                 (_, None) => None,
             }
         };
-        if let Some(hold) = ended {
-            self.shared.release_hold(self.id, hold);
+        if let Some(phase) = ended {
+            self.shared.release_phase(self.id, phase);
         }
         Ok(())
     }

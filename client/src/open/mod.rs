@@ -1,7 +1,7 @@
 //! Open files and their bytes: buffers, grants, transfers and commits.
 //!
 //! A write comes through an open file (`file.rs`) to its inode (`inode.rs`). `shared.rs` has the
-//! tables of both. Then:
+//! tables of both, and `phase.rs` says what keeps a file open at the metadata plane. Then:
 //!
 //! 1. `writer.rs` copies the bytes into the inode's `buffer.rs`. For O_APPEND, `append.rs` first
 //!    claims the end of the file.
@@ -25,6 +25,7 @@ pub(crate) mod grant;
 pub(crate) mod inode;
 pub(crate) mod lent;
 pub(crate) mod owners;
+pub(crate) mod phase;
 pub(crate) mod readahead;
 pub(crate) mod reader;
 pub(crate) mod refresh;

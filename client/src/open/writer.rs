@@ -168,7 +168,7 @@ impl OpenInode {
         state.note_write(crate::base::now());
         // A write after utimes replaces the time that was set.
         state.set.mtime = None;
-        if state.is_new && !state.awaits_inline_data {
+        if state.is_new {
             state.buffer.send_first_write_early();
         }
         self.release_buffer(data.len() - grown);

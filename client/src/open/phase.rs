@@ -1,0 +1,68 @@
+//! The phase of an open file: what keeps it open at the metadata plane (docs/PROTOCOL.md, R49, R59
+//! and R133).
+//!
+//! ```text
+//! create in a delegated directory ──► Queued ────┐
+//! open for reading under a lease ───► Leased ────┤
+//! takeover that finds no handle ────► Restored ──┤
+//! any other open or create ─────────► Handle ◄───┘
+//! ```
+//!
+//! A file moves only to `Handle`, and never back. It gets its handle when it needs a grant, a
+//! commit or a lock, and before its delegation or its open lease is returned. A close ends any
+//! phase.
+//!
+//! The phase belongs to an open file, not to its inode: one program may write a queued file while
+//! another reads it under a lease. So the grant, the buffer and the cached bytes, which all open
+//! files of an inode share, are in no phase.
+
+use crate::known::leased::OpenLease;
+use crate::open::inode::SessionHandle;
+
+/// What keeps an open file open at the metadata plane.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Phase {
+    /// The file was created without a request, and its directory's delegation protects it.
+    Queued {
+        /// The file's bytes have yet to join the queue ([`crate::open::body`]).
+        awaits_inline_data: bool,
+    },
+    /// The file is open for reading, and only the leader's memory has a record of it.
+    Leased(OpenLease),
+    /// The file has a handle in the metadata plane's log. If the handle's session has expired, a
+    /// new handle replaces it at the next use.
+    Handle(SessionHandle),
+    /// An earlier process has opened the file, and the session has no handle for it: the session
+    /// has expired, or the file is gone. Nothing keeps the file open until it gets a handle.
+    Restored,
+}
+
+impl Phase {
+    /// The file's handle, which may be of an expired session.
+    pub(crate) fn handle(&self) -> Option<SessionHandle> {
+        match self {
+            Self::Handle(handle) => Some(*handle),
+            Self::Queued { .. } | Self::Leased(_) | Self::Restored => None,
+        }
+    }
+
+    pub(crate) fn lacks_handle(&self) -> bool {
+        self.handle().is_none()
+    }
+
+    pub(crate) fn is_leased(&self) -> bool {
+        matches!(self, Self::Leased(_))
+    }
+
+    /// Whether only this client knows that the file is open.
+    pub(crate) fn is_local(&self) -> bool {
+        match self {
+            Self::Queued { .. } | Self::Restored => true,
+            Self::Leased(_) | Self::Handle(_) => false,
+        }
+    }
+
+    pub(crate) fn awaits_inline_data(&self) -> bool {
+        matches!(self, Self::Queued { awaits_inline_data: true })
+    }
+}
