@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-/// A mount.
+/// An entry of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mounted {
     /// major:minor of the device, as in /sys/class/bdi.
@@ -18,15 +18,15 @@ pub struct Mounted {
     pub(crate) user: Option<u32>,
 }
 
-/// Where a mount was made. Another one may be there by now.
+/// Where a mount was made. Another mount may be at that path by now.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct MountPlace {
     path: OsString,
     /// As in [`Mounted`]. Empty if this process doesn't see the mount.
     pub(crate) device: String,
 }
 
-impl Place {
+impl MountPlace {
     /// The place of the mount that is at an absolute path now.
     pub(crate) fn of(path: &Path) -> Self {
         Self { path: path.into(), device: at(path).map(|m| m.device).unwrap_or_default() }
