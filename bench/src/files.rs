@@ -11,7 +11,7 @@ use crate::BenchError;
 use crate::baseline;
 use crate::chunk::histogram;
 use crate::meta::Sample;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use ebb_dataplane_protocol::Medium;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_rpc::MetaClient;
@@ -41,7 +41,7 @@ pub struct Plan {
 
 /// One figure: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// "put", "first get" or "get".
     pub call: &'static str,
     /// "device", "memory" or "redis".
@@ -68,7 +68,7 @@ pub struct Outcome {
     /// Number of runs.
     pub runs: u32,
     /// All rows.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Record>,
     /// Notes for the reader.
     pub notes: Vec<String>,
 }
@@ -119,13 +119,13 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
     Ok(outcome)
 }
 
-fn row(key: Key, all: &[(Key, Sample)]) -> Row {
+fn row(key: Key, all: &[(Key, Sample)]) -> Record {
     let of: Vec<Sample> = all.iter().filter(|(k, _)| *k == key).map(|(_, s)| *s).collect();
     let figure = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
     let ((size, clients, call, by), per_s) = (key, figure(|s| s.per_s));
     let p50_us = figure(|s| s.p50_us);
     let is_small = size <= 1024 && clients == 1 && by != "redis" && call != "first get";
-    Row {
+    Record {
         call,
         by,
         size,
@@ -269,29 +269,27 @@ async fn gets(
     Ok(latencies)
 }
 
-/// The table of all rows.
-pub fn table(outcome: &Outcome) -> String {
-    let mut lines = Vec::new();
-    for row in &outcome.rows {
-        let same = |r: &&Row| (r.call, r.size, r.clients) == (row.call, row.size, row.clients);
-        let redis = outcome.rows.iter().filter(same).find(|r| r.by == "redis");
-        let ratio = redis.filter(|_| row.by != "redis").map(|redis| row.per_s / redis.per_s);
-        lines.push(vec![
-            format!("{} {}", row.call, ebb_cli::output::bytes(row.size)),
-            row.by.to_owned(),
-            row.clients.to_string(),
-            number(row.per_s),
-            number(row.mb_per_s),
-            number(row.p50_us),
-            number(row.p99_us),
-            ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")),
-            row.bar.as_ref().map_or_else(String::new, ToString::to_string),
-        ]);
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            let same = |other: &&Record| {
+                (other.call, other.size, other.clients) == (r.call, r.size, r.clients)
+            };
+            let redis = self.rows.iter().filter(same).find(|other| other.by == "redis");
+            let ratio = redis.filter(|_| r.by != "redis").map(|redis| r.per_s / redis.per_s);
+            Row::default()
+                .text("call", format!("{} {}", r.call, ebb_cli::output::bytes(r.size)))
+                .text("by", r.by)
+                .count("clients", r.clients)
+                .number("/s", r.per_s)
+                .number("MB/s", r.mb_per_s)
+                .number("p50 µs", r.p50_us)
+                .number("p99 µs", r.p99_us)
+                .number("this/Redis", ratio)
+                .limit("limit of p50", r.bar.as_ref())
+        };
+        let title = format!("medians of {} runs", self.runs);
+        let rows = self.rows.iter().map(row).collect();
+        Report { title: Some(title), rows, notes: self.notes.clone() }
     }
-    let header = ["call", "by", "clients", "/s", "MB/s", "p50 µs", "p99 µs", "of Redis", ""];
-    let mut text = format!("medians of {} runs\n{}", outcome.runs, columns(&header, &lines));
-    for note in &outcome.notes {
-        text += &format!("\n{note}");
-    }
-    text
 }

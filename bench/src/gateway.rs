@@ -6,7 +6,7 @@
 use crate::BenchError;
 use crate::files::{Latencies, together};
 use crate::meta::Sample;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use aws_sigv4::http_request::{
     PayloadChecksumKind, SignableBody, SignableRequest, SigningSettings, sign,
 };
@@ -32,7 +32,7 @@ pub struct Plan {
 
 /// One job on one server: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// "gateway", or the endpoint of another server.
     pub by: String,
     /// Bytes of an object.
@@ -62,7 +62,7 @@ pub async fn run(
     plan: &Plan,
     settle: impl AsyncFn() -> Result<(), String>,
     say: impl Fn(&str),
-) -> Result<Vec<Row>, BenchError> {
+) -> Result<Vec<Record>, BenchError> {
     let mut buckets = Vec::new();
     for side in &plan.sides {
         host_of(side)?;
@@ -113,13 +113,18 @@ pub async fn run(
     Ok(rows)
 }
 
-fn row(plan: &Plan, samples: &[Vec<Sample>], side: usize, (size, connections): (u64, u32)) -> Row {
+fn row(
+    plan: &Plan,
+    samples: &[Vec<Sample>],
+    side: usize,
+    (size, connections): (u64, u32),
+) -> Record {
     let figure = |f: fn(&Sample) -> f64| median(&Vec::from_iter(samples[side].iter().map(f)));
     let ratios = samples[0].iter().zip(&samples[side]).map(|(a, b)| a.per_s / b.per_s);
     let ratio = median(&Vec::from_iter(ratios));
     let limit = if size < 1 << 20 { 1.0 } else { 1.2 };
     let endpoint = plan.sides[side].endpoint.clone().filter(|_| side > 0);
-    Row {
+    Record {
         by: endpoint.unwrap_or("gateway".into()),
         size,
         connections,
@@ -196,20 +201,19 @@ async fn gets(
     Ok(latencies)
 }
 
-/// The table of all rows.
-pub fn table(rows: &[Row]) -> String {
-    let line = |row: &Row| {
-        vec![
-            format!("GET {}", ebb_cli::output::bytes(row.size)),
-            row.connections.to_string(),
-            row.by.clone(),
-            number(row.per_s),
-            number(row.per_s * row.size as f64 / 1e6),
-            number(row.p50_us),
-            number(row.ratio),
-            row.bar.as_ref().map_or_else(String::new, ToString::to_string),
-        ]
-    };
-    let header = ["", "connections", "by", "/s", "MB/s", "p50 µs", "gateway by it", ""];
-    columns(&header, &Vec::from_iter(rows.iter().map(line)))
+impl ToReport for Vec<Record> {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            Row::default()
+                .text("call", format!("GET {}", ebb_cli::output::bytes(r.size)))
+                .count("connections", r.connections)
+                .text("by", &r.by)
+                .number("/s", r.per_s)
+                .number("MB/s", r.per_s * r.size as f64 / 1e6)
+                .number("p50 µs", r.p50_us)
+                .number("gateway/this", r.ratio)
+                .limit("limit", r.bar.as_ref())
+        };
+        Report { rows: self.iter().map(row).collect(), ..Report::default() }
+    }
 }

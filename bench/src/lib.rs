@@ -1,28 +1,31 @@
 //! The measurements of `ebb bench`, on a real cluster.
 //!
-//! All figures are medians or totals of real requests over real sockets. Two are different:
-//! [`index`] simulates its device, and [`recovery`] needs no cluster. Each baseline is measured in
-//! the same run, in turns with ours, because absolute times differ between machines. Speed is
-//! measured here only: no test depends on it.
+//! All results are medians or totals of real requests over real sockets. Each baseline is measured
+//! in the same run, alternating with Ebbtide, because absolute times differ between machines. Speed
+//! is measured here only: no test depends on it.
+//!
+//! The path of `ebb bench chunk --baseline` (the other benchmarks have the same steps):
+//!
+//! 1. `program/args.rs` parses the command line, and `program/commands.rs` makes a [`chunk::Plan`].
+//! 2. [`chunk::run`] sends the requests. [`journal`] reads the data nodes' counters, and
+//!    [`baseline`] runs `fio`, `iperf3` and Redis in between.
+//! 3. `chunk/outcome.rs` takes the medians of all runs, and compares them with their limits. The
+//!    result is a [`chunk::Outcome`], which `--json` prints as it is.
+//! 4. Without `--json` the outcome becomes a [`report::Report`], which is printed as a table.
 
 pub mod baseline;
 pub mod chunk;
 pub mod engines;
 pub mod files;
-mod fill;
 pub mod gateway;
 pub mod history;
-pub mod index;
 pub mod journal;
-pub mod memory;
 pub mod meta;
 pub mod model;
 pub mod mount;
-pub mod recovery;
 pub mod report;
 pub mod sort;
 mod tar;
-pub mod token;
 
 use ebb_cli::exit::CliError;
 use ebb_client::ClientError;
@@ -64,9 +67,6 @@ pub enum BenchError {
         /// Its error.
         why: String,
     },
-    /// The store of [`index`] or [`recovery`] refused an operation that it should accept.
-    #[error("the store refused: {0}")]
-    Store(String),
     /// The journal's counters can't be read.
     #[error("cannot find out how many writes shared a journal batch: {0}")]
     Journal(String),

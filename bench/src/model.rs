@@ -5,7 +5,7 @@
 //! is that of the last one to answer. Each answer must be the one that the copy gives.
 
 use crate::BenchError;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Write};
@@ -36,7 +36,7 @@ pub struct Plan {
 
 /// Seconds until all servers have answered, with one loader.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// `cat`, `load_file` or `from_pretrained`.
     pub loader: &'static str,
     /// Servers that start at once.
@@ -112,7 +112,7 @@ pub fn run(
     plan: &Plan,
     evict: impl Fn() -> Result<(), BenchError>,
     say: impl Fn(&str),
-) -> Result<Vec<Row>, BenchError> {
+) -> Result<Vec<Record>, BenchError> {
     let measured = plan.servers.iter().map(|count| run_with(plan, *count, &evict, &say));
     let rows = measured.collect::<Result<Vec<_>, _>>();
     let _ = std::fs::remove_dir_all(&plan.scratch);
@@ -124,7 +124,7 @@ fn run_with(
     count: u32,
     evict: impl Fn() -> Result<(), BenchError>,
     say: impl Fn(&str),
-) -> Result<Vec<Row>, BenchError> {
+) -> Result<Vec<Record>, BenchError> {
     say(&format!("starting servers: {count}"));
     let threads =
         std::thread::available_parallelism().map_or(1, usize::from).div_ceil(count as usize);
@@ -172,7 +172,7 @@ fn run_with(
     let row = |(loader, [copy, cold, warm, cached]): (&'static str, [f64; 4])| {
         let ratios = [cold / (cat_cold + cached), warm / (cat_warm + cached)];
         let ratios = ratios.map(|ratio| (ratio, Limit::at_most(1.1).goal().judge(ratio)));
-        Row {
+        Record {
             loader,
             servers: count,
             copy,
@@ -185,27 +185,25 @@ fn run_with(
     Ok(LOADERS.into_iter().zip(medians).map(row).collect())
 }
 
-/// The table of all rows.
-pub fn table(rows: &[Row]) -> String {
-    let cells = |row: &Row| {
-        let ratios =
-            row.ratios.iter().flatten().map(|(ratio, bar)| format!("{} ({bar})", number(*ratio)));
-        let times = [row.copy, row.cold, row.warm, row.cached].map(number);
-        let ratios = ratios.collect::<Vec<_>>().join(", ");
-        [row.loader.to_owned(), row.servers.to_string()]
-            .into_iter()
-            .chain(times)
-            .chain([ratios])
-            .collect()
-    };
-    let header = [
-        "seconds",
-        "servers",
-        "s5cmd cp, load",
-        "cold",
-        "warm nodes",
-        "page cache",
-        "cold, warm: times cat plus page cache",
-    ];
-    columns(&header, &rows.iter().map(cells).collect::<Vec<_>>())
+impl ToReport for Vec<Record> {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            let cold = r.ratios.as_ref().map(|[cold, _]| cold);
+            let warm = r.ratios.as_ref().map(|[_, warm]| warm);
+            Row::default()
+                .text("loader", r.loader)
+                .count("servers", r.servers)
+                .number("s5cmd cp, load", r.copy)
+                .number("cold", r.cold)
+                .number("warm nodes", r.warm)
+                .number("page cache", r.cached)
+                .number("cold ratio", cold.map(|(ratio, _)| *ratio))
+                .limit("limit", cold.map(|(_, bar)| bar))
+                .number("warm ratio", warm.map(|(ratio, _)| *ratio))
+                .limit("limit", warm.map(|(_, bar)| bar))
+        };
+        let note = "a ratio is the time, divided by that of `cat` plus that from the page cache";
+        let rows = self.iter().map(row).collect();
+        Report { title: Some("seconds".into()), rows, notes: vec![note.into()] }
+    }
 }

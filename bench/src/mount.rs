@@ -7,7 +7,7 @@
 //! upload. The time of these flushes has its own rows.
 
 use crate::BenchError;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use crate::tar;
 use hdrhistogram::Histogram;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -40,7 +40,7 @@ pub struct Plan {
 
 /// The figures of one job: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// The job.
     pub job: String,
     /// Unit of the figures: "MB/s", "s", "/s", "µs".
@@ -65,7 +65,7 @@ pub struct Outcome {
     /// Number of runs.
     pub runs: u32,
     /// All jobs.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Record>,
     /// Notes for the reader.
     pub notes: Vec<String>,
 }
@@ -238,7 +238,7 @@ pub fn run(
             let ratio = plain.filter(|p| *p > 0.0).map(|p| ours / p);
             let bar = job.limit(plan).map(|l| l.judge(ours));
             let (job, unit) = (job.name(plan), job.unit());
-            Some(Row { job, unit, ours, plain, ratio, bar, ours_runs, plain_runs })
+            Some(Record { job, unit, ours, plain, ratio, bar, ours_runs, plain_runs })
         })
         .collect();
     Ok(Outcome { runs: plan.runs, rows, notes })
@@ -469,41 +469,22 @@ fn drop_caches(plan: &Plan) -> bool {
     plan.machine_caches && std::fs::write("/proc/sys/vm/drop_caches", "3").is_ok()
 }
 
-/// The table of all jobs.
-pub fn table(outcome: &Outcome) -> String {
-    let runs = |v: &[f64]| v.iter().map(|x| number(*x)).collect::<Vec<_>>().join(" ");
-    let cells: Vec<Vec<String>> = outcome
-        .rows
-        .iter()
-        .map(|r| {
-            let dash = || "-".to_owned();
-            vec![
-                r.job.clone(),
-                r.unit.to_owned(),
-                number(r.ours),
-                r.plain.map_or_else(dash, number),
-                r.ratio.map_or_else(dash, |x| format!("{x:.2}")),
-                runs(&r.ours_runs),
-                runs(&r.plain_runs),
-                r.bar.as_ref().map_or(String::new(), ToString::to_string),
-            ]
-        })
-        .collect();
-    let header = [
-        "through the mount",
-        "",
-        "ours",
-        "plain",
-        "ours/plain",
-        "runs: ours",
-        "runs: plain",
-        "bar",
-    ];
-    let mut text = columns(&header, &cells);
-    for note in &outcome.notes {
-        text += &format!("\nnote: {note}");
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            Row::default()
+                .text("through the mount", &r.job)
+                .text("unit", r.unit)
+                .number("ours", r.ours)
+                .number("plain", r.plain)
+                .number("ours/plain", r.ratio)
+                .runs("runs: ours", &r.ours_runs)
+                .runs("runs: plain", &r.plain_runs)
+                .limit("limit", r.bar.as_ref())
+        };
+        let rows = self.rows.iter().map(row).collect();
+        Report { title: None, rows, notes: self.notes.clone() }
     }
-    text
 }
 
 #[cfg(test)]

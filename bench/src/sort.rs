@@ -7,7 +7,7 @@
 
 use crate::BenchError;
 use crate::baseline::{Redis, ask, has_redis, redis_connect, redis_failed};
-use crate::report::{columns, median};
+use crate::report::{Report, Row, ToReport, median};
 use bytes::Bytes;
 use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
 use ebbtide::{Client, Config};
@@ -195,14 +195,17 @@ impl Store {
     }
 }
 
-/// The table of all rows.
-pub fn table(outcome: &Outcome) -> String {
-    let ours = outcome.rows.first().map_or(1.0, |(_, seconds)| median(seconds));
-    let line = |(by, seconds): &(&str, Vec<f64>)| {
-        let seconds = median(seconds);
-        vec![(*by).to_owned(), format!("{seconds:.2}"), format!("{:.2}", seconds / ours)]
-    };
-    let lines: Vec<_> = outcome.rows.iter().map(line).collect();
-    let table = columns(&["through", "median s", "this/ours"], &lines);
-    [&[table], &outcome.notes[..]].concat().join("\n")
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let ours = self.rows.first().map_or(1.0, |(_, seconds)| median(seconds));
+        let row = |(by, seconds): &(&str, Vec<f64>)| {
+            let seconds = median(seconds);
+            Row::default()
+                .text("through", *by)
+                .number("median s", seconds)
+                .number("this/ours", seconds / ours)
+        };
+        let rows = self.rows.iter().map(row).collect();
+        Report { title: None, rows, notes: self.notes.clone() }
+    }
 }

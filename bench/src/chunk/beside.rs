@@ -6,7 +6,7 @@
 use super::outcome::JUDGED_DEPTH;
 use super::{Operation, Outcome, Plan, run};
 use crate::BenchError;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use ebb_client::FileSystem;
 use ebb_rpc::Credential;
 use serde::Serialize;
@@ -88,7 +88,7 @@ fn paired(outcomes: &[Vec<Outcome>; 2], replicas: [u32; 2]) -> Beside {
     let rows = outcomes[0].first().map_or(&[][..], |o| &o.rows);
     for (i, row) in rows.iter().enumerate() {
         let of = |side: usize| outcomes[side].iter().filter_map(move |o| o.rows.get(i));
-        let medians = |side: usize, what: fn(&super::Row) -> f64| {
+        let medians = |side: usize, what: fn(&super::Record) -> f64| {
             median(&of(side).map(what).collect::<Vec<_>>())
         };
         let ratio_runs: Vec<f64> = of(0)
@@ -117,46 +117,40 @@ fn paired(outcomes: &[Vec<Outcome>; 2], replicas: [u32; 2]) -> Beside {
     all
 }
 
-/// The table of all rows.
-pub fn beside_table(outcome: &Beside) -> String {
-    let header =
-        ["", "bytes", "depth", "IOPS", "other's", "p50 µs", "other's", "ratio", "of the runs", ""];
-    let row = |p: &Pair| {
-        let ratios: Vec<String> = p.ratio_runs.iter().map(|v| format!("{v:.2}")).collect();
-        vec![
-            p.operation.to_owned(),
-            p.size_bytes.to_string(),
-            p.depth.to_string(),
-            number(p.iops),
-            number(p.other_iops),
-            number(p.p50_us[0]),
-            number(p.p50_us[1]),
-            format!("{:.2}", p.ratio),
-            ratios.join(" "),
-            p.bar.as_ref().map_or(String::new(), ToString::to_string),
-        ]
-    };
-    let [this, other] = outcome.replicas;
-    let mut text = format!("copies of dirty data: {this}; the other cluster: {other}\n\n");
-    text += &columns(&header, &outcome.pairs.iter().map(row).collect::<Vec<_>>());
-    for note in &outcome.notes {
-        text += &format!("\nnote: {note}");
+impl ToReport for Beside {
+    fn to_report(&self) -> Report {
+        let row = |p: &Pair| {
+            Row::default()
+                .text("operation", p.operation)
+                .count("bytes", p.size_bytes)
+                .count("depth", p.depth)
+                .number("IOPS", p.iops)
+                .number("other's IOPS", p.other_iops)
+                .number("p50 µs", p.p50_us[0])
+                .number("other's p50 µs", p.p50_us[1])
+                .number("ratio", p.ratio)
+                .runs("ratio of each run", &p.ratio_runs)
+                .limit("limit", p.bar.as_ref())
+        };
+        let [this, other] = self.replicas;
+        let title = format!("copies of dirty data: {this}; the other cluster: {other}");
+        let rows = self.pairs.iter().map(row).collect();
+        Report { title: Some(title), rows, notes: self.notes.clone() }
     }
-    text
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Row;
+    use super::super::Record;
     use super::*;
 
     fn outcome(iops: &[f64]) -> Outcome {
-        let row = |(i, iops): (usize, &f64)| Row {
+        let row = |(i, iops): (usize, &f64)| Record {
             operation: Operation::Write.name(),
             size_bytes: 4096 << i,
             depth: [16, 1][i],
             iops: *iops,
-            ..Row::default()
+            ..Record::default()
         };
         Outcome {
             rows: iops.iter().enumerate().map(row).collect(),
@@ -179,7 +173,7 @@ mod tests {
         assert!(paired(&both, [2, 2]).pairs[0].bar.is_none(), "another comparison");
         let worse = [both[0].clone(), vec![outcome(&[200.0, 3.0]); 3]];
         assert!(paired(&worse, [2, 1]).pairs[0].bar.as_ref().is_some_and(|b| !b.met));
-        let text = beside_table(&told);
+        let text = told.to_report().to_string();
         assert!(text.contains("0.50") && text.contains("bar ≥ 0.45: met"), "{text}");
     }
 }

@@ -36,8 +36,8 @@
 mod beside;
 mod outcome;
 
-pub use beside::{Beside, Pair, Side, beside, beside_table};
-pub use outcome::{Against, Grouped, Outcome, Row, Verdict, table};
+pub use beside::{Beside, Pair, Side, beside};
+pub use outcome::{Against, Grouped, Outcome, Record, Verdict};
 
 use crate::BenchError;
 use crate::baseline::{Baseline, Durable, FioJob, Sample};

@@ -4,13 +4,13 @@
 
 use super::{Job, Operation, Turn};
 use crate::baseline::Sample;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{self, Bar, Limit, Report, Row, ToReport, median};
 use serde::Serialize;
 use std::collections::HashSet;
 
 /// The figures of one row: medians of all runs.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Row {
+pub struct Record {
     /// "ours", "fio" or "iperf3"
     pub tool: &'static str,
     /// "read", "write", "write+fsync", or "stream" for `iperf3`
@@ -107,7 +107,7 @@ pub struct Outcome {
     /// Number of runs.
     pub runs: u32,
     /// All rows.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Record>,
     /// All comparisons.
     pub verdicts: Vec<Verdict>,
     /// Notes for the reader.
@@ -177,7 +177,7 @@ impl Measured {
         Self { job, server_cores: 0, ours: Vec::new(), fio: Vec::new() }
     }
 
-    fn our_row(&self) -> Row {
+    fn our_row(&self) -> Record {
         let of = |f: fn(&Turn) -> f64| median(&self.ours.iter().map(f).collect::<Vec<_>>());
         let group = |t: &Turn| t.group.unwrap_or_default();
         let journal = self.ours.iter().any(|t| t.group.is_some()).then(|| {
@@ -190,7 +190,7 @@ impl Measured {
             }
         });
         let samples: Vec<Sample> = self.ours.iter().map(|t| t.sample).collect();
-        Row {
+        Record {
             server_cores: self.server_cores,
             cpu_s_per_gb: of(|t| t.cpu_s_per_gb),
             journal,
@@ -199,7 +199,7 @@ impl Measured {
     }
 
     /// The baseline rows that belong to ours, without those that are in `told`.
-    fn fio_rows(&self, told: &mut HashSet<(&'static str, u64, u32)>) -> Vec<Row> {
+    fn fio_rows(&self, told: &mut HashSet<(&'static str, u64, u32)>) -> Vec<Record> {
         let Job { operation, size, depth } = self.job;
         let mut rows = Vec::new();
         let mut add =
@@ -207,7 +207,7 @@ impl Measured {
                 let samples: Vec<Sample> = self.fio.iter().filter_map(of).collect();
                 let name = if operation.reads() { "read" } else { "write" };
                 if !samples.is_empty() {
-                    rows.push(Row { sync, ..row("fio", name, size, depth, &samples) });
+                    rows.push(Record { sync, ..row("fio", name, size, depth, &samples) });
                 }
             };
         if operation == Operation::Read {
@@ -343,9 +343,9 @@ fn row(
     size_bytes: u64,
     depth: u32,
     samples: &[Sample],
-) -> Row {
+) -> Record {
     let of = |f: fn(&Sample) -> f64| median(&samples.iter().map(f).collect::<Vec<_>>());
-    Row {
+    Record {
         tool,
         operation,
         size_bytes,
@@ -357,98 +357,64 @@ fn row(
         p999_us: of(|s| s.p999_us),
         writes_per_sync: of(|s| s.writes_per_sync),
         mb_per_s_runs: samples.iter().map(|s| s.mb_per_s).collect(),
-        ..Row::default()
+        ..Record::default()
     }
 }
 
-/// The table of all rows, with the comparisons and notes.
-pub fn table(outcome: &Outcome) -> String {
-    let header = [
-        "",
-        "bytes",
-        "depth",
-        "cores",
-        "IOPS",
-        "MB/s",
-        "p50 µs",
-        "p99 µs",
-        "p99.9 µs",
-        "CPU s/GB",
-        "writes/sync",
-        "runs, MB/s",
-    ];
-    let or_dash = |v: f64, text: String| if v == 0.0 { "-".to_owned() } else { text };
-    let rows: Vec<Vec<String>> = outcome
-        .rows
-        .iter()
-        .map(|r| {
-            let whole = |v: f64| or_dash(v, format!("{v:.0}"));
-            let runs: Vec<String> = r.mb_per_s_runs.iter().map(|v| number(*v)).collect();
-            let sync = match r.sync {
-                Some("none") => ", no sync",
-                Some("each") => ", O_DSYNC",
-                Some(_) => ", fdatasync",
-                None => "",
-            };
-            vec![
-                format!("{} {}{sync}", r.tool, r.operation),
-                or_dash(r.size_bytes as f64, r.size_bytes.to_string()),
-                r.depth.to_string(),
-                or_dash(f64::from(r.server_cores), r.server_cores.to_string()),
-                whole(r.iops),
-                format!("{:.1}", r.mb_per_s),
-                whole(r.p50_us),
-                whole(r.p99_us),
-                whole(r.p999_us),
-                or_dash(r.cpu_s_per_gb, format!("{:.2}", r.cpu_s_per_gb)),
-                or_dash(r.writes_per_sync, format!("{:.2}", r.writes_per_sync)),
-                runs.join(" "),
-            ]
-        })
-        .collect();
-    let mut text = columns(&header, &rows);
-    for v in &outcome.verdicts {
-        text += &format!("\n{v}");
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let rows = self.rows.iter().map(Record::to_row);
+        let rows = rows.chain(self.verdicts.iter().map(Verdict::to_row)).collect();
+        Report { title: None, rows, notes: self.notes.clone() }
     }
-    for note in &outcome.notes {
-        text += &format!("\nnote: {note}");
-    }
-    text
 }
 
-impl std::fmt::Display for Verdict {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let group = self.group.unwrap_or(0.0);
-        let against = match self.against {
-            Against::Fio => "fio".to_owned(),
-            Against::SmallerOfFioAndIperf3 => "the smaller of fio and iperf3".to_owned(),
-            Against::Iperf3 => "iperf3".to_owned(),
-            Against::Redis => "Redis".to_owned(),
-            Against::RedisP99 => "Redis' 99th percentile".to_owned(),
-            Against::FioBatched => "fio with one fdatasync per group".to_owned(),
-            Against::FioSingleTimesGroup => format!(
-                "fio's {:.0} single fdatasyncs/s times the group",
-                if group > 0.0 { self.theirs / group } else { 0.0 }
-            ),
+impl Record {
+    fn to_row(&self) -> Row {
+        let sync = match self.sync {
+            Some("none") => ", no sync",
+            Some("each") => ", O_DSYNC",
+            Some(_) => ", fdatasync",
+            None => "",
         };
-        write!(
-            f,
-            "{} of {} bytes, depth {}: {:.2} of {against} ({} of {} {}",
-            self.operation,
-            self.size_bytes,
-            self.depth,
-            self.ratio,
-            number(self.ours),
-            number(self.theirs),
-            self.unit
-        )?;
-        if self.group.is_some() {
-            write!(f, "; group: {group:.2} writes per journal batch")?;
-        }
-        match &self.bar {
-            Some(bar) => write!(f, "; {bar})"),
-            None => write!(f, ")"),
-        }
+        Row::default()
+            .text("operation", format!("{} {}{sync}", self.tool, self.operation))
+            .count("bytes", self.size_bytes)
+            .count("depth", self.depth)
+            .count("cores", self.server_cores)
+            .number("IOPS", report::measured(self.iops))
+            .number("MB/s", self.mb_per_s)
+            .number("p50 µs", report::measured(self.p50_us))
+            .number("p99 µs", report::measured(self.p99_us))
+            .number("p99.9 µs", report::measured(self.p999_us))
+            .number("CPU s/GB", report::measured(self.cpu_s_per_gb))
+            .number("writes/sync", report::measured(self.writes_per_sync))
+            .runs("MB/s of each run", &self.mb_per_s_runs)
+    }
+}
+
+impl Verdict {
+    fn to_row(&self) -> Row {
+        let baseline = match self.against {
+            Against::Fio => "fio",
+            Against::SmallerOfFioAndIperf3 => "the smaller of fio and iperf3",
+            Against::Iperf3 => "iperf3",
+            Against::Redis => "Redis",
+            Against::RedisP99 => "Redis' 99th percentile",
+            Against::FioBatched => "fio, one fdatasync per batch",
+            Against::FioSingleTimesGroup => "fio's single fdatasyncs × writes/batch",
+        };
+        Row::default()
+            .text("operation", self.operation)
+            .count("bytes", self.size_bytes)
+            .count("depth", self.depth)
+            .text("baseline", baseline)
+            .text("unit", self.unit)
+            .number("ours", self.ours)
+            .number("theirs", self.theirs)
+            .number("ratio", self.ratio)
+            .number("writes/batch", self.group)
+            .limit("limit", self.bar.as_ref())
     }
 }
 
@@ -499,11 +465,8 @@ mod tests {
         assert_eq!(scaled.ratio_runs, [0.8, 0.3, 0.3]);
         assert_eq!((scaled.ratio, scaled.group), (0.3, Some(5.0)));
         assert!(scaled.bar.as_ref().is_some_and(|b| !b.met && b.limit == 0.5));
-        let text = table(&outcome);
-        assert!(
-            text.contains("group: 5.00 writes per journal batch; bar ≥ 0.50: MISSED"),
-            "{text}"
-        );
+        let text = outcome.to_report().to_string();
+        assert!(text.contains("5.00  bar ≥ 0.50: MISSED"), "{text}");
         let json = serde_json::to_value(&outcome).expect("plain data");
         assert_eq!(json["rows"][0]["journal"]["requests_per_batch"], 5.0);
         assert_eq!(json["verdicts"][1]["against"], "fio_single_times_group");

@@ -34,7 +34,7 @@ mod tests;
 mod tokio_uring;
 
 pub use child::{ServerArgs, serve};
-pub use outcome::{Outcome, Ratio, Row, table};
+pub use outcome::{Outcome, Ratio, Record};
 
 use crate::BenchError;
 use crate::chunk::{self, Slots};

@@ -1,12 +1,12 @@
 //! Results of `ebb bench engines`: rows, ratios, notes, and the table.
 
 use super::{Contender, Job, Turn};
-use crate::report::{columns, median, number};
+use crate::report::{Report, Row, ToReport, median};
 use serde::Serialize;
 
 /// The figures of one server with one kind of request: medians of all runs.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Row {
+pub struct Record {
     /// "ours", or the engine of a minimal server.
     pub engine: &'static str,
     /// Whether the server computes a CRC-32C per block.
@@ -60,7 +60,7 @@ pub struct Outcome {
     /// Number of runs.
     pub runs: u32,
     /// All rows.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Record>,
     /// Ours compared with each other row.
     pub ratios: Vec<Ratio>,
     /// Notes for the reader.
@@ -108,7 +108,7 @@ impl Outcome {
                 continue;
             }
             let mid = |f: fn(&Turn) -> f64| median(&turns.iter().map(|t| f(t)).collect::<Vec<_>>());
-            self.rows.push(Row {
+            self.rows.push(Record {
                 engine: contender.name(),
                 checksums: contender.checksums(),
                 size_bytes: job.size,
@@ -143,60 +143,33 @@ impl Outcome {
     }
 }
 
-/// The table of all rows, with the notes.
-pub fn table(outcome: &Outcome) -> String {
-    let header = [
-        "reads by",
-        "CRC",
-        "bytes",
-        "depth",
-        "IOPS",
-        "MB/s",
-        "p50 µs",
-        "p99 µs",
-        "CPU s/GB",
-        "µs/req",
-        "busy",
-        "client",
-        "peak MiB",
-        "ours/it",
-        "CPU ours/it",
-        "runs, IOPS",
-    ];
-    let rows: Vec<Vec<String>> = outcome
-        .rows
-        .iter()
-        .map(|r| {
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
             let same = |x: &&Ratio| {
                 (x.engine, x.checksums, x.size_bytes, x.depth)
                     == (r.engine, r.checksums, r.size_bytes, r.depth)
             };
-            let ratio = outcome.ratios.iter().find(same);
-            let of = |f: fn(&Ratio) -> f64| ratio.map_or("-".to_owned(), |x| number(f(x)));
-            let runs: Vec<String> = r.iops_runs.iter().map(|v| number(*v)).collect();
-            vec![
-                r.engine.to_owned(),
-                if r.checksums { "yes" } else { "no" }.to_owned(),
-                r.size_bytes.to_string(),
-                r.depth.to_string(),
-                format!("{:.0}", r.iops),
-                format!("{:.1}", r.mb_per_s),
-                format!("{:.0}", r.p50_us),
-                format!("{:.0}", r.p99_us),
-                format!("{:.2}", r.cpu_s_per_gb),
-                format!("{:.1}", r.cpu_us_per_request),
-                format!("{:.2}", r.server_busy),
-                format!("{:.2}", r.client_busy),
-                format!("{:.0}", r.peak_mib),
-                of(|x| x.throughput),
-                of(|x| x.cpu),
-                runs.join(" "),
-            ]
-        })
-        .collect();
-    let mut text = columns(&header, &rows);
-    for note in &outcome.notes {
-        text += &format!("\nnote: {note}");
+            let ratio = self.ratios.iter().find(same);
+            Row::default()
+                .text("reads by", r.engine)
+                .text("CRC", if r.checksums { "yes" } else { "no" })
+                .count("bytes", r.size_bytes)
+                .count("depth", r.depth)
+                .number("IOPS", r.iops)
+                .number("MB/s", r.mb_per_s)
+                .number("p50 µs", r.p50_us)
+                .number("p99 µs", r.p99_us)
+                .number("CPU s/GB", r.cpu_s_per_gb)
+                .number("µs/req", r.cpu_us_per_request)
+                .number("busy", r.server_busy)
+                .number("client", r.client_busy)
+                .number("peak MiB", r.peak_mib)
+                .number("ours/this", ratio.map(|x| x.throughput))
+                .number("CPU ours/this", ratio.map(|x| x.cpu))
+                .runs("IOPS of each run", &r.iops_runs)
+        };
+        let rows = self.rows.iter().map(row).collect();
+        Report { title: None, rows, notes: self.notes.clone() }
     }
-    text
 }

@@ -22,6 +22,7 @@ mod reader;
 mod record;
 
 use crate::BenchError;
+use crate::report::{Report, Row, ToReport};
 use dice::Dice;
 use ebb_client::{Cluster, Config, FileSystem, InodeId, Owner};
 use ebb_history::history::{Answer, Line, Operation};
@@ -182,26 +183,29 @@ enum Came {
     Unclear(String),
 }
 
-/// The counters as text.
-pub fn table(counts: &Counts) -> String {
-    let each = |all: &BTreeMap<String, u64>| {
-        let all: Vec<_> = all.iter().map(|(what, n)| format!("{n} {what}")).collect();
-        if all.is_empty() { "none".to_owned() } else { all.join(", ") }
-    };
-    format!(
-        "answers: {}; {} creates and {} reads answered by the client itself, {} inodes recalled, {} requests sent again, the longest wait {} ms\n\
-         reads at one voter: {}; {} of them late; {} refused, {} of them late\n\
-         without an answer: {}",
-        each(&counts.answered),
-        counts.answered_alone,
-        counts.answered_from_memory,
-        counts.recalled,
-        counts.asked_again,
-        counts.longest_ms,
-        each(&counts.read_at),
-        counts.answered_late,
-        counts.refused,
-        counts.refused_late,
-        each(&counts.unclear),
-    )
+impl ToReport for Counts {
+    fn to_report(&self) -> Report {
+        let row = |name: &str, count: u64| {
+            Row::default().text("recorded", name).text("count", count.to_string())
+        };
+        let mut rows = Vec::new();
+        for (group, counts) in [
+            ("answered", &self.answered),
+            ("read at voter", &self.read_at),
+            ("without an answer", &self.unclear),
+        ] {
+            rows.extend(counts.iter().map(|(key, count)| row(&format!("{group}: {key}"), *count)));
+        }
+        rows.extend([
+            row("creates answered by the client itself", self.answered_alone),
+            row("reads answered by the client itself", self.answered_from_memory),
+            row("inodes recalled", self.recalled),
+            row("requests sent again", self.asked_again),
+            row("reads answered late by a voter", self.answered_late),
+            row("reads refused by a voter", self.refused),
+            row("reads refused late by a voter", self.refused_late),
+            row("longest wait, ms", self.longest_ms),
+        ]);
+        Report { rows, ..Report::default() }
+    }
 }

@@ -22,7 +22,7 @@ mod plain;
 
 use crate::BenchError;
 use crate::baseline;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, measured, median};
 use clients::Clients;
 pub(crate) use clients::name_in;
 use ebb_rpc::Identity;
@@ -140,7 +140,7 @@ pub(crate) fn micros() -> Histogram<u64> {
 
 /// The figures of one phase: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// The operation.
     pub operation: Operation,
     /// The system that carried it out.
@@ -195,7 +195,7 @@ pub struct Outcome {
     /// The namespace that was loaded first.
     pub known: Option<Known>,
     /// All rows.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Record>,
     /// The large directory.
     pub large: Option<Large>,
     /// Notes for the reader.
@@ -291,7 +291,7 @@ fn limit(operation: Operation, side: Side, clients: u32, voters: u32) -> Option<
     }
 }
 
-fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Row> {
+fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Record> {
     let mut keys: Vec<_> = all.iter().map(|(key, _)| *key).collect();
     keys.sort_by_key(|(operation, side, clients)| {
         (*operation, std::cmp::Reverse(*clients > 1), *side)
@@ -303,7 +303,7 @@ fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Row> {
         let figure = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
         let (per_s, p50_us) = (figure(|s| s.per_s), figure(|s| s.p50_us));
         let alone = (operation, side, clients, voters) == (Operation::Create, Side::Ours, 1, 1);
-        Row {
+        Record {
             operation,
             side,
             clients,
@@ -318,51 +318,39 @@ fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Row> {
     keys.into_iter().map(row).collect()
 }
 
-/// The table of all rows.
-pub fn table(outcome: &Outcome) -> String {
-    let mut lines = Vec::new();
-    for row in &outcome.rows {
-        let same = |r: &&Row| r.operation == row.operation && r.clients == row.clients;
-        let ours = outcome.rows.iter().filter(same).find(|r| r.side == Side::Ours);
-        let ratio = ours.filter(|o| row.side != Side::Ours && o.per_s > 0.0);
-        let micros = |v: f64| if v == 0.0 { String::new() } else { number(v) };
-        let bars = [&row.bar, &row.p50_bar].into_iter().flatten().map(ToString::to_string);
-        lines.push(vec![
-            row.operation.name().to_owned(),
-            row.side.name().to_owned(),
-            row.clients.to_string(),
-            number(row.per_s),
-            micros(row.p50_us),
-            micros(row.p99_us),
-            ratio.map_or_else(String::new, |o| format!("{:.2}", o.per_s / row.per_s)),
-            bars.collect::<Vec<_>>().join(", "),
-        ]);
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            let same =
+                |other: &&Record| (other.operation, other.clients) == (r.operation, r.clients);
+            let ours = self.rows.iter().filter(same).find(|other| other.side == Side::Ours);
+            let ours = ours.filter(|ours| r.side != Side::Ours && ours.per_s > 0.0);
+            Row::default()
+                .text("operation", r.operation.name())
+                .text("by", r.side.name())
+                .count("clients", r.clients)
+                .number("/s", r.per_s)
+                .number("p50 µs", measured(r.p50_us))
+                .number("p99 µs", measured(r.p99_us))
+                .number("ours/this", ours.map(|ours| ours.per_s / r.per_s))
+                .limit("limit of /s", r.bar.as_ref())
+                .limit("limit of p50", r.p50_bar.as_ref())
+        };
+        let mut rows: Vec<Row> = self.rows.iter().map(row).collect();
+        rows.extend(self.known.as_ref().map(|known| {
+            Row::default().count("names loaded before", known.names).number("/s", known.per_s)
+        }));
+        rows.extend(self.large.as_ref().map(|large| {
+            Row::default()
+                .count("entries of one directory", large.entries)
+                .number("creates/s, first tenth", large.first_per_s)
+                .number("last tenth", large.last_per_s)
+                .number("listing, s", large.list_s)
+                .limit("limit", large.bar.as_ref())
+        }));
+        let title = format!("voters: {}; medians of {} runs", self.voters, self.runs);
+        Report { title: Some(title), rows, notes: self.notes.clone() }
     }
-    let header = ["operation", "by", "clients", "/s", "p50 µs", "p99 µs", "ours/this", ""];
-    let voters = match outcome.voters {
-        1 => "one voter".to_owned(),
-        n => format!("{n} voters"),
-    };
-    let mut text =
-        format!("{voters}, medians of {} runs\n{}", outcome.runs, columns(&header, &lines));
-    if let Some(known) = &outcome.known {
-        let (names, per_s) = (known.names, number(known.per_s));
-        text += &format!("\n\nin a namespace of {names} names, loaded at {per_s}/s");
-    }
-    if let Some(large) = &outcome.large {
-        text += &format!(
-            "\n\na directory of {} entries: creates/s of the first tenth {}, of the last {}; listed in {} s{}",
-            large.entries,
-            number(large.first_per_s),
-            number(large.last_per_s),
-            number(large.list_s),
-            large.bar.as_ref().map_or_else(String::new, |b| format!(" ({b})"))
-        );
-    }
-    for note in &outcome.notes {
-        text += &format!("\n{note}");
-    }
-    text
 }
 
 /// Microseconds since then.
@@ -413,7 +401,8 @@ mod tests {
         assert!(rows[0].bar.as_ref().is_some_and(|b| b.met) && rows[1].bar.is_none());
         assert!(rows[2].p50_bar.as_ref().is_some_and(|b| b.met) && rows[2].bar.is_none());
         assert!(rows[3].bar.as_ref().is_some_and(|b| !b.met));
-        let text = table(&Outcome { runs: 3, voters: 1, rows, ..Outcome::default() });
+        let text =
+            Outcome { runs: 3, voters: 1, rows, ..Outcome::default() }.to_report().to_string();
         assert!(text.contains("0.50"), "{text}");
     }
 }

@@ -3,7 +3,6 @@
 use clap::{Args, Parser, Subcommand};
 use ebb_bench::chunk::Operation;
 use ebb_bench::engines::{Engine, Job};
-use ebb_bench::recovery::Shape;
 use ebb_cli::target::{Target, parse_bytes, version};
 use std::path::PathBuf;
 
@@ -33,14 +32,8 @@ pub(crate) enum What {
     Files(Files),
     /// GETs of warm objects from the gateway, and from other S3 servers
     Gateway(Gateway),
-    /// Small calls with a token, and with the key
-    Token(Token),
     /// A sort by worker processes, which exchange their data in a job
     Sort(Sort),
-    /// Resident memory of servers and mounts, and of the index of a large cache
-    Memory(Memory),
-    /// How long a node takes to open a full device file; needs no cluster
-    Recovery(Recovery),
     /// Chunk reads from one core, and the same from minimal servers on other I/O engines
     Engines(Engines),
     /// Run a minimal server of `engines`
@@ -49,7 +42,7 @@ pub(crate) enum What {
     /// A test, not a measurement: records what concurrent clients see, and looks for an order of
     /// their calls that explains it
     History(History),
-    /// All figures with a promised limit: chunk --baseline, mount, memory, recovery
+    /// Run `chunk --baseline`, and then `mount`
     All(Mount),
 }
 
@@ -215,17 +208,6 @@ pub(crate) struct Gateway {
     pub runs: u32,
 }
 
-/// `ebb bench token`
-#[derive(Args, Debug)]
-pub(crate) struct Token {
-    /// A directory in which the token of --token-file may write; the key is that of --dir
-    #[arg(value_name = "PATH")]
-    pub path: String,
-    /// Seconds of each row
-    #[arg(long, value_name = "S", default_value_t = 10)]
-    pub seconds: u64,
-}
-
 /// `ebb bench engines`
 #[derive(Args, Debug)]
 pub(crate) struct Engines {
@@ -304,35 +286,6 @@ pub(crate) struct EngineServer {
     /// Send zeros instead of checksums
     #[arg(long)]
     pub no_checksums: bool,
-}
-
-/// `ebb bench memory`
-#[derive(Args, Debug)]
-pub(crate) struct Memory {
-    /// Also fill an index for a cache of this many GiB, in memory only; 0: don't
-    #[arg(long, value_name = "GIB", default_value_t = 100, value_parser = clap::value_parser!(u64).range(0..=4096))]
-    pub index: u64,
-}
-
-/// `ebb bench recovery`
-#[derive(Args, Debug)]
-pub(crate) struct Recovery {
-    /// Directory for the test file, on the device to measure; the file is removed afterwards
-    #[arg(value_name = "DIR")]
-    pub target: PathBuf,
-    /// Bytes of the device file; without --data it takes far less space on the disk
-    #[arg(long, value_name = "BYTES", default_value = "20GiB", value_parser = parse_bytes)]
-    pub capacity: u64,
-    /// Arrangements of the cached data: whole-chunks, fragmented, small-files, tiny-files; default:
-    /// all
-    #[arg(long, value_name = "SHAPE", value_delimiter = ',')]
-    pub shape: Vec<Shape>,
-    /// Number of openings; figures are their medians
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=99))]
-    pub runs: u32,
-    /// Also write the cached blocks, and check them at the end
-    #[arg(long)]
-    pub data: bool,
 }
 
 /// Parses "1MiB:16": bytes of a request, and requests in flight.

@@ -1,14 +1,9 @@
 //! Turns the arguments into plans, and prints the results. The library has the measurements.
 
-use crate::args::{
-    Chunk, Cli, Files, Gateway, Memory, Meta, Model, Mount, Recovery, Sort, Token, What,
-};
+use crate::args::{Chunk, Cli, Files, Gateway, Meta, Model, Mount, Sort, What};
 use crate::{engines as engines_command, history};
-use ebb_bench::memory::{Kind, Subject};
-use ebb_bench::{
-    BenchError, chunk, engines, files, gateway, index, memory, meta, model, mount, recovery, sort,
-    token,
-};
+use ebb_bench::report::ToReport;
+use ebb_bench::{BenchError, chunk, files, gateway, meta, model, mount, sort};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
@@ -19,6 +14,7 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::Credential;
 use ebb_rpc::{Identity, MetaClient};
 use ebb_s3::BucketConfig;
+use serde::Serialize;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,63 +28,17 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
     let target = &cli.target;
     match &cli.what {
         What::Chunk(a) if a.beside.is_some() => {
-            let machine = machine();
-            let outcome = run_beside(target, a).await?;
-            let document = serde_json::json!({ "machine": machine, "beside": outcome });
-            print(target, &document, || format!("{machine}\n\n{}", chunk::beside_table(&outcome)))
+            print(target, "beside", run_beside(target, a)).await
         }
-        What::Chunk(a) => {
-            let outcome = run_chunk(target, plan(target, a)?).await?;
-            print(target, &outcome, || chunk::table(&outcome))
-        }
-        What::Mount(a) => {
-            let outcome = run_mount(target, a).await?;
-            print(target, &outcome, || mount::table(&outcome))
-        }
-        What::Model(a) => {
-            let (machine, rows) = (machine(), run_model(target, a).await?);
-            let document = serde_json::json!({ "machine": machine, "model": rows });
-            print(target, &document, || format!("{machine}\n\n{}", model::table(&rows)))
-        }
-        What::Meta(a) => {
-            let machine = machine();
-            let outcome = run_meta(target, a).await?;
-            let document = serde_json::json!({ "machine": machine, "meta": outcome });
-            print(target, &document, || format!("{machine}\n\n{}", meta::table(&outcome)))
-        }
-        What::Files(a) => {
-            let machine = machine();
-            let outcome = run_files(target, a).await?;
-            let document = serde_json::json!({ "machine": machine, "files": outcome });
-            print(target, &document, || format!("{machine}\n\n{}", files::table(&outcome)))
-        }
-        What::Gateway(a) => {
-            let (machine, rows) = (machine(), run_gateway(target, a).await?);
-            let document = serde_json::json!({ "machine": machine, "gateway": rows });
-            print(target, &document, || format!("{machine}\n\n{}", gateway::table(&rows)))
-        }
-        What::Token(a) => {
-            let (machine, rows) = (machine(), run_token(target, a).await?);
-            let document = serde_json::json!({ "machine": machine, "token": rows });
-            print(target, &document, || format!("{machine}\n\n{}", token::table(&rows)))
-        }
+        What::Chunk(a) => print_outcome(target, &run_chunk(target, plan(target, a)?).await?),
+        What::Mount(a) => print_outcome(target, &run_mount(target, a).await?),
+        What::Model(a) => print(target, "model", run_model(target, a)).await,
+        What::Meta(a) => print(target, "meta", run_meta(target, a)).await,
+        What::Files(a) => print(target, "files", run_files(target, a)).await,
+        What::Gateway(a) => print(target, "gateway", run_gateway(target, a)).await,
         What::Sort(a) => run_sort(target, a).await,
-        What::Memory(a) => {
-            let (processes, index) = run_memory(target, a).await?;
-            let document = memory_document(&processes, &index);
-            print(target, &document, || memory_tables(&processes, &index))
-        }
-        What::Recovery(a) => {
-            let machine = machine();
-            let rows = run_recovery(target, a).await?;
-            let document = serde_json::json!({ "machine": machine, "recovery": rows });
-            print(target, &document, || format!("{machine}\n\n{}", recovery::table(&rows)))
-        }
         What::Engines(a) => {
-            let machine = machine();
-            let outcome = engines_command::run(target, a, say(target)).await?;
-            let document = serde_json::json!({ "machine": machine, "engines": outcome });
-            print(target, &document, || format!("{machine}\n\n{}", engines::table(&outcome)))
+            print(target, "engines", engines_command::run(target, a, say(target))).await
         }
         What::EngineServer(a) => engines_command::serve(a).await,
         What::History(a) => history::run(target, a).await,
@@ -96,12 +46,24 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
     }
 }
 
-fn print(
+/// Runs a benchmark. Prints the machine's state before it, and its outcome, which has the key
+/// `name` in the JSON document.
+async fn print(
     target: &Target,
-    value: &impl serde::Serialize,
-    table: impl FnOnce() -> String,
+    name: &str,
+    benchmark: impl Future<Output = Result<impl Serialize + ToReport, CliError>>,
 ) -> Result<(), CliError> {
-    if target.json { output::json(value) } else { output::line(&table()) }
+    let machine = machine();
+    let outcome = benchmark.await?;
+    match target.json {
+        true => output::json(&serde_json::json!({ "machine": machine, name: outcome })),
+        false => output::line(&format!("{machine}\n\n{}", outcome.to_report())),
+    }
+}
+
+/// Prints an outcome without a description of the machine.
+fn print_outcome(target: &Target, outcome: &(impl Serialize + ToReport)) -> Result<(), CliError> {
+    if target.json { output::json(outcome) } else { output::line(&outcome.to_report().to_string()) }
 }
 
 /// Prints steps to stderr, so that stdout has only the figures.
@@ -221,7 +183,7 @@ async fn run_mount(target: &Target, args: &Mount) -> Result<mount::Outcome, CliE
     Ok(work.await.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
 
-async fn run_model(target: &Target, args: &Model) -> Result<Vec<model::Row>, CliError> {
+async fn run_model(target: &Target, args: &Model) -> Result<Vec<model::Record>, CliError> {
     check_mounted(&args.model)?;
     let number = std::fs::metadata(&args.model).map_err(|e| CliError::usage(e.to_string()))?.ino();
     let plan = model::Plan {
@@ -279,7 +241,7 @@ fn bucket_of(url: &str) -> Result<BucketConfig, CliError> {
         .ok_or_else(|| CliError::usage("--bucket must be s3://BUCKET[/PREFIX]"))
 }
 
-async fn run_gateway(target: &Target, args: &Gateway) -> Result<Vec<gateway::Row>, CliError> {
+async fn run_gateway(target: &Target, args: &Gateway) -> Result<Vec<gateway::Record>, CliError> {
     let layout = Layout::new(own_directory(target, "this measures the gateway of `ebb up`")?);
     let (address, key) = (find::gateway(&layout)?, find::s3_key(target, &layout)?);
     let own = BucketConfig::new(bucket_of(&layout.load()?.bucket)?.bucket);
@@ -296,16 +258,6 @@ async fn run_gateway(target: &Target, args: &Gateway) -> Result<Vec<gateway::Row
     let plan = gateway::Plan { sides, jobs, seconds: args.seconds, runs: args.runs };
     let meta = find::meta(target)?;
     Ok(gateway::run(&plan, async || flush(&meta).await, say(target)).await?)
-}
-
-async fn run_token(target: &Target, args: &Token) -> Result<Vec<token::Row>, CliError> {
-    let token = find::token(target)?.ok_or_else(|| CliError::usage("give --token-file"))?;
-    let (addresses, key) = find::cluster_in(&own_directory(target, "this needs the key")?)?;
-    let token = connect((addresses.clone(), token), 1).await?;
-    let key = connect((addresses, key), 1).await?;
-    let rows = token::run([&token, &key], &args.path, args.seconds, say(target)).await;
-    token.close().await.and(key.close().await)?;
-    Ok(rows?)
 }
 
 async fn run_meta(target: &Target, args: &Meta) -> Result<meta::Outcome, CliError> {
@@ -359,116 +311,7 @@ fn check_mounted(dir: &Path) -> Result<(), CliError> {
     }
 }
 
-async fn run_memory(
-    target: &Target,
-    args: &Memory,
-) -> Result<(Vec<memory::Row>, Vec<index::Row>), CliError> {
-    let layout = find::layout(target)?;
-    let processes = memory::run(&subjects(&layout)?);
-    let (gib, say) = (args.index, say(target));
-    let index = match gib {
-        0 => Vec::new(),
-        gib => tokio::task::spawn_blocking(move || index::run(gib, say))
-            .await
-            .map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??,
-    };
-    Ok((processes, index))
-}
-
-async fn run_recovery(target: &Target, args: &Recovery) -> Result<Vec<recovery::Row>, CliError> {
-    if !args.target.is_dir() {
-        return Err(CliError::usage(format!("{} is not a directory", args.target.display())));
-    }
-    let plan = recovery::Plan {
-        dir: args.target.clone(),
-        capacity_bytes: args.capacity,
-        shapes: match args.shape.as_slice() {
-            [] => recovery::Shape::ALL.to_vec(),
-            some => some.to_vec(),
-        },
-        runs: args.runs,
-        data: args.data,
-    };
-    let say = say(target);
-    let work = tokio::task::spawn_blocking(move || recovery::run(&plan, say));
-    Ok(work.await.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
-}
-
-/// The cluster's servers, found by their pid files, and its mounts, found in /proc.
-fn subjects(layout: &Layout) -> Result<Vec<Subject>, CliError> {
-    let mut found = Vec::new();
-    if layout.exists() {
-        let config = layout.load()?;
-        let arena_bytes = config.tuning.arena_bytes * u64::from(config.tuning.cores_per_node);
-        let run = layout.run("");
-        let entries = std::fs::read_dir(&run)
-            .map_err(|e| CliError::new(format!("{}: {e}", run.display())))?;
-        for entry in entries.flatten() {
-            let file = entry.file_name();
-            let Some(name) = file.to_str().and_then(|f| f.strip_suffix(".pid")) else { continue };
-            let Some(pid) = ebb_controller::process::living(layout, name) else { continue };
-            let kind = match name.starts_with("node-") {
-                true => Kind::Data { arena_bytes },
-                false => Kind::Other,
-            };
-            found.push(Subject { name: name.to_owned(), pid: pid.as_raw(), kind });
-        }
-    }
-    found.sort_by(|a, b| a.name.cmp(&b.name));
-    found.extend(mounts(layout.dir()));
-    Ok(found)
-}
-
-/// Processes of `ebb` that are mounts of the cluster in `dir`.
-fn mounts(dir: &Path) -> Vec<Subject> {
-    let mut found = Vec::new();
-    let Ok(entries) = std::fs::read_dir("/proc") else { return found };
-    for entry in entries.flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse().ok()) else { continue };
-        let Ok(line) = std::fs::read(entry.path().join("cmdline")) else { continue };
-        let words: Vec<String> = line
-            .split(|b| *b == 0)
-            .filter(|w| !w.is_empty())
-            .map(|w| String::from_utf8_lossy(w).into_owned())
-            .collect();
-        let ours =
-            words.first().is_some_and(|w| Path::new(w).file_name().is_some_and(|f| f == "ebb"))
-                && words.iter().any(|w| w == "mount");
-        let of_this = words
-            .windows(2)
-            .find(|w| w[0] == "--dir")
-            .is_none_or(|w| std::path::absolute(&w[1]).is_ok_and(|d| d == dir));
-        let is_keeper =
-            std::fs::read(entry.path().join("comm")).is_ok_and(|n| n == b"ebb-keeper\n");
-        if ours && of_this && !is_keeper {
-            let point = words.last().cloned().unwrap_or_default();
-            found.push(Subject { name: format!("mount on {point}"), pid, kind: Kind::Mount });
-        }
-    }
-    found
-}
-
-fn memory_document(processes: &[memory::Row], index: &[index::Row]) -> serde_json::Value {
-    let sums = memory::with_index(processes, index);
-    serde_json::json!({ "processes": processes, "index": index, "node_with_index": sums })
-}
-
-fn memory_tables(processes: &[memory::Row], index: &[index::Row]) -> String {
-    let mut text = match processes {
-        [] => "no server and no mount of this cluster runs on this machine".to_owned(),
-        rows => memory::table(rows),
-    };
-    if !index.is_empty() {
-        text += &format!("\n\n{}", index::table(index));
-    }
-    for sum in memory::with_index(processes, index) {
-        text += &format!("\n{sum}");
-    }
-    text
-}
-
-/// Runs `ebb bench all`: all figures with a promised limit. Memory comes after the jobs, because
-/// its limit is for the peak.
+/// Runs `ebb bench all`.
 async fn all(target: &Target, args: &Mount) -> Result<(), CliError> {
     let chunk_args = Chunk {
         size: vec![4 << 10, 1 << 20],
@@ -485,30 +328,13 @@ async fn all(target: &Target, args: &Mount) -> Result<(), CliError> {
     let machine = machine();
     let chunks = run_chunk(target, plan(target, &chunk_args)?).await?;
     let jobs = run_mount(target, args).await?;
-    let (processes, index) = run_memory(target, &Memory { index: 100 }).await?;
-    let recovery_args = Recovery {
-        target: find::layout(target)?.dir().to_owned(),
-        capacity: 20 << 30,
-        shape: Vec::new(),
-        runs: args.runs,
-        data: false,
-    };
-    let recovery = run_recovery(target, &recovery_args).await?;
-    let document = serde_json::json!({
-        "machine": machine, "chunk": chunks, "mount": jobs,
-        "memory": memory_document(&processes, &index),
-        "recovery": recovery,
-    });
-    print(target, &document, || {
-        format!(
-            "{machine}; medians of {} runs\n\n{}\n\n{}\n\n{}\n\n{}",
-            args.runs,
-            chunk::table(&chunks),
-            mount::table(&jobs),
-            memory_tables(&processes, &index),
-            recovery::table(&recovery)
-        )
-    })
+    if target.json {
+        return output::json(
+            &serde_json::json!({ "machine": machine, "chunk": chunks, "mount": jobs }),
+        );
+    }
+    let (runs, chunks, jobs) = (args.runs, chunks.to_report(), jobs.to_report());
+    output::line(&format!("{machine}; medians of {runs} runs\n\n{chunks}\n\n{jobs}"))
 }
 
 /// Describes the machine: "2 cores, 23.4 GiB of memory, Linux 6.18.44, load average 0.31 at the
@@ -543,7 +369,5 @@ async fn run_sort(target: &Target, args: &Sort) -> Result<(), CliError> {
     let bucket = args.bucket.as_deref().map(bucket_of);
     let Sort { workers, size: bytes, runs, baseline: redis, .. } = *args;
     let plan = sort::Plan { cluster, workers, bytes, runs, redis, bucket: bucket.transpose()? };
-    let (machine, outcome) = (machine(), sort::run(&plan, say(target)).await?);
-    let document = serde_json::json!({ "machine": machine, "sort": outcome });
-    print(target, &document, || format!("{machine}\n\n{}", sort::table(&outcome)))
+    print(target, "sort", async { Ok::<_, CliError>(sort::run(&plan, say(target)).await?) }).await
 }

@@ -2,6 +2,7 @@
 
 use crate::args;
 use ebb_bench::history::{self, Counts, Plan};
+use ebb_bench::report::ToReport;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
@@ -36,9 +37,9 @@ pub(crate) async fn run(target: &Target, args: &args::History) -> Result<(), Cli
         }))?;
     } else {
         if let Some((seed, counts)) = &recorded {
-            output::line(&format!("seed {seed}\n{}", history::table(counts)))?;
+            output::line(&format!("seed {seed}\n{}", counts.to_report()))?;
         }
-        output::line(&table(&checked, check_ms))?;
+        output::line(&verdict(&checked, check_ms))?;
     }
     match (checked.violations.as_slice(), checked.gave_up.as_slice()) {
         ([], []) => Ok(()),
@@ -95,7 +96,8 @@ async fn record(
     Ok((lines, seed, counts))
 }
 
-fn table(checked: &Checked, check_ms: u64) -> String {
+/// The result of the check: a summary, and then each violation.
+fn verdict(checked: &Checked, check_ms: u64) -> String {
     let mut text = format!(
         "{} operations, {} of them without an answer, in {} trees, {} in the largest, {} at once at most\n\
          {}: {} configurations in {check_ms} ms",
