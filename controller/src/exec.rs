@@ -1,5 +1,6 @@
-//! Calls the program that starts and stops data nodes on other machines, as [`crate::machines`]
-//! says. A call runs beside the controller's loop, for a limited time.
+//! Runs the operator's program that starts and stops data nodes on other machines.
+//! [`crate::machines`] decides which calls are due. Each call is a child process with a timeout, so
+//! it doesn't block the controller's loop.
 
 use crate::error::ControllerError as Error;
 use crate::layout::{Layout, write_atomically};
@@ -14,36 +15,37 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Time that a call may take.
-const CALL_TIME: Duration = Duration::from_secs(300);
-/// Time that all machines have to stop at the end of a cluster. `ebb down` waits longer.
-const END_TIME: Duration = Duration::from_secs(30);
+/// Timeout of one call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for stopping all machines when the cluster shuts down. `ebb down` waits longer than
+/// this.
+const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
-/// Characters of the program's last lines in a warning.
-const WORDS_MAX: usize = 300;
+/// A warning quotes at most this many characters of a call's error.
+const ERROR_CHARS_MAX: usize = 300;
 
-/// A call that runs.
+/// A call whose process is still running.
 #[derive(Debug)]
-struct Running {
+struct RunningCall {
     call: Call,
     child: Child,
     began: Instant,
 }
 
-/// The program, and the machines that it was asked for.
+/// The operator's program, its running calls, and the machines that it was asked to start.
 #[derive(Debug)]
 pub struct Exec {
     layout: Layout,
     program: PathBuf,
     /// Decides which calls of the program are due.
     pub machines: Machines,
-    running: Vec<Running>,
-    call_time: Duration,
+    running: Vec<RunningCall>,
+    call_timeout: Duration,
     /// The content of `machines.json`.
     saved: Vec<u8>,
 }
 
-/// The machines that the last controller knew.
+/// Reads `machines.json`: the machines that the previous controller knew.
 pub fn load(layout: &Layout) -> Result<Machines, Error> {
     let path = layout.machines();
     match std::fs::read(&path) {
@@ -55,7 +57,7 @@ pub fn load(layout: &Layout) -> Result<Machines, Error> {
 }
 
 impl Exec {
-    /// Continues where the last controller ended. Its calls are ended, too.
+    /// Takes the machines of the previous controller over, and kills its calls that still run.
     pub fn resume(layout: Layout, program: PathBuf, now_ms: u64) -> Result<Self, Error> {
         let mut machines = load(&layout)?;
         for name in machines.names() {
@@ -66,53 +68,57 @@ impl Exec {
         }
         machines.resume(now_ms);
         let (running, saved) = (Vec::new(), Vec::new());
-        Ok(Self { layout, program, machines, running, call_time: CALL_TIME, saved })
+        Ok(Self { layout, program, machines, running, call_timeout: CALL_TIMEOUT, saved })
     }
 
-    /// Notes which calls have ended, and makes those that are due. `meta`: the metadata servers'
-    /// addresses, for the program.
-    pub fn tend(&mut self, meta: &[String], now_ms: u64) -> Result<(), Error> {
-        for mut one in std::mem::take(&mut self.running) {
-            let is_late = one.began.elapsed() > self.call_time;
+    /// Collects the results of finished calls, kills calls that have timed out, and starts the
+    /// calls that are due. `meta`: the metadata servers' addresses, which the program gets in
+    /// `EBB_CLUSTER`.
+    pub fn poll_calls(&mut self, meta: &[String], now_ms: u64) -> Result<(), Error> {
+        for mut running in std::mem::take(&mut self.running) {
+            let is_late = running.began.elapsed() > self.call_timeout;
             if is_late {
                 // `killpg` fails only if all processes of the group have ended.
-                let _ = killpg(Pid::from_raw(one.child.id() as i32), Signal::SIGKILL);
+                let _ = killpg(Pid::from_raw(running.child.id() as i32), Signal::SIGKILL);
             }
-            let ended = match one.child.try_wait() {
+            let ended = match running.child.try_wait() {
                 Ok(None) => {
-                    self.running.push(one);
+                    self.running.push(running);
                     continue;
                 }
-                Ok(Some(status)) if status.success() && !is_late => Ok(self.printed(&one.call)),
-                Ok(Some(_)) if is_late => Err(format!("timeout after {:?}", self.call_time)),
-                Ok(Some(status)) => {
-                    Err(format!("{status}: {}", process::last_words(&self.layout, &one.call.name)))
+                Ok(Some(status)) if status.success() && !is_late => {
+                    Ok(self.last_line(&running.call))
                 }
+                Ok(Some(_)) if is_late => Err(format!("timeout after {:?}", self.call_timeout)),
+                Ok(Some(status)) => Err(format!(
+                    "{status}: {}",
+                    process::last_words(&self.layout, &running.call.name)
+                )),
                 Err(error) => Err(error.to_string()),
             };
-            self.note(&one.call, ended, now_ms);
+            self.record_result(&running.call, ended, now_ms);
         }
         let calls = self.machines.calls(now_ms);
-        // A new controller has to know of machines that may be starting.
+        // Save before starting a machine: after a crash the next controller must know of it.
         let saved = self.save();
         for call in calls {
             if let (Verb::Start, Err(error)) = (call.verb, &saved) {
-                self.note(&call, Err(error.to_string()), now_ms);
+                self.record_result(&call, Err(error.to_string()), now_ms);
                 continue;
             }
             match self.spawn(&call, meta) {
-                Ok(child) => self.running.push(Running { call, child, began: Instant::now() }),
-                Err(error) => self.note(&call, Err(error.to_string()), now_ms),
+                Ok(child) => self.running.push(RunningCall { call, child, began: Instant::now() }),
+                Err(error) => self.record_result(&call, Err(error.to_string()), now_ms),
             }
         }
         saved
     }
 
-    fn note(&mut self, call: &Call, ended: Result<String, String>, now_ms: u64) {
+    fn record_result(&mut self, call: &Call, ended: Result<String, String>, now_ms: u64) {
         let Call { verb, name } = call;
         let _ = std::fs::remove_file(self.layout.run(&format!("{name}.pid")));
         let _ = std::fs::remove_file(self.output(name));
-        let ended = ended.map_err(|why| why.chars().take(WORDS_MAX).collect::<String>());
+        let ended = ended.map_err(|why| why.chars().take(ERROR_CHARS_MAX).collect::<String>());
         match &ended {
             Ok(printed) => tracing::info!(?verb, name, printed, "the program of `exec` is done"),
             Err(error) => tracing::warn!(?verb, name, error, "the program of `exec` failed"),
@@ -125,7 +131,7 @@ impl Exec {
     }
 
     /// The last line that a call printed.
-    fn printed(&self, call: &Call) -> String {
+    fn last_line(&self, call: &Call) -> String {
         let text = std::fs::read(self.output(&call.name)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         text.lines().map(str::trim).rfind(|l| !l.is_empty()).unwrap_or_default().to_owned()
@@ -149,7 +155,8 @@ impl Exec {
             .process_group(0)
             .spawn()
             .map_err(Error::file("run", &self.program))?;
-        // Without this file, a new controller doesn't end the call, but still stops the machine.
+        // If the pid file is missing, the next controller can't kill this call. It still stops the
+        // machine.
         let _ = process::write_pid(&self.layout, name, Pid::from_raw(child.id() as i32));
         Ok(child)
     }
@@ -164,14 +171,14 @@ impl Exec {
         Ok(())
     }
 
-    /// Gives all machines back, because S3 has all data. The next controller tries again with those
-    /// that remain.
+    /// Stops all machines. Call this only when S3 has all data. If some can't be stopped, the next
+    /// controller tries again.
     pub async fn stop_all(&mut self, meta: &[String], started: Instant) -> Result<(), Error> {
         self.machines.stop_all();
-        let deadline = Instant::now() + END_TIME;
+        let deadline = Instant::now() + STOP_ALL_TIMEOUT;
         while !self.machines.names().is_empty() && Instant::now() < deadline {
-            // Only the file can fail, and that is reported below.
-            let _ = self.tend(meta, started.elapsed().as_millis() as u64);
+            // The only possible error is that `machines.json` can't be saved. It is reported below.
+            let _ = self.poll_calls(meta, started.elapsed().as_millis() as u64);
             tokio::time::sleep(POLL).await;
         }
         let names = self.machines.names();

@@ -42,7 +42,7 @@ pub struct ClusterConfig {
     pub embedded_secret_key: String,
     /// Number of data nodes that a new cluster starts with.
     pub nodes: u32,
-    /// From then on the load decides (docs/SIZING.md).
+    /// Automatic sizing: after the start, the load decides the number of nodes (docs/SIZING.md).
     #[serde(default)]
     pub automatic: bool,
     /// Device space of each data node, in bytes.
@@ -65,7 +65,7 @@ pub struct ClusterConfig {
     /// Copies of dirty data.
     #[serde(default = "one_copy")]
     pub replicas: u8,
-    /// The next start may take the bucket from a cluster that didn't give it up.
+    /// The next start may take the bucket over from another cluster that didn't release it.
     #[serde(default)]
     pub steal_bucket: bool,
     /// The cluster writes nothing to the bucket.
@@ -74,7 +74,7 @@ pub struct ClusterConfig {
     /// How new objects are stored.
     #[serde(default)]
     pub new_objects: NewObjects,
-    /// The attributes of objects that have none.
+    /// The attributes of objects from other writers, which have no owner and mode of their own.
     #[serde(default)]
     pub foreign_objects: ForeignObjects,
     /// The settings of the file that `--config` names.
@@ -85,7 +85,7 @@ pub struct ClusterConfig {
     pub voters: Vec<Voter>,
 }
 
-/// How new objects are stored. `None`: as the bucket says.
+/// How new objects are stored. A field that is `None` means the bucket's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewObjects {
     /// The kind of encryption, by S3's name.
@@ -96,7 +96,8 @@ pub struct NewObjects {
     pub storage_class: Option<String>,
 }
 
-/// The attributes of objects that have none. `None`: the servers' default.
+/// The attributes of objects from other writers, which have no owner and mode of their own. A field
+/// that is `None` means the servers' default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForeignObjects {
     /// The owner.
@@ -174,7 +175,7 @@ pub(crate) const fn prefix_of(medium: Medium) -> &'static str {
     }
 }
 
-/// The medium of the data node with this name; `None`: it is no name of a data node.
+/// The medium of the data node with this name; `None` if the name is not that of a data node.
 pub fn medium_of(name: &str) -> Option<Medium> {
     [Medium::Device, Medium::Memory].into_iter().find(|m| name.starts_with(prefix_of(*m)))
 }
@@ -234,7 +235,7 @@ impl Layout {
     pub fn log(&self, name: &str) -> PathBuf {
         self.dir.join("log").join(format!("{name}.log"))
     }
-    /// Whether a voter's directory has a state. After `ebb down` none has.
+    /// Whether any voter's directory has metadata in it. `ebb down` empties them all.
     pub fn has_metadata(&self) -> bool {
         let voters = Voters::load(self).ok().flatten();
         let ids = voters.map_or(vec![1], |all| all.voters.iter().map(|v| v.id).collect());

@@ -1,25 +1,24 @@
-//! The controller: decides which nodes run, and starts and stops
-//! processes.
+//! The controller: decides which nodes run, and starts and stops processes.
 //!
-//! The controller has no state of its own. The wanted number of nodes (`ebb scale N`), the cluster
+//! The controller has no state of its own. The desired number of nodes (`ebb scale N`), the cluster
 //! map and the list of dirty files are in the metadata plane; processes are found by their pid
-//! files ([`local`]). So a controller can die at any time, and the next one continues.
+//! files. So a controller can die at any time, and the next one continues.
 //!
-//! * [`plan`]: takes the status, returns actions (I8: a node goes only when nothing depends on it).
-//! * [`size`]: how many data nodes there should be, from samples of their load.
-//! * [`sizer`]: makes these samples.
-//! * [`room`]: how many data nodes this machine's disk and memory hold.
-//! * [`layout`]: the directory of a local cluster.
-//! * [`tuning`]: the settings of `ebb up --config`.
-//! * [`process`]: one supervised server process.
-//! * [`program`]: the program file that these processes run.
-//! * [`local`]: the provisioner, which runs a whole cluster on this machine.
-//! * [`memory`]: the memory node of this machine.
-//! * [`voters`]: the metadata servers of this machine.
-//! * [`machines`]: data nodes on other machines, and what a program is to do for them.
-//! * [`exec`]: calls that program.
-//! * [`pods`]: data nodes that are the pods of a StatefulSet.
-//! * [`run`]: the loop that uses all of these.
+//! The path of a resize, in one turn of the loop in [`mod@run`]:
+//!
+//! 1. [`local`] restarts the servers that have died. Each server is a [`process`], which runs the
+//!    cluster's [`program`] file. [`voters`] lists the metadata servers.
+//! 2. The loop reads the cluster's status from the metadata leader.
+//! 3. With automatic sizing, [`sizer`] makes a sample of the load, and [`size`] recommends a number
+//!    of nodes. [`room`] limits it to what this machine's disk and memory hold.
+//! 4. [`plan`] compares the desired number with the status, and returns actions. A node is stopped
+//!    only when no data depends on it (I8).
+//! 5. [`local`] starts and stops nodes on this machine, including the [`memory`] node. For nodes on
+//!    other machines, [`machines`] decides and [`exec`] calls the operator's program. In
+//!    Kubernetes, [`pods`] decides.
+//!
+//! [`layout`] has the directory of a local cluster, and [`tuning`] the settings of
+//! `ebb up --config`.
 
 pub mod error;
 pub mod exec;

@@ -69,7 +69,7 @@ pub struct LocalCluster<L> {
 }
 
 impl<L: Launch> LocalCluster<L> {
-    /// Finds the servers that run already. Starts nothing.
+    /// Finds the servers that are already running, by their pid files. Starts nothing.
     pub fn adopt(layout: Layout, config: ClusterConfig, launch: L) -> Result<Self, Error> {
         let s3 = config.embedded_s3.then(|| Process::adopt(&layout, &Role::S3.name()));
         let mut nodes = BTreeMap::new();
@@ -91,7 +91,7 @@ impl<L: Launch> LocalCluster<L> {
 
     /// Restarts servers that died. A port that a server chose is kept for its next start, so that
     /// clients find the server again.
-    pub fn tend(&mut self) -> Result<(), Error> {
+    pub fn supervise(&mut self) -> Result<(), Error> {
         let known = self.config.clone();
         if let Some(s3) = &mut self.s3 {
             if !s3.check() {
@@ -146,13 +146,14 @@ impl<L: Launch> LocalCluster<L> {
         if !self.config.meta_addresses().is_empty() {
             for process in self.nodes.values_mut() {
                 if process.check() {
-                    Record::keep(&self.layout, process)?;
+                    Record::save_if_changed(&self.layout, process)?;
                     continue;
                 }
                 if medium_of(process.name()) == Some(Medium::Memory)
                     && let Err(error) = memory::make_directory(&self.layout.node(process.name()))
                 {
-                    // The other nodes take its groups. `memory_wish` has the warning.
+                    // The other nodes take the memory node's groups. `desired_memory_nodes` returns
+                    // a warning.
                     tracing::debug!(%error, "cannot start the memory node");
                     continue;
                 }
@@ -174,8 +175,8 @@ impl<L: Launch> LocalCluster<L> {
         }
     }
 
-    /// Finds removed voters that an earlier controller didn't retire. Without `voters.json` no
-    /// voter was ever removed.
+    /// Finds voters that were removed from the group, but whose directories an earlier controller
+    /// didn't delete. Without `voters.json` no voter was ever removed.
     fn find_former_voters(&mut self) -> Result<(), Error> {
         let Some(Voters { next, .. }) = Voters::load(&self.layout)? else { return Ok(()) };
         for id in (1..next).filter(|id| self.layout.meta(*id).is_dir()) {
@@ -232,9 +233,9 @@ impl<L: Launch> LocalCluster<L> {
             .collect()
     }
 
-    /// The number of memory nodes for so many latency-sensitive jobs. The error says to people why
-    /// they get none.
-    pub fn memory_wish(&mut self, jobs: u32, now_ms: u64) -> Result<usize, String> {
+    /// The desired number of memory nodes, given the number of latency-sensitive `jobs`. The error
+    /// is a warning for the operator, and says why this machine can't have a memory node.
+    pub fn desired_memory_nodes(&mut self, jobs: u32, now_ms: u64) -> Result<usize, String> {
         let bytes = self.config.tuning.memory_bytes;
         let mut nodes = self.nodes.keys().filter(|name| medium_of(name) == Some(Medium::Memory));
         let is_running = nodes.any(|name| memory::directory(&self.layout.node(name)).is_some());
@@ -245,7 +246,7 @@ impl<L: Launch> LocalCluster<L> {
         Ok(usize::from(is_wanted))
     }
 
-    /// Adds a data node. The next `tend` starts it.
+    /// Adds a data node. The next `supervise` starts it.
     pub fn start_node(&mut self, medium: Medium) -> Result<(), Error> {
         let prefix = prefix_of(medium);
         let last =
@@ -279,7 +280,7 @@ impl<L: Launch> LocalCluster<L> {
         remove(&dir)
     }
 
-    /// A warning for each data node that ends again and again.
+    /// A warning for each data node that has failed, and has not served since.
     pub fn failures(&self) -> Vec<String> {
         let warning = |p: &Process| {
             Some(format!("{} does not start; trying again. {}", p.name(), p.failure(&self.layout)?))
@@ -313,7 +314,7 @@ impl<L: Launch> LocalCluster<L> {
         self.nodes.keys().try_for_each(|name| self.remove_store(name))?;
         empty(self.layout.nodes())?;
         if let Some(mut voters) = Voters::load(&self.layout)? {
-            voters.refound();
+            voters.reset_to_bootstrap();
             voters.save(&self.layout)?;
         }
         Ok(())
@@ -352,7 +353,8 @@ impl Record {
         layout.node(name).join("registered.json")
     }
 
-    /// This file is beside the node's directory, because that directory may be lost.
+    /// The file with a process's node ids. It is outside the node's directory, so that it survives
+    /// the loss of that directory.
     fn ids_path(layout: &Layout, name: &str) -> PathBuf {
         layout.nodes().join(format!("ids-{name}"))
     }
@@ -370,24 +372,24 @@ impl Record {
     }
 
     /// Stores the record of a ready node, if it has changed.
-    fn keep(layout: &Layout, process: &Process) -> Result<(), Error> {
+    fn save_if_changed(layout: &Layout, process: &Process) -> Result<(), Error> {
         let Some(ready) = process.ready(layout) else { return Ok(()) };
-        let Ok(said) = serde_json::from_value::<Self>(ready) else { return Ok(()) };
+        let Ok(reported) = serde_json::from_value::<Self>(ready) else { return Ok(()) };
         // If the node's directory was deleted while the node runs, the next process makes it again.
-        let has_changed = Self::load(layout, process.name()).as_ref() != Some(&said);
+        let has_changed = Self::load(layout, process.name()).as_ref() != Some(&reported);
         if !has_changed || !layout.node(process.name()).is_dir() {
             return Ok(());
         }
         let mut ids = Self::ids(layout, process.name());
-        if !ids.contains(&NodeId(said.node)) {
-            ids.push(NodeId(said.node));
-            // Old ids aren't needed any more.
+        if !ids.contains(&NodeId(reported.node)) {
+            ids.push(NodeId(reported.node));
+            // Keep only the newest ids.
             ids.drain(..ids.len().saturating_sub(IDS_MAX));
             let text = serde_json::to_vec(&ids.iter().map(|id| id.0).collect::<Vec<_>>());
             let path = Self::ids_path(layout, process.name());
             write_atomically(&path, &text.unwrap_or_default())?;
         }
-        let text = serde_json::to_vec(&said).unwrap_or_default();
+        let text = serde_json::to_vec(&reported).unwrap_or_default();
         write_atomically(&Self::path(layout, process.name()), &text)
     }
 }

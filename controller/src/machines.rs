@@ -2,15 +2,17 @@
 //! docs/CONFIG.md).
 //!
 //! This module decides which calls the program gets, and does no I/O; [`crate::exec`] makes the
-//! calls. The program may fail, hang, or claim what isn't true:
+//! calls. The program may fail, hang, or report something that isn't true. These rules keep the
+//! cluster safe:
 //!
-//! * A node joins only if the program named its address. So `stop` never hits a node with data
-//!   (I8), whatever became of its start, and a second node of one start stays outside.
-//! * If a start fails, or its node doesn't come in time, its machine is given back. Another start
-//!   follows after a pause, which doubles with each failure.
-//! * A stop is repeated until it succeeds, with the same pauses. While several stops fail, nothing
-//!   starts.
-//! * Each start has a new name, so that nothing late of an old one is taken for the new one.
+//! - A node joins only if the program printed its address. So the `stop` after a failed start never
+//!   hits a node with data (I8). If one start makes two nodes, the second doesn't join.
+//! - If a start fails, or its node doesn't register in time, its machine is stopped. Another start
+//!   follows after a backoff, which doubles with each failure.
+//! - A stop is repeated until it succeeds, with the same backoff. While several stops keep failing,
+//!   no machine is started.
+//! - Each start has a new name, so that a late effect of an old start isn't attributed to a new
+//!   one.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -19,18 +21,18 @@ use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use serde::{Deserialize, Serialize};
 
-/// Calls at the same time.
+/// At most this many calls run at the same time.
 const CALLS_MAX: usize = 16;
-/// No node starts while the stops of so many machines fail.
+/// No machine is started while this many machines can't be stopped.
 const STUCK_MAX: usize = 3;
-/// Time from the call of `start` until its node has registered.
+/// Timeout from the call of `start` until its node has registered.
 const ARRIVAL_MS_MAX: u64 = 600_000;
-/// Pause after a failure. It doubles with each further one.
-const PAUSE_MS_MIN: u64 = 5_000;
-const PAUSE_MS_MAX: u64 = 300_000;
-/// A node that has been cut off for so long is replaced. Most machines are back earlier.
+/// Backoff after the first failure. It doubles with each further failure.
+const BACKOFF_MS_MIN: u64 = 5_000;
+const BACKOFF_MS_MAX: u64 = 300_000;
+/// A node that has been cut off for this long is replaced. Most reboots take less time.
 const LOST_MS: u64 = 120_000;
-/// Time that a node takes to start, until one has shown another.
+/// The assumed start time of a node, until a real start has been measured.
 const START_MS: u64 = 60_000;
 
 /// The action that the program is called with.
@@ -38,7 +40,7 @@ const START_MS: u64 = 60_000;
 pub enum Verb {
     /// Start a data node, and print its address.
     Start,
-    /// Stop it, and give its machine back.
+    /// Stop the data node, and release its machine.
     Stop,
 }
 
@@ -51,22 +53,22 @@ pub struct Call {
     pub name: String,
 }
 
-/// Failures in a row.
+/// Consecutive failures of a call, and the backoff that follows from them.
 #[derive(Clone, Debug, Default)]
 struct Failures {
     count: u32,
-    /// No call before this.
+    /// No call is made before this time.
     until_ms: u64,
-    /// The last one.
+    /// The error of the last failure.
     why: String,
 }
 
 impl Failures {
     fn add(&mut self, why: String, now_ms: u64) {
-        // Calls that ran at the same time count as one.
+        // Failures during a backoff are of calls that ran concurrently, and don't prolong it.
         if now_ms >= self.until_ms {
-            let pause_ms = PAUSE_MS_MIN << self.count.min(16);
-            self.until_ms = now_ms + pause_ms.min(PAUSE_MS_MAX);
+            let pause_ms = BACKOFF_MS_MIN << self.count.min(16);
+            self.until_ms = now_ms + pause_ms.min(BACKOFF_MS_MAX);
             self.count += 1;
         }
         self.why = why;
@@ -80,15 +82,15 @@ struct Machine {
     address: Option<String>,
     /// The data node's number, once it has joined.
     node: Option<u32>,
-    /// The machine is to be given back.
+    /// The machine is to be stopped.
     leaves: bool,
-    /// The program runs for this machine.
+    /// A call of the program for this machine is running.
     #[serde(skip)]
-    is_called: bool,
-    /// When its start began.
+    has_running_call: bool,
+    /// When the machine's start began.
     #[serde(skip)]
     since_ms: u64,
-    /// Of `stop`.
+    /// Failed calls of `stop`.
     #[serde(skip)]
     failures: Failures,
 }
@@ -110,22 +112,22 @@ impl Machine {
     }
 }
 
-/// The machines that the program was asked for. Stored in `machines.json`.
+/// The machines that the program was asked to start. Stored in `machines.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Machines {
-    /// Number of the last name.
+    /// The number in the newest machine's name.
     last: u32,
     /// Time from the call of `start` until the node served, in ms, as measured last.
     start_ms: Option<u64>,
     machines: Vec<Machine>,
-    /// Of starts.
+    /// Failed starts.
     #[serde(skip)]
     failures: Failures,
 }
 
 impl Machines {
     /// Continues after a restart of the controller. The result of an interrupted start is unknown,
-    /// so its machine is given back.
+    /// so its machine is stopped.
     pub fn resume(&mut self, now_ms: u64) {
         for machine in &mut self.machines {
             machine.since_ms = now_ms;
@@ -133,7 +135,8 @@ impl Machines {
         }
     }
 
-    /// Looks which nodes have come, and returns the next steps towards the wanted cluster.
+    /// Records which machines' nodes have joined, and returns the next steps towards the desired
+    /// cluster.
     pub fn plan(&mut self, status: &ClusterStatus, now_ms: u64) -> Vec<Action> {
         let serves =
             |id: &NodeId| status.map.node(*id).is_some_and(|n| n.state != NodeState::Joining);
@@ -141,7 +144,7 @@ impl Machines {
             let Some(address) = &machine.address else { continue };
             let (found, is_new) = (machine.found(status), machine.node.is_none());
             if let Some(node) = found.filter(serves) {
-                // All nodes get new numbers after the loss of all metadata.
+                // Update the id each time: after the loss of all metadata, all nodes get new ids.
                 machine.node = Some(node.0);
                 if is_new {
                     self.start_ms = Some(now_ms.saturating_sub(machine.since_ms));
@@ -157,32 +160,33 @@ impl Machines {
         let processes = self.processes(status);
         let mut actions = plan(status, &processes);
         if let Some((sizing, _)) = status.sizing.as_ref().filter(|(sizing, _)| sizing.max > 0) {
-            // A machine costs money until it is given back.
+            // A machine costs money until it has stopped, so stopping machines count against the
+            // maximum.
             let running = processes.len() + self.machines.iter().filter(|m| m.leaves).count();
             limit_starts(&mut actions, (sizing.max as usize).saturating_sub(running));
         }
         actions
     }
 
-    /// Machines that are not given back.
+    /// The machines that are not being stopped.
     fn staying(&self) -> impl Iterator<Item = &Machine> {
         self.machines.iter().filter(|m| !m.leaves)
     }
 
-    /// Whether a node wants to join that the program didn't name.
-    fn is_strange(&self, status: &ClusterStatus, node: NodeId) -> bool {
+    /// Whether a node is waiting to join although the program didn't print its address.
+    fn is_unannounced(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
             && !status.map.is_in_memory(node)
             && self.staying().all(|m| m.node(status) != Some(node))
     }
 
-    /// All nodes that count for the planner: those of the program, and those that were there before
-    /// it.
+    /// All nodes that the planner counts: those that the program started, and those that were in
+    /// the cluster before the program was configured.
     fn processes(&self, status: &ClusterStatus) -> Vec<NodeProcess> {
         let is_lost =
             |node: &NodeId| status.cut_off.iter().any(|c| c.node == *node && c.since_ms >= LOST_MS);
-        // The planner removes a lost node from the map when it has no group. Then its machine
-        // leaves.
+        // Lost nodes are given to the planner as `former` ids. So it removes a lost node from the
+        // map once the node has no group, and then its machine is stopped.
         let lost: Vec<NodeId> =
             self.staying().filter_map(|m| m.node(status)).filter(is_lost).collect();
         let own = self.staying().map(|m| NodeProcess {
@@ -194,7 +198,7 @@ impl Machines {
         });
         let is_other = |p: &NodeProcess| {
             p.node.is_some_and(|node| {
-                !self.is_strange(status, node)
+                !self.is_unannounced(status, node)
                     && self.staying().all(|m| m.node(status) != Some(node))
             })
         };
@@ -203,7 +207,7 @@ impl Machines {
         all.filter(|p| p.node.is_none_or(|node| !lost.contains(&node))).collect()
     }
 
-    /// Asks for one more machine, unless starts or stops fail.
+    /// Requests one more machine, unless starts are backing off or too many stops are failing.
     pub fn start(&mut self, now_ms: u64) {
         let stuck = self.machines.iter().filter(|m| m.failures.count > 0).count();
         if now_ms < self.failures.until_ms || stuck >= STUCK_MAX {
@@ -214,25 +218,25 @@ impl Machines {
         self.machines.push(Machine { name, since_ms: now_ms, ..Machine::default() });
     }
 
-    /// Gives a machine back. Only if its node has left the map (I8).
+    /// Marks a machine to be stopped. Its node must have left the map (I8).
     pub fn stop(&mut self, name: &str) {
         self.machines.iter_mut().filter(|m| m.name == name).for_each(|m| m.leaves = true);
     }
 
-    /// Gives all machines back. Only if S3 has all data (I8).
+    /// Marks all machines to be stopped. S3 must have all data (I8).
     pub fn stop_all(&mut self) {
         self.machines.iter_mut().for_each(|m| m.leaves = true);
     }
 
-    /// The calls to make now. [`Self::ended`] has to follow for each one.
+    /// The calls to make now. The caller must report the result of each call to [`Self::ended`].
     pub fn calls(&mut self, now_ms: u64) -> Vec<Call> {
-        let running = self.machines.iter().filter(|m| m.is_called).count();
+        let running = self.machines.iter().filter(|m| m.has_running_call).count();
         let is_due = |m: &&mut Machine| {
             let has_work = m.leaves || m.address.is_none();
-            has_work && !m.is_called && now_ms >= m.failures.until_ms
+            has_work && !m.has_running_call && now_ms >= m.failures.until_ms
         };
         let call = |m: &mut Machine| {
-            m.is_called = true;
+            m.has_running_call = true;
             let verb = if m.leaves { Verb::Stop } else { Verb::Start };
             Call { verb, name: m.name.clone() }
         };
@@ -240,15 +244,15 @@ impl Machines {
         due.take(CALLS_MAX.saturating_sub(running)).map(call).collect()
     }
 
-    /// A call ended: with the last line that the program printed, or with the reason of its
-    /// failure.
+    /// Records the result of a call: the last line that the program printed, or why the call
+    /// failed.
     pub fn ended(&mut self, call: &Call, result: Result<String, String>, now_ms: u64) {
         let Some(at) = self.machines.iter().position(|m| m.name == call.name) else { return };
         let address = result.as_ref().ok();
         let other = self.staying().find(|m| m.address.as_ref() == address && address.is_some());
         let other = other.map(|m| m.name.clone());
         let machine = &mut self.machines[at];
-        machine.is_called = false;
+        machine.has_running_call = false;
         let name = &call.name;
         match (call.verb, result, other) {
             (Verb::Stop, Err(why), _) => machine.failures.add(why, now_ms),
@@ -298,7 +302,7 @@ impl Machines {
         }
         // While a start runs, its node may have registered before its address is known.
         if self.staying().all(|m| m.address.is_some()) {
-            for n in status.map.nodes.iter().filter(|n| self.is_strange(status, n.id)) {
+            for n in status.map.nodes.iter().filter(|n| self.is_unannounced(status, n.id)) {
                 let (id, host) = (n.id, &n.host);
                 warnings.push(format!(
                     "node {id} on {host} doesn't join: the program of `exec` didn't print its \

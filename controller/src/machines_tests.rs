@@ -136,7 +136,7 @@ impl World {
 }
 
 #[test]
-fn nodes_come_and_go_with_the_wish() {
+fn nodes_come_and_go_with_the_recommend() {
     let mut world = World::new(2);
     world.run(10);
     assert_eq!((world.active(), world.warnings().as_str()), (2, ""));
@@ -277,12 +277,12 @@ fn machines_that_cant_be_stopped_count_against_the_maximum() {
 fn a_faulty_program_loses_no_data_and_the_nodes_come_in_the_end() {
     for seed in seeds_by_form(10, 30) {
         println!("EBB_SEED={seed}");
-        let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+        let mut rng = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut below = |end: u64| {
-            dice ^= dice << 13;
-            dice ^= dice >> 7;
-            dice ^= dice << 17;
-            dice % end
+            rng ^= rng << 13;
+            rng ^= rng >> 7;
+            rng ^= rng << 17;
+            rng % end
         };
         let mut world = World::new(1);
         for _ in 0..60 {

@@ -1,7 +1,7 @@
-//! The memory node of this machine (docs/JOBS.md): when it is wanted, and its directory.
+//! The memory node of this machine (docs/JOBS.md): when it should run, and its directory.
 //!
-//! The node's directory in the cluster is a symbolic link to one on tmpfs. So its data survives a
-//! restart of its process, but no reboot. The planner starts and stops the node.
+//! The node's directory in the cluster is a symbolic link to a directory on tmpfs. So its data
+//! survives a restart of its process, but not a reboot. The planner starts and stops the node.
 
 use crate::error::ControllerError as Error;
 use nix::libc::{O_DIRECT, O_TMPFILE};
@@ -9,7 +9,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 const TMPFS: &str = "/dev/shm";
-/// The node stays for this time after the last job that wanted it, for the next one.
+/// The node keeps running for this long after the last latency-sensitive job, in case another job
+/// follows.
 const LINGER_MS: u64 = 60_000;
 
 /// Remembers when a job last wanted the memory node.
@@ -28,8 +29,8 @@ impl Demand {
     }
 }
 
-/// Checks that this machine can have a node of `bytes`, whose process needs `process_bytes` more.
-/// The error is a warning for people.
+/// Checks that this machine can run a memory node with a store of `bytes`, whose process needs
+/// `process_bytes` more. The error is a warning for the operator.
 pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
     let refused = |why: String| Err(format!("latency-sensitive jobs use devices, because {why}"));
     if let Err(e) =
@@ -45,7 +46,7 @@ pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
             "{TMPFS} has no room for {mib} MiB: make it larger, or `memory_bytes` smaller"
         ));
     }
-    if !crate::room::memory_holds(bytes.saturating_add(process_bytes)) {
+    if !crate::room::fits_in_memory(bytes.saturating_add(process_bytes)) {
         let mib = bytes >> 20;
         return refused(format!(
             "the memory has no room for {mib} MiB: make `memory_bytes` smaller"
@@ -54,21 +55,22 @@ pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// The directory that `link` leads to. After a reboot another user may have made one of that name.
+/// The directory that `link` points to, if this user owns it. After a reboot another user may have
+/// created a directory of that name.
 pub(crate) fn directory(link: &Path) -> Option<PathBuf> {
     let target = link.read_link().ok()?;
     let found = target.symlink_metadata().ok()?;
     (found.is_dir() && found.uid() == nix::unistd::geteuid().as_raw()).then_some(target)
 }
 
-/// Makes `link` lead to a private directory on tmpfs, unless it does already.
+/// Makes `link` point to a private directory on tmpfs, unless it does already.
 pub(crate) fn make_directory(link: &Path) -> Result<(), Error> {
     if directory(link).is_some() {
         return Ok(());
     }
     let random = getrandom::u64().map_err(|e| Error::file("create", link)(e.into()))?;
     let target = Path::new(TMPFS).join(format!("ebb-{random:016x}"));
-    // The link comes first: a crash in between must not leave a directory that nothing leads to.
+    // Create the link first: a crash in between must not leave an orphaned directory.
     let _ = std::fs::remove_file(link);
     std::os::unix::fs::symlink(&target, link).map_err(Error::file("create", link))?;
     std::fs::DirBuilder::new().mode(0o700).create(&target).map_err(Error::file("create", &target))

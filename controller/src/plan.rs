@@ -1,18 +1,19 @@
 //! The planner: takes the cluster's status and returns the next actions. It does no I/O, so tests
 //! can check each decision.
 //!
-//! * **Grow**: starts nodes. A node that sends heartbeats becomes active and gets its groups, if it
-//!   is needed. Else it is stopped again, or waits as a *spare* if an operator started it (R100).
-//! * **Shrink** (I8): drains the nodes that are too many. Their groups move, and the metadata plane
-//!   copies their dirty data to other nodes, or writes it to S3 if none stays. A node without
-//!   groups, dirty data and pins becomes `Gone`, and only then its process stops.
-//! * **Zero and back**: without active nodes no group has a primary. A client that needs data sets
+//! - **Grow**: starts nodes. A node that sends heartbeats becomes active and gets its groups, if it
+//!   is needed. A node that isn't needed is stopped again, or waits as a *spare* if an operator
+//!   started it (R100).
+//! - **Shrink** (I8): drains the surplus nodes. Their groups move, and the metadata plane copies
+//!   their dirty data to other nodes, or writes it to S3 if no node stays. A node without groups,
+//!   dirty data and pins becomes `Gone`, and only then is its process stopped.
+//! - **Zero and back**: without active nodes no group has a primary. A client that needs data sets
 //!   `wake_wanted`, and the cluster gets as many nodes as it had before.
-//! * **Groups** are placed by the metadata leader, on the active nodes: a fail-over or a hand-over
+//! - **Groups** are placed by the metadata leader, on the active nodes: a fail-over or a hand-over
 //!   must not wait for a controller.
-//! * **Lost nodes**: a lost node without groups leaves the map when its process has registered with
+//! - **Lost nodes**: a lost node without groups leaves the map when its process has registered with
 //!   a new store.
-//! * **Memory nodes** (R92) come and go in the same steps, but are counted apart.
+//! - **Memory nodes** (R92) join and leave in the same steps, but are counted separately.
 //!
 //! Actions are idempotent. The planner repeats each one until the status shows its effect.
 
@@ -26,7 +27,8 @@ use std::cmp::Reverse;
 
 /// A node whose last heartbeat is older than this gets no groups.
 pub const SILENT_MS_MAX: u64 = 5_000;
-/// A node of an operator that isn't active leaves the map when it has been cut off for so long.
+/// A spare (a node that an operator started, and that is still `Joining`) is removed from the map
+/// when it has been cut off for this long.
 const JOINING_MS_MAX: u64 = 60_000;
 
 /// A data node's process, as the provisioner knows it.
@@ -38,14 +40,15 @@ pub struct NodeProcess {
     pub node: Option<NodeId>,
     /// Ids that the node had with earlier stores, which are lost.
     pub former: Vec<NodeId>,
-    /// The process ends again and again, and doesn't run now.
+    /// The process has been restarted before, and is not running now.
     pub has_failed: bool,
     /// Nodes of a lower rank join first, and leave last.
     pub rank: u32,
 }
 
-/// The nodes that run on other machines: all registered ones, except nodes that are cut off.
-/// A cut-off node may be lost for good, and then a new machine in its place is not one too many.
+/// The nodes of a cluster whose processes run on other machines: all registered nodes, except lost
+/// ones. An active node that is cut off may be lost for good, so it must not make its replacement a
+/// surplus node.
 pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
@@ -63,7 +66,7 @@ pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     status.map.nodes.iter().filter(|n| n.medium() == medium && !is_lost(n)).map(process).collect()
 }
 
-/// A step towards the wanted cluster.
+/// A step towards the desired cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Call the metadata plane.
@@ -88,7 +91,8 @@ pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
     calls.collect()
 }
 
-/// Returns the next actions, where operators start the memory nodes: each one is wanted.
+/// Returns the next actions for a cluster whose memory nodes are started by operators. All
+/// registered memory nodes count as desired.
 pub fn plan(status: &ClusterStatus, devices: &[NodeProcess]) -> Vec<Action> {
     let memory = registered(status, Medium::Memory);
     let mut actions = plan_with_memory(status, devices, &memory, memory.len());
@@ -96,8 +100,8 @@ pub fn plan(status: &ClusterStatus, devices: &[NodeProcess]) -> Vec<Action> {
     actions
 }
 
-/// The node that an action sends away before it was active. A node that an operator started stays:
-/// it would be started again.
+/// If the action drains a node that was never active, returns that node. Callers drop such an
+/// action for a node that an operator started, because its service manager would only restart it.
 pub(crate) fn drained_spare(status: &ClusterStatus, action: &Action) -> Option<NodeId> {
     let Action::Admin(AdminCall::SetNodeState { node, state: NodeState::Draining }) = action else {
         return None;
@@ -105,23 +109,24 @@ pub(crate) fn drained_spare(status: &ClusterStatus, action: &Action) -> Option<N
     status.map.node(*node).filter(|n| n.state == NodeState::Joining).map(|n| n.id)
 }
 
-/// Keeps at most `most` starts of nodes with devices. Returns whether there were more.
-pub fn limit_starts(actions: &mut Vec<Action>, most: usize) -> bool {
+/// Removes all but the first `max` actions that start a device node. Returns whether any were
+/// removed.
+pub fn limit_starts(actions: &mut Vec<Action>, max: usize) -> bool {
     let mut starts = 0;
     actions.retain(|action| {
         let is_start = *action == Action::StartNode(Medium::Device);
         starts += usize::from(is_start);
-        !is_start || starts <= most
+        !is_start || starts <= max
     });
-    starts > most
+    starts > max
 }
 
-/// Returns the next actions. Memory nodes are wanted only while other nodes are.
+/// Returns the next actions. A cluster with zero device nodes gets no memory nodes either.
 pub fn plan_with_memory(
     status: &ClusterStatus,
     devices: &[NodeProcess],
     memory: &[NodeProcess],
-    memory_wish: usize,
+    desired_memory_nodes: usize,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
     if status.shutting_down {
@@ -133,13 +138,13 @@ pub fn plan_with_memory(
         actions.push(Action::Admin(AdminCall::SetDesired { nodes: status.wake_nodes }));
         return actions;
     }
-    let wish = status.desired_nodes as usize;
-    actions.extend(node_set(status, Medium::Device, devices, wish));
-    actions.extend(node_set(
+    let desired = status.desired_nodes as usize;
+    actions.extend(plan_medium(status, Medium::Device, devices, desired));
+    actions.extend(plan_medium(
         status,
         Medium::Memory,
         memory,
-        if wish == 0 { 0 } else { memory_wish },
+        if desired == 0 { 0 } else { desired_memory_nodes },
     ));
     actions
 }
@@ -157,11 +162,11 @@ pub(crate) fn alive(status: &ClusterStatus, node: NodeId) -> bool {
 }
 
 /// Starts, activates, drains and retires the nodes of one medium.
-fn node_set(
+fn plan_medium(
     status: &ClusterStatus,
     medium: Medium,
     processes: &[NodeProcess],
-    wish: usize,
+    desired: usize,
 ) -> Vec<Action> {
     let (status, mut actions) = (&status.only(medium), Vec::new());
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
@@ -170,66 +175,68 @@ fn node_set(
     let rank = |node: NodeId| processes.iter().find(|p| p.node == Some(node)).map(|p| p.rank);
     let is_cut_off = |node: NodeId| cut_off(status, node).is_some();
 
-    // R100: only nodes that serve count against other nodes. If too few do, draining nodes are
-    // kept first, because they have data. Then new ones join.
+    // R100: a node that is cut off doesn't count towards the desired number. If active nodes are
+    // missing, draining nodes are reactivated first, because they have data. Then new nodes join.
     let mut active = nodes_in(status, NodeState::Active);
     let is_replaced = |node| processes.iter().any(|p| p.node.is_some() && p.former.contains(&node));
     active.retain(|node| has_process(*node) || !is_cut_off(*node) && !is_replaced(*node));
-    let missing = wish.saturating_sub(active.iter().filter(|node| !is_cut_off(**node)).count());
+    let missing = desired.saturating_sub(active.iter().filter(|node| !is_cut_off(**node)).count());
     let mut draining = nodes_in(status, NodeState::Draining);
     let mut joining = nodes_in(status, NodeState::Joining);
     joining.retain(|node| has_process(*node));
-    let mut taken = [&draining[..], &joining[..]].concat();
-    taken.retain(|node| alive(status, *node));
-    taken.sort_by_key(|node| rank(*node));
-    taken.truncate(missing);
-    actions.extend(taken.iter().map(|node| set(*node, NodeState::Active)));
-    draining.retain(|node| !taken.contains(node));
+    let mut activated = [&draining[..], &joining[..]].concat();
+    activated.retain(|node| alive(status, *node));
+    activated.sort_by_key(|node| rank(*node));
+    activated.truncate(missing);
+    actions.extend(activated.iter().map(|node| set(*node, NodeState::Active)));
+    draining.retain(|node| !activated.contains(node));
 
     // A new leader needs some seconds to know which nodes are alive.
     let is_known = |node: &NodeId| alive(status, *node) || is_cut_off(*node);
     if active.iter().all(is_known) {
-        // Dead nodes leave first, then those without groups. Then the youngest have the least data.
+        // Drain dead nodes first, then those of a higher rank, then those without groups. Among the
+        // rest the youngest nodes have the least data.
         let has_groups = |node| status.map.groups_of(node).next().is_some();
         active.sort_by_key(|&n| (alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n)));
-        let surplus = active.iter().take(active.len().saturating_sub(wish));
+        let surplus = active.iter().take(active.len().saturating_sub(desired));
         let needless = joining.iter().filter(|_| missing == 0);
         actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
     }
 
-    // A process that hasn't registered may yet be any node that has no process.
-    let is_named = |n: &NodeInfo| {
+    // A process that hasn't registered yet may turn out to be any node of the map that has no known
+    // process. So it is stopped only if every node is accounted for.
+    let is_accounted_for = |n: &NodeInfo| {
         has_process(n.id)
             || !alive(status, n.id)
                 && (n.state == NodeState::Joining
                     || processes.iter().any(|p| p.former.contains(&n.id)))
     };
-    let is_needless = missing == 0 && status.map.nodes.iter().all(is_named);
-    // Processes that count as wanted nodes: those that run or start, except draining ones.
+    let is_needless = missing == 0 && status.map.nodes.iter().all(is_accounted_for);
+    // Count the processes that fill a desired slot: those that run or start, except draining ones.
     let mut staying = 0;
     for p in processes {
         let stop = || Action::StopNode(p.name.clone());
         match p.node.map(|node| (node, state(node))) {
-            // A node that never came up must not be started again for ever.
+            // A surplus node that never came up must not be restarted for ever.
             None if is_needless && p.has_failed && p.former.is_empty() => actions.push(stop()),
-            None if is_needless && medium == Medium::Memory && wish == 0 => actions.push(stop()),
+            None if is_needless && medium == Medium::Memory && desired == 0 => actions.push(stop()),
             None | Some((_, Some(NodeState::Active | NodeState::Joining))) => staying += 1,
             Some((node, Some(NodeState::Draining))) => {
-                staying += usize::from(taken.contains(&node) || !is_known(&node));
+                staying += usize::from(activated.contains(&node) || !is_known(&node));
             }
             Some((_, Some(NodeState::Leaving))) => {}
             // `Gone` nodes leave the map, so the process isn't needed any more.
             Some((_, Some(NodeState::Gone) | None)) => actions.push(stop()),
         }
     }
-    actions.extend((staying..wish).map(|_| Action::StartNode(medium)));
+    actions.extend((staying..desired).map(|_| Action::StartNode(medium)));
     for node in draining.into_iter().chain(nodes_in(status, NodeState::Leaving)) {
         if retired(status, node) {
             actions.push(set(node, NodeState::Gone));
         }
     }
     for c in &status.cut_off {
-        if forgotten(status, processes, c.node) {
+        if can_forget(status, processes, c.node) {
             actions.push(Action::Admin(AdminCall::Forget { node: c.node }));
         }
         let may_hold_jobs =
@@ -241,19 +248,22 @@ fn node_set(
     actions
 }
 
-/// Whether a cut-off node can leave the map. It has no group, and one of these holds: it was
-/// draining; its process has registered as another node, because its store was deleted; or it never
-/// became active and no process has its id (a `Gone` node was started again before its process was
-/// stopped for good).
-fn forgotten(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
+/// Whether a cut-off node can be removed from the map. It must have no group, and one of these must
+/// hold:
+///
+/// - It was draining or leaving.
+/// - Its process has registered as another node, because its store was deleted.
+/// - It never became active, and no process has its id. This happens if a `Gone` node is restarted
+///   before its process is stopped for good.
+fn can_forget(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
     let draining = is(NodeState::Draining) || is(NodeState::Leaving);
     // A process that hasn't registered yet may be this node.
-    let nobodys = is(NodeState::Joining)
+    let orphaned = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former.contains(&node))
         && processes.iter().all(|p| p.node != Some(node));
-    status.map.groups_of(node).next().is_none() && (draining || replaced || nobodys)
+    status.map.groups_of(node).next().is_none() && (draining || replaced || orphaned)
 }
 
 /// Whether a node can become `Gone`: it has no group, knows the map that says so, and has reported

@@ -55,13 +55,13 @@ pub(crate) struct Toy {
     processes: Vec<NodeProcess>,
     started: u32,
     memory: Vec<NodeProcess>,
-    memory_wish: usize,
+    desired_memory_nodes: usize,
 }
 
 impl Toy {
     pub(crate) fn new(desired: u32) -> Self {
         let status = empty_status(desired);
-        Self { status, processes: vec![], started: 0, memory: vec![], memory_wish: 0 }
+        Self { status, processes: vec![], started: 0, memory: vec![], desired_memory_nodes: 0 }
     }
 
     fn dirt(&self, node: NodeId) -> u64 {
@@ -121,7 +121,7 @@ impl Toy {
     }
 
     fn plan(&self) -> Vec<Action> {
-        plan_with_memory(&self.status, &self.processes, &self.memory, self.memory_wish)
+        plan_with_memory(&self.status, &self.processes, &self.memory, self.desired_memory_nodes)
     }
 
     fn turn(&mut self) {
@@ -230,20 +230,20 @@ fn out_in_zero_and_back() {
 }
 
 #[test]
-fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_wishes_change() {
-    // Each seed is four changes: of both wishes, with some turns after each.
+fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_desired_numbers_change() {
+    // Each seed is four changes: of both desired numbers, with some turns after each.
     for seed in (0..1 << 20).step_by(9_973) {
         let mut toy = Toy::new(1);
         let map = &mut toy.status.map;
         map.per_pool = 4;
         map.pgs[60..].fill(PgEntry { min_in_sync: 1, ..PgEntry::default() });
-        for dice in [0, 5, 10, 15].map(|shift| seed >> shift) {
-            (toy.status.desired_nodes, toy.memory_wish) = (dice & 3, dice as usize >> 2 & 1);
-            (0..dice >> 3 & 3).for_each(|_| toy.turn());
+        for rng in [0, 5, 10, 15].map(|shift| seed >> shift) {
+            (toy.status.desired_nodes, toy.desired_memory_nodes) = (rng & 3, rng as usize >> 2 & 1);
+            (0..rng >> 3 & 3).for_each(|_| toy.turn());
         }
         toy.settle();
         let (map, nodes) = (&toy.status.map, toy.status.desired_nodes as usize);
-        let memory = toy.memory_wish.min(nodes);
+        let memory = toy.desired_memory_nodes.min(nodes);
         assert_eq!((toy.processes.len(), toy.memory.len()), (nodes, memory), "seed {seed}");
         for (pg, group) in map.groups() {
             let wanted = (nodes > 0).then_some(memory > 0 && pg.0 >= 60);

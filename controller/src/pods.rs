@@ -1,10 +1,10 @@
 //! Data nodes that are the pods of a StatefulSet (docs/PROTOCOL.md, R138). This module decides, and
-//! does no I/O; the program `ebb-kubernetes` looks and acts.
+//! does no I/O; the program `ebb-kubernetes` reads the StatefulSet and carries the steps out.
 //!
 //! A StatefulSet has the pods `NAME-0` to `NAME-(replicas - 1)`, and each node has its pod's name.
 //! So the nodes of the lowest ordinals serve, and [`plan`](crate::plan::plan) drains the others.
-//! `replicas` goes down only behind nodes that have left. A volume is deleted only if no group
-//! needs it (I8).
+//! `replicas` is lowered only after the nodes of the removed pods have left. A volume is deleted
+//! only if no group needs it (I8).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -13,51 +13,54 @@ use ebb_dataplane_protocol::{Medium, NodeId, NodeState};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::collections::BTreeMap;
 
-/// One more pod starts for a node that has been cut off for so long.
+/// An extra pod is started for a node that has been cut off for this long.
 const LOST_MS: u64 = 30_000;
-/// A removed pod comes back if its node has been cut off for so long, and still has groups.
-const MISSED_MS: u64 = 3_000;
-/// A pod that no machine takes for so long gets a new volume: the old one may tie it to a machine.
+/// A pod that was scaled away is recreated if its node still has groups, and has been cut off for
+/// this long.
+const RECREATE_AFTER_MS: u64 = 3_000;
+/// A pod that can't be scheduled for this long gets a new volume, because its old volume may bind
+/// it to a machine that is gone or full.
 const UNSCHEDULED_MS: u64 = 10_000;
 
-/// A pod.
+/// The state of a data node's pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pod {
-    /// It is being deleted.
+    /// The pod is being deleted.
     pub is_ending: bool,
-    /// Time for which the scheduler has found no machine for it, in ms.
+    /// For how long the scheduler has found no machine for the pod, in ms.
     pub unscheduled_ms: u64,
-    /// Why it doesn't run, in the words of Kubernetes.
+    /// Kubernetes' message about why the pod doesn't run.
     pub trouble: Option<String>,
 }
 
-/// The state of a pod's claim to a volume.
+/// The state of a pod's PersistentVolumeClaim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// It has no volume yet, or was made together with its pod.
+    /// The claim has no volume yet, or was created together with its pod.
     New,
-    /// It has the volume of an earlier pod.
+    /// The claim has the volume of an earlier pod.
     Old,
-    /// It goes, with its volume, when its pod has ended.
+    /// The claim is being deleted. It disappears, with its volume, when its pod has ended.
     Deleted,
 }
 
-/// The StatefulSet. It must be read before the status that it is planned with.
+/// The StatefulSet. It must be read before the cluster status that is passed to [`Set::plan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Set {
-    /// Its name.
+    /// The StatefulSet's name.
     pub name: String,
-    /// The number of pods that it wants.
+    /// `spec.replicas`: the desired number of pods.
     pub replicas: u32,
-    /// The number that a controller has set last.
+    /// The value that a controller last wrote to `replicas`. If the two differ, a person has scaled
+    /// the StatefulSet.
     pub written: Option<u32>,
-    /// By ordinal.
+    /// The pods, by ordinal.
     pub pods: BTreeMap<u32, Pod>,
-    /// By ordinal.
+    /// The pods' claims, by ordinal.
     pub claims: BTreeMap<u32, Claim>,
 }
 
-/// A step towards the wanted cluster. After one has failed, the later ones must be left out.
+/// A step towards the desired cluster. If a step fails, the following steps must be skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Call the metadata plane.
@@ -82,34 +85,39 @@ impl Set {
             return Vec::new();
         }
         if self.written.is_some_and(|written| written != self.replicas) {
-            // `kubectl scale` is like `ebb scale`.
+            // A person has run `kubectl scale`: treat it like `ebb scale`.
             let nodes = self.replicas;
             return vec![Step::Admin(AdminCall::SetDesired { nodes }), Step::Scale(nodes)];
         }
         let ids = status.map.nodes.iter().map(|n| n.id);
         let nodes = Vec::from_iter(ids.filter_map(|n| Some((self.ordinal(status.name_of(n))?, n))));
         let mut steps = Vec::from_iter(self.node_states(status).into_iter().map(Step::Admin));
-        let replicas = self.wanted(status, &nodes);
+        let replicas = self.desired_replicas(status, &nodes);
         if self.written != Some(replicas) {
             steps.push(Step::Scale(replicas));
         }
-        let is_over = |at: u32| at >= self.replicas.max(replicas) && !self.pods.contains_key(&at);
-        for &(at, node) in &nodes {
-            if is_over(at) && cut_off(status, node).is_some() && !has_groups(status, node) {
+        let is_scaled_away = |ordinal: u32| {
+            ordinal >= self.replicas.max(replicas) && !self.pods.contains_key(&ordinal)
+        };
+        for &(ordinal, node) in &nodes {
+            if is_scaled_away(ordinal)
+                && cut_off(status, node).is_some()
+                && !has_groups(status, node)
+            {
                 steps.push(Step::Admin(AdminCall::Forget { node }));
             }
         }
-        for (&at, claim) in &self.claims {
-            let mut own = nodes.iter().filter(|(ordinal, _)| *ordinal == at);
-            let pod = self.pods.get(&at).filter(|pod| !pod.is_ending);
+        for (&ordinal, claim) in &self.claims {
+            let mut own = nodes.iter().filter(|(of_node, _)| *of_node == ordinal);
+            let pod = self.pods.get(&ordinal).filter(|pod| !pod.is_ending);
             let is_stuck = pod.is_some_and(|pod| pod.unscheduled_ms >= UNSCHEDULED_MS);
             match claim {
-                Claim::Deleted => steps.extend(pod.map(|_| Step::DeletePod(at))),
-                _ if is_over(at) && own.clone().next().is_none() => {
-                    steps.push(Step::DeleteClaim(at));
+                Claim::Deleted => steps.extend(pod.map(|_| Step::DeletePod(ordinal))),
+                _ if is_scaled_away(ordinal) && own.clone().next().is_none() => {
+                    steps.push(Step::DeleteClaim(ordinal));
                 }
                 Claim::Old if is_stuck && !own.any(|(_, node)| has_groups(status, *node)) => {
-                    steps.push(Step::DeleteClaim(at));
+                    steps.push(Step::DeleteClaim(ordinal));
                 }
                 _ => {}
             }
@@ -117,7 +125,8 @@ impl Set {
         steps
     }
 
-    /// The planner's calls. A node that isn't needed waits as a spare, until its pod goes.
+    /// The planner's calls to the metadata plane. A node that isn't needed waits as a spare until
+    /// its pod is removed.
     fn node_states(&self, status: &ClusterStatus) -> Vec<AdminCall> {
         let mut processes = registered(status, Medium::Device);
         for p in &mut processes {
@@ -128,8 +137,8 @@ impl Set {
                 move |n| alive(status, n) && status.map.node(n).is_some_and(|n| n.state == state);
             processes.iter().filter(move |p| p.node.is_some_and(is)).map(|p| p.rank)
         };
-        // A spare takes the place of a node with a higher ordinal: it joins, and then that one is
-        // too many.
+        // A spare replaces an active node with a higher ordinal. For that the plan gets one more
+        // node: the spare joins, and in a later turn the other node is the surplus one.
         let is_full = ranks(NodeState::Active).count() == status.desired_nodes as usize;
         let swaps =
             is_full && ranks(NodeState::Active).any(|a| ranks(NodeState::Joining).any(|j| j < a));
@@ -143,33 +152,40 @@ impl Set {
         actions.into_iter().filter_map(call).collect()
     }
 
-    /// The number of pods that there should be.
-    fn wanted(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> u32 {
+    /// The desired number of pods. `nodes`: each node of the map, with its pod's ordinal.
+    fn desired_replicas(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> u32 {
         let silent_ms = |node| cut_off(status, node).map(|c| c.since_ms);
-        let newest = |at: u32| nodes.iter().filter(|n| n.0 == at).map(|n| n.1).max();
-        // A leaving node keeps its groups if too few others can have their copies (R48).
+        let newest = |ordinal: u32| nodes.iter().filter(|n| n.0 == ordinal).map(|n| n.1).max();
+        // A leaving node keeps its groups if too few other nodes can hold their copies (R48). It
+        // then needs an extra pod, like a lost node.
         let copies = status.map.groups().map(|(_, g)| g.min_in_sync).max().unwrap_or(0);
         let is = |node, state| status.map.node(node).is_some_and(|n| n.state == state);
         let active = nodes.iter().filter(|n| is(n.1, NodeState::Active)).count();
         let is_held = |node| copies > 1 && active < copies.into() && is(node, NodeState::Leaving);
-        let is_lost =
-            |at: &u32| newest(*at).is_some_and(|n| silent_ms(n) >= Some(LOST_MS) || is_held(n));
-        let wish = status.desired_nodes;
-        let serving = (0..wish.saturating_mul(2)).filter(|at| !is_lost(at)).take(wish as usize);
-        let is_needed = |&&(at, node): &&(u32, NodeId)| match silent_ms(node) {
-            // A pod's new store doesn't have the groups of its old one.
-            Some(_) if newest(at) != Some(node) => false,
-            Some(ms) => has_groups(status, node) && (at < self.replicas || ms >= MISSED_MS),
-            None => at < self.replicas && !is(node, NodeState::Joining),
+        let is_lost = |ordinal: &u32| {
+            newest(*ordinal).is_some_and(|n| silent_ms(n) >= Some(LOST_MS) || is_held(n))
         };
-        let needed = nodes.iter().filter(is_needed).map(|(at, _)| *at);
-        serving.chain(needed).max().map_or(0, |last| last + 1).max(wish)
+        let desired = status.desired_nodes;
+        let serving = (0..desired.saturating_mul(2))
+            .filter(|ordinal| !is_lost(ordinal))
+            .take(desired as usize);
+        let is_needed = |&&(ordinal, node): &&(u32, NodeId)| match silent_ms(node) {
+            // The pod has a newer store, which doesn't have this node's groups: keeping the pod
+            // doesn't help.
+            Some(_) if newest(ordinal) != Some(node) => false,
+            Some(ms) => {
+                has_groups(status, node) && (ordinal < self.replicas || ms >= RECREATE_AFTER_MS)
+            }
+            None => ordinal < self.replicas && !is(node, NodeState::Joining),
+        };
+        let needed = nodes.iter().filter(is_needed).map(|(ordinal, _)| *ordinal);
+        serving.chain(needed).max().map_or(0, |last| last + 1).max(desired)
     }
 
     /// Warnings for the operator.
     pub fn warnings(&self) -> Vec<String> {
-        let warn = |(at, pod): (&u32, &Pod)| {
-            Some(format!("the pod {}-{at} doesn't run: {}", self.name, pod.trouble.as_ref()?))
+        let warn = |(ordinal, pod): (&u32, &Pod)| {
+            Some(format!("the pod {}-{ordinal} doesn't run: {}", self.name, pod.trouble.as_ref()?))
         };
         self.pods.iter().filter_map(warn).collect()
     }

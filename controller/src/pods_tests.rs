@@ -88,10 +88,10 @@ impl World {
             (0..10).for_each(|at| self.tend(at));
             self.wait(1_000);
         }
-        let (status, wish) = (&self.toy.status, self.toy.status.desired_nodes);
+        let (status, desired) = (&self.toy.status, self.toy.status.desired_nodes);
         assert_eq!(self.set.plan(status), []);
-        assert_eq!((self.set.replicas, self.set.claims.len() as u32), (wish, wish));
-        assert!(status.map.nodes.len() as u32 == wish && (0..wish).all(|at| self.holds(at)));
+        assert_eq!((self.set.replicas, self.set.claims.len() as u32), (desired, desired));
+        assert!(status.map.nodes.len() as u32 == desired && (0..desired).all(|at| self.holds(at)));
     }
 }
 

@@ -16,8 +16,8 @@ use std::time::Duration;
 /// Pause before a restart. It doubles as long as the process dies soon after each start.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// A process that ran for longer than this did not die soon after its start.
-const YOUNG: Duration = Duration::from_secs(5);
+/// A process that ran for this long counts as stable: its next restart has the shortest backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The command of a process.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ fn start_ticks(pid: Pid) -> Option<u64> {
     start.parse().ok()
 }
 
-/// The process that a pid file names, if it still runs.
+/// The pid in the pid file of `name`, if that process is still running.
 pub fn living(layout: &Layout, name: &str) -> Option<Pid> {
     let text = std::fs::read_to_string(layout.run(&format!("{name}.pid"))).ok()?;
     let (pid, ticks) = text.trim().split_once(' ')?;
@@ -78,7 +78,7 @@ pub fn write_pid(layout: &Layout, name: &str, pid: Pid) -> Result<(), Error> {
 }
 
 impl Process {
-    /// The process of this name. If it runs already, it is supervised from now on.
+    /// Begins to supervise the process of this name. Takes it over if it is already running.
     pub fn adopt(layout: &Layout, name: &str) -> Self {
         let pid = living(layout, name);
         if let Some(pid) = pid {
@@ -116,11 +116,12 @@ impl Process {
         serde_json::from_str(&std::fs::read_to_string(self.ready_file(layout)).ok()?).ok()
     }
 
-    /// The file in which a server that ends leaves its exit code and, from the second line, why.
+    /// The file that a failing server writes: its exit code in the first line, and the error in the
+    /// following lines.
     fn failed_file(&self, layout: &Layout) -> PathBuf {
         layout.run(&format!("{}.failed", self.name))
     }
-    /// Why the server ended last, unless it has served since.
+    /// The error with which the server last ended; `None` if it has become ready since.
     pub fn failure(&self, layout: &Layout) -> Option<String> {
         let text = std::fs::read_to_string(self.failed_file(layout)).ok()?;
         if self.ready(layout).is_some() {
@@ -130,7 +131,7 @@ impl Process {
         Some(text.split_once('\n')?.1.to_owned())
     }
 
-    /// Looks whether the process still runs, and notes when it has died. True if it runs.
+    /// Returns whether the process is running. If it has died, schedules its restart.
     pub fn check(&mut self) -> bool {
         let Some(pid) = self.pid else { return false };
         // A child of this controller has to be reaped here. Init reaps an adopted process.
@@ -143,8 +144,8 @@ impl Process {
             Err(_) => start_ticks(pid).is_none(),
         };
         if dead {
-            let young = self.started.is_some_and(|s| s.elapsed() < YOUNG);
-            let pause = if young { self.backoff } else { BACKOFF_MIN };
+            let died_early = self.started.is_some_and(|s| s.elapsed() < STABLE_AFTER);
+            let pause = if died_early { self.backoff } else { BACKOFF_MIN };
             self.backoff = (pause * 2).min(BACKOFF_MAX);
             self.not_before = Some(Instant::now() + pause);
             self.pid = None;
@@ -152,7 +153,8 @@ impl Process {
         !dead
     }
 
-    /// Starts the process, unless it runs or has to pause. True if it was started now.
+    /// Starts the process, unless it is running or in its backoff. Returns whether it was started
+    /// now.
     pub fn ensure(&mut self, layout: &Layout, spec: &CommandSpec) -> Result<bool, Error> {
         if self.check() || self.not_before.is_some_and(|t| Instant::now() < t) {
             return Ok(false);
@@ -177,7 +179,8 @@ impl Process {
             .map_err(Error::file("run", &spec.program))?;
         let pid = Pid::from_raw(child.id() as i32);
         if let Err(error) = write_pid(layout, &self.name, pid) {
-            // The disk is full. No later controller could find this process.
+            // Probably the disk is full. Without a pid file no later controller could find this
+            // process, so kill it.
             let _ = child.kill().and_then(|()| child.wait());
             return Err(error);
         }

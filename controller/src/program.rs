@@ -1,9 +1,9 @@
 //! The program file that a cluster on this machine runs.
 //!
-//! A cluster keeps its program until it is stopped. An installation replaces the file at the
+//! A cluster runs the same program file until it is stopped. An upgrade replaces the file at the
 //! program's path, and the new file may have another wire version or format. So servers are started
-//! from `/proc/PID/exe`, which names the file that a process runs, even if that file has no name
-//! any more (proc(5)).
+//! from `/proc/PID/exe`, which names the file that a process runs, even if that file was unlinked
+//! (proc(5)).
 
 use crate::layout::Layout;
 use crate::process::living;
@@ -16,8 +16,8 @@ use std::process::Command;
 /// The program of this process.
 pub const OWN: &str = "/proc/self/exe";
 
-/// A command for a program below `/proc`. Its command line begins as that of this process, so `ps`
-/// shows the usual name.
+/// A command that runs `program`. For a path below `/proc`, `argv[0]` is set to that of this
+/// process, so that `ps` shows the usual name.
 pub fn command(program: impl AsRef<Path>) -> Command {
     let mut command = Command::new(program.as_ref());
     if let Some(name) = std::env::args_os().next().filter(|_| program.as_ref().starts_with("/proc"))

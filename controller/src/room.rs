@@ -1,5 +1,5 @@
-//! How many data nodes this machine has room for, on its disk and in its memory. Both limits are
-//! hard: a full disk stops the metadata server, and without memory the kernel kills any process.
+//! How many data nodes fit on this machine's disk and in its memory. Both limits are hard: a full
+//! disk stops the metadata server, and without free memory the kernel may kill any process.
 
 use crate::layout::{ClusterConfig, Layout, medium_of};
 use crate::process;
@@ -12,20 +12,20 @@ use std::path::Path;
 /// Memory that data nodes leave to the metadata server, the mounts and their users.
 const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
 
-/// What the data nodes use, and what is free.
+/// The disk space and memory that are available to data nodes on this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Room {
     /// Nodes that have a directory, also those that are starting.
     nodes: u32,
     disk_bytes: u64,
-    /// Free bytes of the disk, and those that the nodes have already.
+    /// Free bytes of the disk, plus the bytes that the nodes already use.
     disk_usable_bytes: u64,
-    /// The same of the memory.
+    /// Free bytes of memory, plus the bytes that the nodes already use.
     memory_usable_bytes: u64,
 }
 
 impl Room {
-    /// Looks at the machine. The cluster's directory need not exist.
+    /// Measures this machine. The cluster's directory need not exist.
     pub fn measure(layout: &Layout) -> Self {
         let nodes = layout.nodes();
         let disk = nodes.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
@@ -45,53 +45,56 @@ impl Room {
             room.disk_usable_bytes +=
                 files.filter_map(|f| f.metadata().ok()).map(|m| m.blocks() * 512).sum::<u64>();
             let resident = process::living(layout, &name)
-                .and_then(|pid| figure(Path::new(&format!("/proc/{pid}/status")), "RssAnon:"));
+                .and_then(|pid| read_number(Path::new(&format!("/proc/{pid}/status")), "RssAnon:"));
             room.memory_usable_bytes += resident.unwrap_or(0) << 10;
         }
         room
     }
 
-    /// The most data nodes, and what limits them.
+    /// The maximum number of data nodes, and the resource that limits it.
     pub fn most(&self, config: &ClusterConfig) -> (u32, Limit) {
-        self.most_of(config.node_capacity_bytes, config.tuning.node_memory_bytes())
+        self.max_nodes_of(config.node_capacity_bytes, config.tuning.node_memory_bytes())
     }
 
-    fn most_of(&self, device_bytes: u64, memory_bytes: u64) -> (u32, Limit) {
+    fn max_nodes_of(&self, device_bytes: u64, memory_bytes: u64) -> (u32, Limit) {
         let fit = |usable: u64, reserve: u64, each: u64| {
             u32::try_from(usable.saturating_sub(reserve) / each.max(1)).unwrap_or(u32::MAX)
         };
         let on_disk = |reserve| fit(self.disk_usable_bytes, reserve, device_bytes);
-        // A new node leaves more than the reserve, so that the metadata can grow. A node goes only
-        // if the reserve itself is short, and the last one stays.
+        // A new node must leave 1.25 times the reserve free, so that the metadata can grow. An
+        // existing node is removed only if less than the reserve itself is free. The last node
+        // always stays.
         let reserve = reserve_bytes(self.disk_bytes);
         let disk = on_disk(reserve + reserve / 4).max(on_disk(reserve).max(1).min(self.nodes));
-        // Free memory changes from second to second, so no node goes because of it.
+        // Free memory changes from second to second, so a lack of it never removes a node.
         let memory = fit(self.memory_usable_bytes, MEMORY_RESERVE_BYTES, memory_bytes);
         let memory = memory.max(self.nodes).max(1);
         if disk <= memory { (disk, Limit::Disk) } else { (memory, Limit::Memory) }
     }
 }
 
-/// Whether the memory has room for so many more bytes.
-pub(crate) fn memory_holds(bytes: u64) -> bool {
+/// Whether `bytes` more fit into memory, beside the reserve.
+pub(crate) fn fits_in_memory(bytes: u64) -> bool {
     bytes.saturating_add(MEMORY_RESERVE_BYTES) <= free_memory_bytes()
 }
 
 /// The number after `name` in a file of the kernel; with an empty name, the file's first number.
-fn figure(file: &Path, name: &str) -> Option<u64> {
+fn read_number(file: &Path, name: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-/// Memory that new processes can get: of the machine, and below the limits of this process's
-/// control groups.
+/// The memory that new processes can get: the machine's available memory, or less if a cgroup of
+/// this process has a limit.
 fn free_memory_bytes() -> u64 {
-    let machine = figure(Path::new("/proc/meminfo"), "MemAvailable:").map_or(1 << 60, |k| k << 10);
+    let machine =
+        read_number(Path::new("/proc/meminfo"), "MemAvailable:").map_or(1 << 60, |k| k << 10);
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     free_in_groups(Path::new("/sys/fs/cgroup"), &groups).map_or(machine, |free| free.min(machine))
 }
 
-/// The least free memory in the control groups of `/proc/PID/cgroup` and above them.
+/// The smallest free memory of the cgroups in `groups` (the text of `/proc/PID/cgroup`) and their
+/// ancestors.
 fn free_in_groups(root: &Path, groups: &str) -> Option<u64> {
     let free = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
@@ -106,9 +109,10 @@ fn free_in_groups(root: &Path, groups: &str) -> Option<u64> {
             let dir = root.join(group);
             // The kernel drops cached files when it needs their memory.
             let cached = ["active_file ", "inactive_file "]
-                .map(|name| figure(&dir.join("memory.stat"), &format!("{total}{name}")));
-            let used = figure(&dir.join(used), "")?.saturating_sub(cached.iter().flatten().sum());
-            Some(figure(&dir.join(limit), "")?.saturating_sub(used))
+                .map(|name| read_number(&dir.join("memory.stat"), &format!("{total}{name}")));
+            let used =
+                read_number(&dir.join(used), "")?.saturating_sub(cached.iter().flatten().sum());
+            Some(read_number(&dir.join(limit), "")?.saturating_sub(used))
         };
         Path::new(group.trim_start_matches('/')).ancestors().filter_map(free).min()
     };
@@ -122,7 +126,7 @@ mod tests {
     fn most(nodes: u32, disk_mib: u64, memory_mib: u64) -> (u32, Limit) {
         let (disk_usable_bytes, memory_usable_bytes) = (disk_mib << 20, memory_mib << 20);
         let room = Room { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
-        room.most_of(1_000 << 20, 300 << 20)
+        room.max_nodes_of(1_000 << 20, 300 << 20)
     }
 
     #[test]

@@ -7,8 +7,8 @@ use crate::local::{Launch, LocalCluster};
 use crate::plan::{Action, limit_starts, plan_elsewhere, plan_with_memory};
 use crate::process;
 use crate::room::Room;
-use crate::size::{Limit, Wish};
-use crate::sizer::{Basis, Sizer};
+use crate::size::{Limit, Recommendation};
+use crate::sizer::{NodeSupply, Sizer};
 use ebb_dataplane_protocol::auth::Role as PeerRole;
 use ebb_dataplane_protocol::{MapVersion, Medium};
 use ebb_metaplane_protocol::admin::Sizing;
@@ -22,21 +22,23 @@ use std::time::Duration;
 
 /// Pause between turns. A dead server is noticed after at most this time.
 const TURN: Duration = Duration::from_millis(200);
-/// Pause after a turn with actions, because the next step mostly follows soon. It doubles while the
-/// status doesn't change.
+/// Pause after a turn with actions, because the next action usually follows soon. The pause doubles
+/// while the status doesn't change.
 const TURN_BUSY: Duration = Duration::from_millis(10);
 /// The longest pause while a group moves or a node starts.
 const TURN_WAITING: Duration = Duration::from_millis(50);
 /// Timeout of a call to the metadata plane.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Nodes on other machines that automatic sizing asks for at most, if the operator set no maximum:
-/// they may cost money.
-const ELSEWHERE_MAX: u32 = 8;
-/// Most nodes that start on this machine at a time. So a wish for many can be taken back.
+/// The default maximum of automatic sizing for nodes on other machines. It is low, because these
+/// may cost money.
+const REMOTE_NODES_MAX: u32 = 8;
+/// At most this many nodes start on this machine at a time, so that a large `ebb scale` can still
+/// be corrected.
 const STARTING_MAX: usize = 8;
 
-/// File that `ebb down` makes before its shutdown is final. It asks the controller to end then.
+/// `ebb down` creates this file before its shutdown becomes final. It tells the controller to exit
+/// once the shutdown is final.
 pub const DOWN_FILE: &str = "down";
 
 /// Locks the cluster's directory for as long as the returned value lives. If the former controller
@@ -45,7 +47,7 @@ async fn lock(layout: &Layout) -> Result<Flock<File>, Error> {
     let path = layout.run("controller.lock");
     let open = File::options().create(true).truncate(false).write(true).open(&path);
     let mut file = open.map_err(Error::file("open", &path))?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + CALL_TIMEOUT;
     loop {
         let (same, errno) = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
@@ -64,9 +66,9 @@ async fn lock(layout: &Layout) -> Result<Flock<File>, Error> {
     }
 }
 
-/// Runs the cluster of `layout` until `stop` resolves, then stops its servers. It also ends
-/// after the shutdown of `ebb down`. Then the bucket has everything, so it gives all machines back,
-/// and deletes the directories of nodes and voters.
+/// Runs the cluster of `layout` until `stop` resolves, or until `ebb down` has shut it down. Then
+/// stops its servers. After `ebb down` the bucket has everything, so this also stops the machines
+/// of `exec`, and deletes the directories of nodes and voters.
 pub async fn run(
     layout: Layout,
     launch: impl Launch,
@@ -95,7 +97,7 @@ pub async fn run(
             () = &mut stop => break false,
             () = tokio::time::sleep(pace.pause) => {}
         }
-        if let Err(error) = cluster.tend() {
+        if let Err(error) = cluster.supervise() {
             tracing::error!(%error, "cannot start the servers; trying again");
             continue;
         }
@@ -124,10 +126,10 @@ pub async fn run(
             break true;
         }
         let now_ms = started.elapsed().as_millis() as u64;
-        match turn(&mut cluster, &mut exec, meta, !resumed, (&mut sizer, now_ms)).await {
-            Ok(done) => {
+        match turn(&mut cluster, &mut exec, meta, !resumed, &mut sizer, now_ms).await {
+            Ok(summary) => {
                 resumed = true;
-                pace.after(done);
+                pace.after(summary);
             }
             Err(error) => {
                 tracing::warn!(%error, "this turn failed; trying again");
@@ -148,8 +150,8 @@ pub async fn run(
     if is_clean {
         cluster.wipe()?;
     }
-    // The pid file stays: `ebb down` waits for this process, and must not take it for ended while
-    // it has the lock.
+    // The pid file stays: `ebb down` waits for this process, and must not assume that it has ended
+    // while it still holds the lock.
     for file in [DOWN_FILE, "endpoints.json"] {
         let _ = std::fs::remove_file(layout.run(file));
     }
@@ -170,49 +172,50 @@ async fn is_down(layout: &Layout, meta: &MetaClient) -> bool {
     status.is_down
 }
 
-/// What a turn did, and the status before it.
+/// The actions of a turn, and the state of the cluster before them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Done {
+struct TurnSummary {
     map: MapVersion,
-    /// Groups that move, and nodes that start.
-    under_way: usize,
+    /// The number of moving groups plus the number of starting nodes.
+    in_progress: usize,
     actions: Vec<Action>,
 }
 
-/// The pause before the next turn.
+/// Chooses the pause before the next turn: short while the cluster makes progress.
 struct Pace {
     pause: Duration,
-    last: Done,
+    last: TurnSummary,
 }
 
 impl Default for Pace {
     /// The pause while the servers start.
     fn default() -> Self {
-        Self { pause: TURN_WAITING, last: Done::default() }
+        Self { pause: TURN_WAITING, last: TurnSummary::default() }
     }
 }
 
 impl Pace {
-    fn after(&mut self, done: Done) {
-        self.pause = match (done.actions.is_empty(), done.under_way) {
+    fn after(&mut self, summary: TurnSummary) {
+        self.pause = match (summary.actions.is_empty(), summary.in_progress) {
             (true, 0) => TURN,
-            _ if done != self.last => TURN_BUSY,
+            _ if summary != self.last => TURN_BUSY,
             (true, _) => (self.pause * 2).min(TURN_WAITING),
             (false, _) => (self.pause * 2).min(TURN),
         };
-        self.last = done;
+        self.last = summary;
     }
 }
 
-/// Reads the status and carries out the plan. `first`: the controller has just started, so a
-/// cluster that was shutting down resumes.
+/// Reads the status and carries out the plan. `first`: the controller has just started, so it
+/// resumes a cluster that was shutting down.
 async fn turn<L: Launch>(
     cluster: &mut LocalCluster<L>,
     exec: &mut Option<Exec>,
     meta: &MetaClient,
     first: bool,
-    (sizer, now_ms): (&mut Sizer, u64),
-) -> Result<Done, Error> {
+    sizer: &mut Sizer,
+    now_ms: u64,
+) -> Result<TurnSummary, Error> {
     let mut status = status(meta).await?;
     if first && status.shutting_down {
         admin(meta, AdminCall::Resume).await?;
@@ -221,42 +224,47 @@ async fn turn<L: Launch>(
     if status.desired_nodes == 0 && status.wake_nodes == 0 && !status.shutting_down {
         // A new cluster, or one that was restored from its bucket: no number of nodes was set yet.
         let nodes = cluster.config.nodes;
-        let wish = match cluster.config.automatic {
+        let call = match cluster.config.automatic {
             true => AdminCall::Resize { nodes, reason: "the cluster is new".into() },
             false => AdminCall::SetDesired { nodes },
         };
         if cluster.config.automatic {
             admin(meta, AdminCall::Size(Sizing::default())).await?;
         }
-        admin(meta, wish.clone()).await?;
-        return Ok(Done { actions: vec![Action::Admin(wish)], ..Done::default() });
+        admin(meta, call.clone()).await?;
+        return Ok(TurnSummary { actions: vec![Action::Admin(call)], ..TurnSummary::default() });
     }
-    let room = Room::measure(&cluster.layout).most(&cluster.config);
+    let machine_max = Room::measure(&cluster.layout).most(&cluster.config);
     if !status.shutting_down {
         let status = status.only(Medium::Device);
         let elsewhere = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
         let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
-        let anywhere = (u32::MAX, Limit::Max);
-        let basis = match &exec {
-            None => Basis {
+        let unlimited = (u32::MAX, Limit::Max);
+        let supply = match &exec {
+            None => NodeSupply {
                 node_bytes: cluster.config.node_capacity_bytes,
                 default_max: (processors, Limit::Processors),
-                room: if cluster.config.tuning.nodes_elsewhere { anywhere } else { room },
+                hard_max: if cluster.config.tuning.nodes_elsewhere {
+                    unlimited
+                } else {
+                    machine_max
+                },
                 start_ms: None,
                 own_machines: false,
             },
-            Some(exec) => Basis {
+            Some(exec) => NodeSupply {
                 node_bytes: elsewhere.unwrap_or(cluster.config.node_capacity_bytes),
-                default_max: (ELSEWHERE_MAX, Limit::Max),
-                room: anywhere,
+                default_max: (REMOTE_NODES_MAX, Limit::Max),
+                hard_max: unlimited,
                 start_ms: Some(exec.machines.start_ms()),
                 own_machines: true,
             },
         };
-        // The nodes' counters run on while the controller stalls, so the sizer has to see the gap.
+        // The nodes' counters keep rising while this process is stalled, so the sizer's clock must
+        // include the stalls.
         let machine_ms = now_ms + ebb_rpc::awake::stalled().as_millis() as u64;
-        if let Some(wish) = sizer.wish(&status, basis, machine_ms) {
-            resize(meta, &status, wish).await?;
+        if let Some(desired) = sizer.recommend(&status, supply, machine_ms) {
+            resize(meta, &status, desired).await?;
         }
     }
     if let Some(exec) = exec {
@@ -266,12 +274,12 @@ async fn turn<L: Launch>(
     let actions = if cluster.config.tuning.nodes_elsewhere {
         plan_elsewhere(&status).into_iter().map(Action::Admin).collect()
     } else {
-        let wish = cluster.memory_wish(status.jobs.latency_sensitive, now_ms);
+        let desired = cluster.desired_memory_nodes(status.jobs.latency_sensitive, now_ms);
         let mut warnings = cluster.failures();
-        warnings.extend(wish.clone().err());
-        let mut actions = plan_with_memory(&status, &devices, &memory, wish.unwrap_or(0));
-        // A person's number is no reason to fill the disk or the memory, either.
-        let (most, limit) = room;
+        warnings.extend(desired.clone().err());
+        let mut actions = plan_with_memory(&status, &devices, &memory, desired.unwrap_or(0));
+        // The limits of disk and memory also apply to a number that was set by hand.
+        let (most, limit) = machine_max;
         if limit_starts(&mut actions, (most as usize).saturating_sub(devices.len())) {
             let wanted = status.desired_nodes;
             warnings.push(format!("{wanted} data nodes are wanted, but {}", limit.clause(most)));
@@ -284,9 +292,9 @@ async fn turn<L: Launch>(
         actions
     };
     let starting = devices.iter().chain(&memory).filter(|p| p.node.is_none()).count();
-    let done = Done {
+    let summary = TurnSummary {
         map: status.map.version,
-        under_way: status.moves.len() + starting,
+        in_progress: status.moves.len() + starting,
         actions: actions.clone(),
     };
     for action in actions {
@@ -299,7 +307,7 @@ async fn turn<L: Launch>(
             Action::StopNode(name) => cluster.retire_node(&name).await?,
         }
     }
-    Ok(done)
+    Ok(summary)
 }
 
 /// Carries out the plan for nodes that a program starts and stops.
@@ -309,7 +317,7 @@ async fn turn_elsewhere(
     meta: &MetaClient,
     status: &ClusterStatus,
     now_ms: u64,
-) -> Result<Done, Error> {
+) -> Result<TurnSummary, Error> {
     let actions = exec.machines.plan(status, now_ms);
     let mut calls = Vec::new();
     for action in &actions {
@@ -319,7 +327,7 @@ async fn turn_elsewhere(
             Action::StopNode(name) => exec.machines.stop(name),
         }
     }
-    exec.tend(&addresses, now_ms)?;
+    exec.poll_calls(&addresses, now_ms)?;
     let warnings = exec.machines.warnings(status);
     if warnings != status.controller_warnings {
         calls.push(AdminCall::Warn(warnings));
@@ -328,14 +336,18 @@ async fn turn_elsewhere(
         tracing::info!(?call, "carrying out");
         admin(meta, call).await?;
     }
-    Ok(Done { map: status.map.version, under_way: status.moves.len(), actions })
+    Ok(TurnSummary { map: status.map.version, in_progress: status.moves.len(), actions })
 }
 
-/// Sets the number of nodes that automatic sizing wants, and tells people why. The next status has
-/// it, unless a person set a number at the same moment.
-pub async fn resize(meta: &MetaClient, status: &ClusterStatus, wish: Wish) -> Result<(), Error> {
+/// Sends a recommendation of automatic sizing, with its reason, to the metadata plane. The next
+/// status shows it, unless a person has set a number in the meantime.
+pub async fn resize(
+    meta: &MetaClient,
+    status: &ClusterStatus,
+    desired: Recommendation,
+) -> Result<(), Error> {
     let Some((sizing, known)) = &status.sizing else { return Ok(()) };
-    let (nodes, before, reason) = (wish.nodes, status.desired_nodes, wish.reason.to_string());
+    let (nodes, before, reason) = (desired.nodes, status.desired_nodes, desired.reason.to_string());
     if nodes == before && *known == reason {
         return Ok(());
     }
@@ -350,12 +362,12 @@ pub async fn resize(meta: &MetaClient, status: &ClusterStatus, wish: Wish) -> Re
 
 /// Reads the cluster's status.
 pub async fn status(meta: &MetaClient) -> Result<ClusterStatus, Error> {
-    status_within(meta, PATIENCE).await
+    status_within(meta, CALL_TIMEOUT).await
 }
 
-/// Reads the cluster's status, with another timeout.
-pub async fn status_within(meta: &MetaClient, patience: Duration) -> Result<ClusterStatus, Error> {
-    match admin_within(meta, AdminCall::Status, patience).await? {
+/// Like [`status`], with the given timeout.
+pub async fn status_within(meta: &MetaClient, timeout: Duration) -> Result<ClusterStatus, Error> {
+    match admin_within(meta, AdminCall::Status, timeout).await? {
         AdminReply::Status(status) => Ok(*status),
         other => Err(unexpected(&other)),
     }
@@ -363,16 +375,16 @@ pub async fn status_within(meta: &MetaClient, patience: Duration) -> Result<Clus
 
 /// Sends a call to the metadata plane, with the usual timeout.
 pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, Error> {
-    admin_within(meta, call, PATIENCE).await
+    admin_within(meta, call, CALL_TIMEOUT).await
 }
 
-/// Sends a call with another timeout.
+/// Like [`admin`], with the given timeout.
 pub async fn admin_within(
     meta: &MetaClient,
     call: AdminCall,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<AdminReply, Error> {
-    match meta.call(&Request::Admin(call), patience).await? {
+    match meta.call(&Request::Admin(call), timeout).await? {
         Response::Admin(result) => Ok(result?),
         other => Err(unexpected(&other)),
     }
@@ -411,19 +423,20 @@ mod tests {
 
     #[test]
     fn steps_follow_each_other_and_nothing_is_hammered() {
-        let done = |map, under_way, actions| Done { map: MapVersion(map), under_way, actions };
+        let summary =
+            |map, in_progress, actions| TurnSummary { map: MapVersion(map), in_progress, actions };
         let start = || vec![Action::StartNode(Medium::Device)];
         let mut pace = Pace::default();
-        let mut after = |done: Done, times| {
-            (0..times).for_each(|_| pace.after(done.clone()));
+        let mut after = |summary: TurnSummary, times| {
+            (0..times).for_each(|_| pace.after(summary.clone()));
             pace.pause
         };
-        assert_eq!(after(done(1, 0, Vec::new()), 1), TURN, "nothing to do");
-        assert_eq!(after(done(1, 0, start()), 1), TURN_BUSY);
-        assert_eq!(after(done(1, 0, start()), 9), TURN, "nothing comes of it");
-        assert_eq!(after(done(1, 1, Vec::new()), 1), TURN_BUSY, "it begins");
-        assert_eq!(after(done(1, 1, Vec::new()), 9), TURN_WAITING);
-        assert_eq!(after(done(2, 1, Vec::new()), 1), TURN_BUSY, "something happened");
-        assert_eq!(after(done(2, 0, Vec::new()), 1), TURN);
+        assert_eq!(after(summary(1, 0, Vec::new()), 1), TURN, "nothing to do");
+        assert_eq!(after(summary(1, 0, start()), 1), TURN_BUSY);
+        assert_eq!(after(summary(1, 0, start()), 9), TURN, "nothing comes of it");
+        assert_eq!(after(summary(1, 1, Vec::new()), 1), TURN_BUSY, "it begins");
+        assert_eq!(after(summary(1, 1, Vec::new()), 9), TURN_WAITING);
+        assert_eq!(after(summary(2, 1, Vec::new()), 1), TURN_BUSY, "something happened");
+        assert_eq!(after(summary(2, 0, Vec::new()), 1), TURN);
     }
 }

@@ -1,116 +1,128 @@
-//! How many data nodes there should be: what the cluster did in the last minutes → a number and a
-//! reason. Pure, so that every decision can be tested.
+//! The rule of automatic sizing: takes samples of the last minutes, and recommends a number of data
+//! nodes, with a reason. It does no I/O, so that every decision can be tested.
 //!
-//! * **More** nodes are wished for at once: for data that S3 doesn't have, for load, for a cache
-//!   that is too small.
-//! * **Fewer** nodes are wished for when fewer would have been enough for a while, the *hold*.
-//! * **Which** node leaves, and when it may stop (I8), is decided by [`crate::plan`].
+//! - **Scaling up** happens at once: for dirty data, for load, or for a cache that is too small.
+//! - **Scaling down** happens when fewer nodes would have been enough during the whole *scale-down
+//!   window*.
+//! - **Which** node leaves, and when it may stop (I8), is decided by [`crate::plan`].
 //!
-//! docs/SIZING.md explains the rule to people. Its simulations are the source of all figures in the
-//! comments of constants here. `tests/sizing` runs them.
+//! docs/SIZING.md explains the rule to operators. The numbers in the comments below come from the
+//! simulations in `tests/sizing`. There, the *oracle* is a rule that knows the future load, and
+//! *sort-video-sort* is a workload of three jobs in a row.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fmt;
 
-/// More nodes above this share of their speed. The ratio of `BUSY` and [`CALM`] must be larger than
-/// that of a noisy load's peaks and valleys (1.2 to 0.8). With 0.75 and 0.60, 14 of 20 runs changed
-/// direction more than once in ten minutes.
-const BUSY: f64 = 0.80;
-/// Fewer nodes, if these stay below this share of their speed and of their space. See [`BUSY`].
-const CALM: f64 = 0.55;
-/// Share of a node's space for data that can't be dropped. Writers fill the rest while the next
-/// node starts.
-const ROOM: f64 = 0.80;
-/// Nodes are full above this share of their speed. It isn't 1, because a full node's figures are
-/// off by some percent. Between 0.85 and 0.99 the results hardly differ.
-const FULL: f64 = 0.93;
-/// Nodes are also full if requests wait for longer than this share of the time that they are
-/// served. It finds full nodes whose declared speed is too high. Between 0.2 and 1.5 the costs
-/// differ by a sixth at most.
-const WAIT: f64 = 0.5;
-/// The growth factor for full nodes: the controller can't see how much more their clients want.
-/// `4 * BUSY`: a load that grows to four times needs one round of starts. With "at most double"
-/// such a step took 96 s instead of 58 s, with nodes that start in 60 s.
-const SURGE: f64 = 3.2;
-/// [`Sample::wait`] is a mean over 3 s, and known a second late. Until nodes have served for so
-/// long, it speaks of the time without them, and full nodes would multiply again: 1, 4, 13 and 42
-/// nodes for a load of 2.8.
+/// Scale up if the nodes' utilization is above this. The ratio to [`SCALE_DOWN_UTILIZATION`] must
+/// be larger than the ratio of a noisy load's peaks to its valleys (1.2 to 0.8). With 0.75 and
+/// 0.60, 14 of 20 simulations changed direction more than once in ten minutes.
+const SCALE_UP_UTILIZATION: f64 = 0.80;
+/// Scale down if the remaining nodes would stay below this utilization, of both throughput and
+/// space. See [`SCALE_UP_UTILIZATION`].
+const SCALE_DOWN_UTILIZATION: f64 = 0.55;
+/// The share of a node's space that unevictable data may fill before a node is added. Writers fill
+/// the rest while that node starts.
+const UNEVICTABLE_SHARE_MAX: f64 = 0.80;
+/// Nodes are saturated above this utilization. It isn't 1, because the measured load of a saturated
+/// node is off by some percent. Between 0.85 and 0.99 the results hardly differ.
+const SATURATED_UTILIZATION: f64 = 0.93;
+/// Nodes are also saturated if the queueing time of requests is above this share of their service
+/// time. This detects saturated nodes whose throughput is overestimated. Between 0.2 and 1.5 the
+/// costs differ by a sixth at most.
+const SATURATED_WAIT_RATIO: f64 = 0.5;
+/// If the nodes are saturated, their number is multiplied by this: the controller can't see how
+/// much more their clients want. It is `4 * SCALE_UP_UTILIZATION`, so that a load that quadruples
+/// needs only one round of starts. With a factor of 2 such a step took 96 s instead of 58 s, with
+/// nodes that start in 60 s.
+const SATURATED_GROWTH_FACTOR: f64 = 3.2;
+/// [`Sample::wait`] is ignored until new nodes have served for this long. It is a mean over 3 s,
+/// and arrives a second late, so before that it describes the time without the new nodes. Without
+/// this delay the number of nodes was multiplied repeatedly: 1, 4, 13 and 42 nodes for a load of
+/// 2.8.
 const SETTLE_MS: u64 = 5_000;
-/// A missing node is waited for during so many starts. The slowest start takes 1.2 times as long as
-/// usual. With 1, full nodes multiply again before the last ones arrive.
+/// How long to wait for a starting node, in multiples of the usual start time. The slowest start
+/// takes 1.2 times as long as usual. With 1, the number of nodes is multiplied again before the
+/// last ones arrive.
 const ARRIVAL_STARTS: u64 = 3;
 
-/// The hold, in starts: to keep a node should cost as much as to start it again. With 300 s for
-/// all nodes, sort-video-sort costs 8.2 instead of 2.8 times as much as with an oracle.
-const HOLD_STARTS: u64 = 10;
-/// The shortest hold. With 60 s, sort-video-sort costs 4.6 times as much as with an oracle.
-const HOLD_MIN_MS: u64 = 20_000;
-/// The longest hold. With nodes that start in 60 s and wrong hints, 100 s leave too few nodes for
-/// 8 instead of 4 % of the time, and 600 s cost a fifth more.
-const HOLD_MAX_MS: u64 = 300_000;
-/// The hold of the last node, with which the whole cache goes. With 20 s, many small jobs on nodes
-/// that start in 60 s have too few nodes for 17 instead of 3 % of the time.
-const HOLD_LAST_MS: u64 = 300_000;
-/// The hold of a second node that came back within this time after it had left. Else a light load
-/// in bursts starts and stops it every minute. Not after bursts that needed more nodes: then many
-/// small jobs would cost 2.6 instead of 2.2 times as much as with an oracle.
-const BURSTS_MS: u64 = 300_000;
+/// The scale-down window, in multiples of a node's start time: keeping an idle node should cost
+/// about as much as starting it again. With a fixed window of 300 s, sort-video-sort costs 8.2
+/// instead of 2.8 times as much as with the oracle.
+const WINDOW_STARTS: u64 = 10;
+/// The shortest scale-down window. With 60 s, sort-video-sort costs 4.6 times as much as with the
+/// oracle.
+const WINDOW_MIN_MS: u64 = 20_000;
+/// The longest scale-down window. Simulated with nodes that start in 60 s and with wrong hints: at
+/// 100 s there are too few nodes for 8 % instead of 4 % of the time, and 600 s cost a fifth more.
+const WINDOW_MAX_MS: u64 = 300_000;
+/// The scale-down window of the last node. It is long, because the whole cache is lost with that
+/// node. With 20 s, many small jobs on nodes that start in 60 s have too few nodes for 17 % instead
+/// of 3 % of the time.
+const LAST_NODE_WINDOW_MS: u64 = 300_000;
+/// Prevents flapping between one node and two. If the second node was removed, and was needed again
+/// within this time, it stays until it has been unneeded for this long. Otherwise a light load in
+/// bursts would start and stop it every minute.
+///
+/// The rule doesn't apply after bursts that needed more than two nodes. If it did, many small jobs
+/// would cost 2.6 instead of 2.2 times as much as with the oracle.
+const BURST_WINDOW_MS: u64 = 300_000;
 
-/// Hints of a job count for so many starts: the nodes arrive, and the job has time to begin.
+/// A job's hints count for this many start times after the job began. By then the nodes have
+/// arrived, and the job's real load shows.
 const HINT_STARTS: f64 = 1.5;
-/// Hints count only if a start takes longer than this. With starts of 2 s they gain nothing, and
-/// wrong hints are expensive.
+/// Hints count only if a node's start takes longer than this. With starts of 2 s they gain nothing,
+/// and wrong hints are expensive.
 const HINT_START_MS: u64 = 10_000;
 
-/// One more node for the cache, if it would answer more than this share of a node's speed. With
-/// this and [`LOST`], 88 instead of 61 % of repeated reads of a growing working set are hits, for
-/// 2.2 times the nodes.
-const GHOST: f64 = 0.10;
-/// Time for which that must be so, so that a short job doesn't start nodes for its files. Between
-/// 10 s and 300 s the results hardly differ.
-const GHOST_MS: u64 = 60_000;
-/// A cache that is less full than this needs time, not space. Without this limit, a growing working
-/// set gets 17 times as many nodes.
+/// Add a node for the cache if the extra hits (*ghost hits*) would be above this share of a node's
+/// throughput. With this and [`LOST_HITS_MAX`], 88 % instead of 61 % of repeated reads of a growing
+/// working set are hits, for 2.2 times the nodes.
+const GHOST_HITS_MIN: f64 = 0.10;
+/// The ghost hits must stay above their threshold for this long, so that a short job doesn't start
+/// nodes for its files. Between 10 s and 300 s the results hardly differ.
+const GHOST_WINDOW_MS: u64 = 60_000;
+/// A node is added for the cache only if the cache is fuller than this. An emptier cache is still
+/// warming up. Without this limit, a growing working set gets 17 times as many nodes.
 const CACHE_FULL: f64 = 0.90;
-/// Fewer nodes may lose so many hits, as a share of a node's speed. Half of [`GHOST`], so that a
-/// node that came for the cache doesn't leave at once.
-const LOST: f64 = 0.05;
-/// Seconds that S3 may take for the dirty data of all leaving nodes. Until then they cost as much
-/// as before, and their groups are moving.
-const FLUSH_S: f64 = 60.0;
+/// Scaling down may lose at most this many cache hits, as a share of a node's throughput. It is
+/// half of [`GHOST_HITS_MIN`], so that a node that was added for the cache isn't removed at once.
+const LOST_HITS_MAX: f64 = 0.05;
+/// Scale down only if S3 can take the dirty data of the leaving nodes within this many seconds.
+/// Until then these nodes cost as much as before, and their groups are moving.
+const FLUSH_MAX_S: f64 = 60.0;
 
-/// Without a sample for so long, the load is unknown: a peak could hide in the gap.
+/// After this long without a sample the load counts as unknown: the gap could hide a peak.
 const GAP_MS: u64 = 5_000;
-/// A faster start counts as this. Samples come once a second and can't show shorter times.
+/// Lower bound of a node's start time. Samples come once a second, and can't show shorter times.
 const START_MIN_MS: u64 = 1_000;
-/// A slower start counts as this. It bounds the [`History`].
+/// Upper bound of a node's start time. It bounds the length of the [`History`].
 const START_MAX_MS: u64 = 600_000;
-/// Age up to which a [`History`] keeps samples: `ARRIVAL_STARTS` of the slowest starts, which is
-/// longer than each hold.
+/// A [`History`] keeps samples for this long: `ARRIVAL_STARTS` times the longest start time, which
+/// is longer than any scale-down window.
 const HISTORY_MS: u64 = 1_800_000;
-/// Older samples that a [`History`] may have.
-const OLD_MAX: usize = 100;
+/// A [`History`] drops expired samples when it has this many of them.
+const EXPIRED_MAX: usize = 100;
 
-/// The speed to report when no node serves and a client needs one (`wake_wanted`): any load wakes
-/// one node.
-pub const WAKE_SPEED: f64 = 0.001;
+/// The load to report when no node serves and a client needs one (`wake_wanted`). Any load above
+/// zero starts one node.
+pub const WAKE_LOAD: f64 = 0.001;
 
 /// What the cluster did in one second. All sums are over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// When, by a clock that doesn't go back.
+    /// The time of the sample, by a monotonic clock.
     pub at_ms: u64,
-    /// Load, in nodes: three nodes at 50 % are 1.5. The busiest of bytes/s, requests/s, processor
-    /// and device; a mean over 3 s.
+    /// Load, in nodes: three nodes at 50 % are 1.5. A node's load is the highest utilization among
+    /// bytes/s, requests/s, processor and device; a mean over 3 s.
     pub speed: f64,
-    /// Time that requests wait for a node's processor or device, divided by the time that they are
-    /// served. Without requests: 0. Waiting for S3, or for a group that moves, doesn't count: more
-    /// nodes don't end it.
+    /// The time that requests queue for a node's processor or device, divided by their service
+    /// time; 0 without requests. Waiting for S3, or for a moving group, doesn't count, because more
+    /// nodes wouldn't shorten it.
     pub wait: f64,
-    /// Data that can't be dropped: dirty, pinned, and ephemeral data of jobs. At least
-    /// `pressure_permille` of the capacity.
-    pub keep_bytes: u64,
+    /// Data that can't be evicted: dirty data, pinned data, and the ephemeral data of jobs. At
+    /// least `pressure_permille` of the capacity.
+    pub unevictable_bytes: u64,
     /// Data that S3 doesn't have yet.
     pub dirty_bytes: u64,
     /// Data in the cache.
@@ -119,29 +131,29 @@ pub struct Sample {
     pub hit_bytes_per_s: u64,
     /// Reads from S3 that the cache would have answered with one more node.
     pub ghost_bytes_per_s: u64,
-    /// Speed at which S3 takes dirty data. While nothing is flushed: that of the last flush. 0: S3
-    /// is away.
+    /// The rate at which S3 takes dirty data; while nothing is flushed, that of the last flush. 0:
+    /// S3 is unreachable.
     pub s3_bytes_per_s: u64,
-    /// The wish in force.
-    pub wish: u32,
+    /// The desired number of nodes at that time.
+    pub desired: u32,
     /// Nodes that serve.
     pub active: u32,
     /// Nodes that drain.
     pub leaving: u32,
 }
 
-/// A job that runs now. Hints that it didn't give are 0.
+/// A running job. Hints that it didn't give are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Job {
-    /// Time since its start.
+    /// Time since the job began.
     pub age_ms: u64,
-    /// Speed that it announced.
+    /// The throughput that the job announced.
     pub hint_bytes_per_s: u64,
-    /// Space that it announced.
+    /// The space that the job announced.
     pub hint_bytes: u64,
-    /// Speed that it has.
+    /// The job's current throughput.
     pub bytes_per_s: u64,
-    /// Space that it uses.
+    /// The space that the job uses now.
     pub bytes: u64,
 }
 
@@ -150,15 +162,16 @@ pub struct Job {
 pub struct Policy {
     /// Space of one node. 0: unknown.
     pub node_bytes: u64,
-    /// Speed of one node. 0: unknown.
+    /// Throughput of one node. 0: unknown.
     pub node_bytes_per_s: u64,
-    /// Time from the wish for a node until it serves, as measured last.
+    /// Time from requesting a node until it serves, as last measured.
     pub start_ms: u64,
-    /// Copies of dirty data. So there are as many nodes or more, or none. 0 counts as 1.
+    /// Copies of dirty data. The cluster has at least this many nodes, or none at all. 0 counts as
+    /// 1.
     pub copies: u32,
-    /// Never fewer nodes, unless `max` is lower.
+    /// The minimum number of nodes. A lower `max` overrides it.
     pub min: u32,
-    /// Never more nodes. If data needs more, writers wait for S3.
+    /// The maximum number of nodes. If dirty data needs more, writers wait for S3.
     pub max: u32,
     /// Where `max` comes from.
     pub limit: Limit,
@@ -190,68 +203,83 @@ impl Limit {
     }
 }
 
-/// How many nodes there should be.
+/// How many nodes there should be, and why.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Wish {
-    /// The new wish.
+pub struct Recommendation {
+    /// The recommended number of nodes.
     pub nodes: u32,
-    /// Why, for people.
+    /// The reason, for `ebb status`.
     pub reason: Reason,
 }
 
-impl Wish {
-    /// This wish, or `other` if that has more nodes.
-    fn or_more(self, other: Self) -> Self {
+impl Recommendation {
+    /// This recommendation, or `other` if that has more nodes.
+    fn max_by_nodes(self, other: Self) -> Self {
         if other.nodes > self.nodes { other } else { self }
     }
 }
 
 /// Decides how many nodes there should be. `samples` are those of a [`History`]: oldest first,
-/// about one a second, without gaps. Push a sample before the first call, or the wish in force is
-/// unknown.
+/// about one a second, without gaps. Push a sample before the first call, because the samples carry
+/// the currently desired number.
 ///
-/// Input that can't be right has these results:
+/// Missing or invalid input has these results:
 ///
 /// | input | result |
 /// |---|---|
-/// | no samples: the wish in force is unknown | `min`, or one node for a job |
-/// | the last sample is older than 5 s | the wish in force, or what data needs |
-/// | a speed or wait that is infinite or not a number | adds no node, and no node leaves |
-/// | a node's space or speed is 0 | load and jobs get nodes, and no node leaves |
+/// | no samples: the desired number is unknown | `min`, or one node for a job |
+/// | the last sample is older than 5 s | the desired number, or what data needs |
+/// | a load or wait that is infinite or not a number | adds no node, and no node leaves |
+/// | a node's space or throughput is 0 | load and jobs get nodes, and no node leaves |
 /// | `max` below `min` or `copies`, or below what data needs | `max` |
 ///
-/// A lower `max` counts at once, even if the surplus nodes have dirty data and S3 is away. They
-/// drain until their data is safe.
-pub fn wish(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64) -> Wish {
+/// A lowered `max` applies at once, even if the surplus nodes have dirty data and S3 is
+/// unreachable. They drain until their data is safe.
+pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64) -> Recommendation {
     let copies = policy.copies.max(1);
-    let for_job = Wish { nodes: if jobs.is_empty() { 0 } else { copies }, reason: Reason::Job };
+    let for_job =
+        Recommendation { nodes: if jobs.is_empty() { 0 } else { copies }, reason: Reason::Job };
     let Some(s) = samples.last() else {
         let nodes = policy.min.max(for_job.nodes).min(policy.max);
-        return Wish { nodes, reason: Reason::NoSamples };
+        return Recommendation { nodes, reason: Reason::NoSamples };
     };
     let data = match policy.node_bytes {
-        0 => u32::from(s.keep_bytes > 0),
-        cap => ceil(s.keep_bytes as f64 / cap as f64 / ROOM),
+        0 => u32::from(s.unevictable_bytes > 0),
+        node_bytes => ceil(s.unevictable_bytes as f64 / node_bytes as f64 / UNEVICTABLE_SHARE_MAX),
     };
-    let least = Wish { nodes: policy.min, reason: Reason::Minimum { nodes: policy.min } }
-        .or_more(for_job)
-        .or_more(Wish { nodes: data, reason: Reason::Data { bytes: s.dirty_bytes, nodes: data } });
+    let lower_bound =
+        Recommendation { nodes: policy.min, reason: Reason::Minimum { nodes: policy.min } }
+            .max_by_nodes(for_job)
+            .max_by_nodes(Recommendation {
+                nodes: data,
+                reason: Reason::Data { bytes: s.dirty_bytes, nodes: data },
+            });
     let start_ms = policy.start_ms.clamp(START_MIN_MS, START_MAX_MS);
-    let n = s.wish.min(policy.max);
+    let current = s.desired.min(policy.max);
     let hinted = hinted(jobs, policy, start_ms);
-    let view = View { samples, s, policy, now_ms, start_ms, n, copies, least, hinted };
-    let mut wish = view.more().unwrap_or_else(|| view.same_or_fewer());
-    if (1..copies).contains(&wish.nodes) {
-        wish = Wish { nodes: copies, reason: Reason::Copies { copies } };
+    let inputs = Inputs {
+        samples,
+        latest: s,
+        policy,
+        now_ms,
+        start_ms,
+        current,
+        copies,
+        lower_bound,
+        hinted,
+    };
+    let mut desired = inputs.scale_up().unwrap_or_else(|| inputs.same_or_fewer());
+    if (1..copies).contains(&desired.nodes) {
+        desired = Recommendation { nodes: copies, reason: Reason::Copies { copies } };
     }
-    let (wanted, Policy { max, limit, .. }) = (wish.nodes.max(s.wish), *policy);
-    if wanted > max && wish.nodes >= max {
-        wish = Wish { nodes: max, reason: Reason::Limit { wanted, max, limit } };
+    let (wanted, Policy { max, limit, .. }) = (desired.nodes.max(s.desired), *policy);
+    if wanted > max && desired.nodes >= max {
+        desired = Recommendation { nodes: max, reason: Reason::Limit { wanted, max, limit } };
     }
-    wish
+    desired
 }
 
-/// The part of new jobs' hints that they don't use yet, in nodes.
+/// The throughput or space that new jobs have announced but don't use yet, in nodes.
 fn hinted(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
     if start_ms <= HINT_START_MS {
         return 0.0;
@@ -266,37 +294,37 @@ fn hinted(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
     nodes(speed, policy.node_bytes_per_s).max(nodes(space, policy.node_bytes))
 }
 
-/// Whole nodes. Negative numbers and NaN are none.
+/// Rounds up to whole nodes. Negative numbers and NaN give 0.
 fn ceil(nodes: f64) -> u32 {
     nodes.ceil() as u32
 }
 
-/// 0 for a figure that can't be right.
-fn finite(figure: f64) -> f64 {
-    if figure.is_finite() { figure } else { 0.0 }
+/// Replaces an infinite value or NaN by 0.
+fn finite(value: f64) -> f64 {
+    if value.is_finite() { value } else { 0.0 }
 }
 
 /// The inputs of one decision.
-struct View<'a> {
+struct Inputs<'a> {
     samples: &'a [Sample],
     /// The last sample.
-    s: &'a Sample,
+    latest: &'a Sample,
     policy: &'a Policy,
     now_ms: u64,
     start_ms: u64,
-    /// The wish in force, within the limit.
-    n: u32,
+    /// The currently desired number of nodes, but at most `Policy::max`.
+    current: u32,
     /// See [`Policy::copies`]; 1 or more.
     copies: u32,
-    /// The wish may not be lower.
-    least: Wish,
+    /// The lower bound of the recommendation: from the minimum, jobs and dirty data.
+    lower_bound: Recommendation,
     /// See [`hinted`].
     hinted: f64,
 }
 
-impl View<'_> {
-    fn stay(&self, reason: Reason) -> Wish {
-        Wish { nodes: self.n, reason }
+impl Inputs<'_> {
+    fn stay(&self, reason: Reason) -> Recommendation {
+        Recommendation { nodes: self.current, reason }
     }
 
     /// The samples of the last `span_ms`; `None` if the history is shorter.
@@ -308,108 +336,115 @@ impl View<'_> {
         }
     }
 
-    /// Whether nodes are on their way: fewer serve than were wished for, but not for long. Either
-    /// the wish rose, or a node was lost and is replaced.
+    /// Whether nodes are starting: fewer nodes serve than are desired, and the wait for them hasn't
+    /// timed out. Either the desired number rose, or a lost node is being replaced.
     fn starting(&self) -> bool {
-        let missing = |s: &&Sample| s.wish >= self.n && s.active < self.n;
+        let missing = |s: &&Sample| s.desired >= self.current && s.active < self.current;
         let since = self.samples.iter().rev().take_while(missing).last();
         since.is_some_and(|s| self.now_ms.saturating_sub(s.at_ms) < ARRIVAL_STARTS * self.start_ms)
     }
 
-    /// Whether the second node came back soon after it had left, and was needed lately. With
-    /// several copies: the first node beyond them.
+    /// Whether the load comes in bursts (see [`BURST_WINDOW_MS`]): the second node was added again
+    /// soon after its removal, and was needed recently. With several copies, this is about the
+    /// first node beyond their number.
     fn is_bursty(&self) -> bool {
-        let is_few = |s: &Sample| s.wish <= self.copies;
+        let is_few = |s: &Sample| s.desired <= self.copies;
         let mut back = self.samples.iter().rev();
-        let (Some(came), Some(left)) = (back.find(|s| is_few(s)), back.find(|s| !is_few(s))) else {
+        let (Some(added), Some(removed)) = (back.find(|s| is_few(s)), back.find(|s| !is_few(s)))
+        else {
             return false;
         };
-        let (nodes, room) = (f64::from(self.copies) * CALM, self.policy.node_bytes as f64);
+        let (nodes, space) =
+            (f64::from(self.copies) * SCALE_DOWN_UTILIZATION, self.policy.node_bytes as f64);
         let is_needed =
-            |s: &Sample| is_few(s) || s.speed > nodes || s.keep_bytes as f64 > nodes * room;
-        let lately = self.last(BURSTS_MS).unwrap_or(self.samples);
-        self.n > self.copies
-            && came.at_ms - left.at_ms < BURSTS_MS
+            |s: &Sample| is_few(s) || s.speed > nodes || s.unevictable_bytes as f64 > nodes * space;
+        let lately = self.last(BURST_WINDOW_MS).unwrap_or(self.samples);
+        self.current > self.copies
+            && added.at_ms - removed.at_ms < BURST_WINDOW_MS
             && lately.iter().any(is_needed)
-            && lately.iter().all(|s| s.wish <= self.copies + 1)
+            && lately.iter().all(|s| s.desired <= self.copies + 1)
     }
 
-    /// More nodes, if data or load needs them.
-    fn more(&self) -> Option<Wish> {
-        let s = self.s;
+    /// Recommends more nodes, if data or load needs them.
+    fn scale_up(&self) -> Option<Recommendation> {
+        let s = self.latest;
         if self.now_ms.saturating_sub(s.at_ms) > GAP_MS {
-            return (self.least.nodes > self.n).then_some(self.least);
+            return (self.lower_bound.nodes > self.current).then_some(self.lower_bound);
         }
         let speed = finite(s.speed);
-        let nodes = ceil(speed / BUSY + self.hinted);
+        let nodes = ceil(speed / SCALE_UP_UTILIZATION + self.hinted);
         let load = match self.hinted > 0.0 {
             true => Reason::Hints { nodes },
             false if s.active == 0 => Reason::Wake,
             false => Reason::Load { speed, nodes },
         };
-        let mut need = self.least.or_more(Wish { nodes, reason: load });
-        // Nodes that start will take their share: until then full nodes say nothing new.
+        let mut need = self.lower_bound.max_by_nodes(Recommendation { nodes, reason: load });
+        // While nodes are starting, saturation is no reason to add more: the new nodes will take
+        // their share of the load.
         if s.active > 0 && !self.starting() {
-            let nodes = ceil(SURGE * f64::from(s.active));
+            let nodes = ceil(SATURATED_GROWTH_FACTOR * f64::from(s.active));
             let settled = || {
                 let last = self.last(SETTLE_MS);
-                last.is_some_and(|last| last.iter().all(|s| s.active >= self.s.active))
+                last.is_some_and(|last| last.iter().all(|s| s.active >= self.latest.active))
             };
-            if speed > FULL * f64::from(s.active) {
+            if speed > SATURATED_UTILIZATION * f64::from(s.active) {
                 let reason = Reason::Busy { active: s.active, speed, nodes };
-                need = need.or_more(Wish { nodes, reason });
-            } else if finite(s.wait) > WAIT && settled() {
+                need = need.max_by_nodes(Recommendation { nodes, reason });
+            } else if finite(s.wait) > SATURATED_WAIT_RATIO && settled() {
                 let reason = Reason::Waits { active: s.active, nodes };
-                need = need.or_more(Wish { nodes, reason });
+                need = need.max_by_nodes(Recommendation { nodes, reason });
             }
         }
-        (need.nodes > self.n).then_some(need)
+        (need.nodes > self.current).then_some(need)
     }
 
-    /// One more node for the cache, the same number, or fewer.
-    fn same_or_fewer(&self) -> Wish {
-        let (s, n) = (self.s, self.n);
+    /// Recommends one more node for the cache, the same number, or fewer nodes.
+    fn same_or_fewer(&self) -> Recommendation {
+        let (s, current) = (self.latest, self.current);
         let age_ms = self.now_ms.saturating_sub(s.at_ms);
         if age_ms > GAP_MS {
             return self.stay(Reason::Stale { age_ms });
         }
-        // First see what these nodes change.
+        // Wait for the effect of starting or leaving nodes before changing the number again.
         if self.starting() {
-            return self.stay(Reason::Starting { nodes: n - s.active });
+            return self.stay(Reason::Starting { nodes: current - s.active });
         }
         if s.leaving > 0 {
             return self.stay(Reason::Leaving { nodes: s.leaving });
         }
-        let (cap, node_speed) =
+        let (node_bytes, node_bytes_per_s) =
             (self.policy.node_bytes as f64, self.policy.node_bytes_per_s as f64);
-        if cap == 0.0 || node_speed == 0.0 {
+        if node_bytes == 0.0 || node_bytes_per_s == 0.0 {
             return self.stay(Reason::Unknown);
         }
-        let held = s.clean_bytes as f64 + s.keep_bytes as f64;
-        let too_small = |s: &Sample| s.ghost_bytes_per_s as f64 > GHOST * node_speed;
-        if n > 0
-            && held > CACHE_FULL * f64::from(n) * cap
-            && self.last(GHOST_MS).is_some_and(|last| last.iter().all(too_small))
+        let held = s.clean_bytes as f64 + s.unevictable_bytes as f64;
+        let too_small = |s: &Sample| s.ghost_bytes_per_s as f64 > GHOST_HITS_MIN * node_bytes_per_s;
+        if current > 0
+            && held > CACHE_FULL * f64::from(current) * node_bytes
+            && self.last(GHOST_WINDOW_MS).is_some_and(|last| last.iter().all(too_small))
         {
-            let nodes = n.saturating_add(1);
-            return Wish { nodes, reason: Reason::Cache { bytes_per_s: s.ghost_bytes_per_s } };
+            let nodes = current.saturating_add(1);
+            return Recommendation {
+                nodes,
+                reason: Reason::Cache { bytes_per_s: s.ghost_bytes_per_s },
+            };
         }
-        self.fewer(cap, node_speed)
+        self.scale_down(node_bytes, node_bytes_per_s)
     }
 
-    /// Fewer nodes, if they would have been enough for the whole hold.
-    fn fewer(&self, cap: f64, node_speed: f64) -> Wish {
-        let (s, n) = (self.s, self.n);
-        // The last nodes leave together, after a hold of their own.
-        let are_last = n <= self.copies;
-        let hold_ms = match are_last {
-            true => HOLD_LAST_MS,
-            false => (HOLD_STARTS * self.start_ms).clamp(HOLD_MIN_MS, HOLD_MAX_MS),
+    /// Recommends fewer nodes, if they would have been enough during the whole scale-down window.
+    fn scale_down(&self, node_bytes: f64, node_bytes_per_s: f64) -> Recommendation {
+        let (s, current) = (self.latest, self.current);
+        // The last nodes (one per copy) leave together, after a longer window.
+        let are_last = current <= self.copies;
+        let window_ms = match are_last {
+            true => LAST_NODE_WINDOW_MS,
+            false => (WINDOW_STARTS * self.start_ms).clamp(WINDOW_MIN_MS, WINDOW_MAX_MS),
         };
-        let Some(past) = self.last(hold_ms) else {
-            return self.stay(Reason::Watching { hold_ms });
+        let Some(past) = self.last(window_ms) else {
+            return self.stay(Reason::Watching { window_ms });
         };
-        // The highest figures of the hold: a reader that pauses for a moment still needs its cache.
+        // Use the peaks of the window: a reader that pauses for a moment still needs its cache.
         let (mut speed, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
         for s in past {
             if !s.speed.is_finite() || !s.wait.is_finite() {
@@ -420,47 +455,51 @@ impl View<'_> {
             hits = hits.max(s.hit_bytes_per_s);
             ghost = ghost.max(s.ghost_bytes_per_s);
         }
-        if wait > WAIT {
-            return self.stay(Reason::Waited { hold_ms });
+        if wait > SATURATED_WAIT_RATIO {
+            return self.stay(Reason::Waited { window_ms });
         }
-        let enough = ceil(speed / CALM + self.hinted)
-            .max(ceil(s.keep_bytes as f64 / cap / CALM))
-            .max(self.least.nodes)
+        let enough = ceil(speed / SCALE_DOWN_UTILIZATION + self.hinted)
+            .max(ceil(s.unevictable_bytes as f64 / node_bytes / SCALE_DOWN_UTILIZATION))
+            .max(self.lower_bound.nodes)
             .max(if are_last { 0 } else { self.copies });
-        if enough >= n || are_last && enough > 0 {
-            return self.stay(Reason::Suits { nodes: n });
+        if enough >= current || are_last && enough > 0 {
+            return self.stay(Reason::RightSize { nodes: current });
         }
         let enough = if self.is_bursty() { enough.max(self.copies + 1) } else { enough };
-        if enough >= n {
-            return self.stay(Reason::Bursts { nodes: n });
+        if enough >= current {
+            return self.stay(Reason::Bursts { nodes: current });
         }
-        // Hits of what has no room on `m` nodes, and those that are missing already.
+        // The hits that `m` nodes would lose: those of data that no longer fits, and the ghost
+        // hits.
         let lost = |m: u32| {
-            let room = f64::from(m) * cap - s.keep_bytes as f64;
-            hits as f64 * (1.0 - room / s.clean_bytes.max(1) as f64).max(0.0) + ghost as f64
+            let space = f64::from(m) * node_bytes - s.unevictable_bytes as f64;
+            hits as f64 * (1.0 - space / s.clean_bytes.max(1) as f64).max(0.0) + ghost as f64
         };
-        let fewer = |from: u32| from..if are_last { 1 } else { n };
-        let Some(enough) = fewer(enough).find(|m| lost(*m) <= LOST * node_speed) else {
-            let reason = Reason::Hits { bytes_per_s: lost(n - 1) as u64, nodes: n - 1 };
+        let candidates = |from: u32| from..if are_last { 1 } else { current };
+        let Some(enough) =
+            candidates(enough).find(|m| lost(*m) <= LOST_HITS_MAX * node_bytes_per_s)
+        else {
+            let reason = Reason::Hits { bytes_per_s: lost(current - 1) as u64, nodes: current - 1 };
             return self.stay(reason);
         };
-        let dirty = |m: u32| s.dirty_bytes as f64 * f64::from(n - m) / f64::from(n);
-        let Some(enough) = fewer(enough).find(|m| dirty(*m) <= FLUSH_S * s.s3_bytes_per_s as f64)
+        let dirty = |m: u32| s.dirty_bytes as f64 * f64::from(current - m) / f64::from(current);
+        let Some(enough) =
+            candidates(enough).find(|m| dirty(*m) <= FLUSH_MAX_S * s.s3_bytes_per_s as f64)
         else {
             return self.stay(Reason::Flush { dirty_bytes: s.dirty_bytes });
         };
-        Wish { nodes: enough, reason: Reason::Fits { hold_ms, nodes: enough } }
+        Recommendation { nodes: enough, reason: Reason::Fits { window_ms, nodes: enough } }
     }
 }
 
-/// Why there should be so many nodes. `Display` makes a sentence of it.
+/// The reason for a recommendation. `Display` formats it as a sentence.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reason {
     /// No sample yet.
     NoSamples,
     /// The last sample is too old.
     Stale { age_ms: u64 },
-    /// Some figure is missing that a smaller cluster needs.
+    /// A measurement that scaling down needs is missing or invalid.
     Unknown,
     /// [`Policy::min`].
     Minimum { nodes: u32 },
@@ -470,38 +509,38 @@ pub enum Reason {
     Job,
     /// Each copy of dirty data is on a node of its own.
     Copies { copies: u32 },
-    /// Data that can't be dropped needs space.
+    /// Unevictable data needs the space.
     Data { bytes: u64, nodes: u32 },
     /// A client needs a node, and there is none.
     Wake,
     /// The load needs more nodes.
     Load { speed: f64, nodes: u32 },
-    /// New jobs announced more load or data than they have yet.
+    /// New jobs announced more load or data than they have so far.
     Hints { nodes: u32 },
-    /// All nodes are full, by their speed.
+    /// All nodes are saturated, judged by their utilization.
     Busy { active: u32, speed: f64, nodes: u32 },
-    /// All nodes are full, by the time that requests wait.
+    /// All nodes are saturated, judged by the queueing time of requests.
     Waits { active: u32, nodes: u32 },
     /// The cache is too small.
     Cache { bytes_per_s: u64 },
-    /// Nodes are on their way.
+    /// Nodes are starting.
     Starting { nodes: u32 },
     /// Nodes drain.
     Leaving { nodes: u32 },
-    /// The history is shorter than the hold.
-    Watching { hold_ms: u64 },
-    /// Requests waited during the hold.
-    Waited { hold_ms: u64 },
+    /// The history is shorter than the scale-down window.
+    Watching { window_ms: u64 },
+    /// Requests queued for too long during the scale-down window.
+    Waited { window_ms: u64 },
     /// The load comes in bursts that need this node.
     Bursts { nodes: u32 },
     /// Fewer nodes would lose hits.
     Hits { bytes_per_s: u64, nodes: u32 },
-    /// S3 is too slow for the dirty data of leaving nodes, or away.
+    /// S3 is too slow for the dirty data of leaving nodes, or unreachable.
     Flush { dirty_bytes: u64 },
     /// The load needs as many nodes as there are.
-    Suits { nodes: u32 },
+    RightSize { nodes: u32 },
     /// Fewer nodes are enough.
-    Fits { hold_ms: u64, nodes: u32 },
+    Fits { window_ms: u64, nodes: u32 },
 }
 
 impl fmt::Display for Reason {
@@ -512,9 +551,9 @@ impl fmt::Display for Reason {
         match *self {
             Self::NoSamples => write!(f, "nothing is known about the load yet"),
             Self::Stale { age_ms } => {
-                write!(f, "the last figures are {} s old: nothing changes", s(age_ms))
+                write!(f, "the last stats are {} s old: nothing changes", s(age_ms))
             }
-            Self::Unknown => write!(f, "some figures are missing: no node leaves"),
+            Self::Unknown => write!(f, "some stats are missing: no node leaves"),
             Self::Minimum { nodes } => write!(f, "the minimum is {}", Nodes(nodes)),
             Self::Limit { wanted, max, limit } => {
                 write!(f, "{} would be better, but {}", Nodes(wanted), limit.clause(max))
@@ -551,11 +590,11 @@ impl fmt::Display for Reason {
             }
             Self::Starting { nodes } => write!(f, "{} {} starting", Nodes(nodes), is(nodes)),
             Self::Leaving { nodes } => write!(f, "{} {} leaving", Nodes(nodes), is(nodes)),
-            Self::Watching { hold_ms } => {
-                write!(f, "no node leaves until the load has been watched for {} s", s(hold_ms))
+            Self::Watching { window_ms } => {
+                write!(f, "no node leaves until the load has been watched for {} s", s(window_ms))
             }
-            Self::Waited { hold_ms } => {
-                write!(f, "requests had to wait in the last {} s: no node leaves", s(hold_ms))
+            Self::Waited { window_ms } => {
+                write!(f, "requests had to wait in the last {} s: no node leaves", s(window_ms))
             }
             Self::Hits { bytes_per_s, nodes } => {
                 let lost = Bytes(bytes_per_s);
@@ -565,13 +604,15 @@ impl fmt::Display for Reason {
                 let dirty = Bytes(dirty_bytes);
                 write!(f, "S3 is too slow for {dirty} of dirty data: no node leaves")
             }
-            Self::Suits { nodes: 0 } => write!(f, "no node is needed"),
-            Self::Suits { nodes } => write!(f, "{} {} right for the load", Nodes(nodes), is(nodes)),
-            Self::Fits { hold_ms, nodes: 0 } => {
-                write!(f, "no node was needed in the last {} s", s(hold_ms))
+            Self::RightSize { nodes: 0 } => write!(f, "no node is needed"),
+            Self::RightSize { nodes } => {
+                write!(f, "{} {} right for the load", Nodes(nodes), is(nodes))
             }
-            Self::Fits { hold_ms, nodes } => {
-                write!(f, "the load of the last {} s fits on {}", s(hold_ms), Nodes(nodes))
+            Self::Fits { window_ms, nodes: 0 } => {
+                write!(f, "no node was needed in the last {} s", s(window_ms))
+            }
+            Self::Fits { window_ms, nodes } => {
+                write!(f, "the load of the last {} s fits on {}", s(window_ms), Nodes(nodes))
             }
         }
     }
@@ -599,7 +640,7 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// The samples that [`wish`] needs: one a second, up to `HISTORY_MS` old.
+/// The samples that [`recommend`] needs: one a second, up to `HISTORY_MS` old.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     samples: Vec<Sample>,
@@ -608,9 +649,9 @@ pub struct History {
 impl History {
     /// Adds the newest sample, and drops those that no decision needs.
     ///
-    /// A second sample within a second replaces the first and keeps its peaks. After a gap the
-    /// history begins anew, as after a restart of the controller: the cluster can grow, and shrink
-    /// when the hold is over.
+    /// A second sample within the same second replaces the first and keeps its peaks. After a gap
+    /// the history starts over, as after a restart of the controller: the cluster can grow at once,
+    /// and shrink after a scale-down window.
     pub fn push(&mut self, mut sample: Sample) {
         if let Some(last) = self.samples.last().copied() {
             if sample.at_ms < last.at_ms || sample.at_ms - last.at_ms > GAP_MS {
@@ -623,14 +664,14 @@ impl History {
         }
         let old = |s: &Sample| s.at_ms.saturating_add(HISTORY_MS) < sample.at_ms;
         let old = self.samples.partition_point(old);
-        // Many at once, because each time all others are moved.
-        if old >= OLD_MAX {
+        // Drop expired samples in batches, because each `drain` moves all the others.
+        if old >= EXPIRED_MAX {
             self.samples.drain(..old);
         }
         self.samples.push(sample);
     }
 
-    /// Oldest first.
+    /// The samples, oldest first.
     pub fn samples(&self) -> &[Sample] {
         &self.samples
     }

@@ -1,4 +1,4 @@
-//! The rule on random histories, and on a toy cluster that does what the rule wishes for. The first
+//! The rule on random histories, and on a toy cluster that does what the rule recommends. The first
 //! seven tests are the properties in docs/SIZING.md, in that order.
 
 use super::*;
@@ -19,9 +19,9 @@ const QUICK: Policy = Policy {
 const SLOW: Policy = Policy { node_bytes: 2_000 * GB, start_ms: 60_000, ..QUICK };
 
 /// Numbers from a seed (SplitMix64).
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn uniform(&mut self, below: f64) -> f64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
@@ -39,7 +39,7 @@ impl Dice {
 }
 
 /// Runs `check` on many seeds, or on `EBB_SEED`. A failure prints its seed.
-fn for_seeds(check: impl Fn(&mut Dice)) {
+fn for_seeds(check: impl Fn(&mut Rng)) {
     struct Seed(u64);
     impl Drop for Seed {
         fn drop(&mut self) {
@@ -50,11 +50,11 @@ fn for_seeds(check: impl Fn(&mut Dice)) {
     }
     for seed in seeds(5_000) {
         let _seed = Seed(seed);
-        check(&mut Dice(seed));
+        check(&mut Rng(seed));
     }
 }
 
-/// Everything that a decision looks at.
+/// Everything that a decision depends on.
 #[derive(Clone, Debug)]
 struct Case {
     samples: Vec<Sample>,
@@ -64,37 +64,37 @@ struct Case {
 
 impl Case {
     /// A history that makes sense: a load that the nodes can serve, with noise.
-    fn random(dice: &mut Dice) -> Self {
-        let kind = if dice.below(2) == 0 { QUICK } else { SLOW };
-        let policy = Policy { min: dice.below(3), max: 1 + dice.below(11), ..kind };
-        let wish = dice.below(10);
-        let active = if dice.below(4) == 0 { dice.below(wish + 1) } else { wish };
+    fn random(rng: &mut Rng) -> Self {
+        let kind = if rng.below(2) == 0 { QUICK } else { SLOW };
+        let policy = Policy { min: rng.below(3), max: 1 + rng.below(11), ..kind };
+        let desired = rng.below(10);
+        let active = if rng.below(4) == 0 { rng.below(desired + 1) } else { desired };
         let (nodes, cap) = (f64::from(active), policy.node_bytes as f64);
-        let speed = dice.uniform(nodes);
-        let keep_bytes = dice.bytes(1.2 * nodes * cap);
+        let speed = rng.uniform(nodes);
+        let unevictable_bytes = rng.bytes(1.2 * nodes * cap);
         let last = Sample {
-            wait: if dice.below(8) == 0 { dice.uniform(2.0) } else { 0.0 },
-            keep_bytes,
-            dirty_bytes: dice.bytes(keep_bytes as f64),
-            clean_bytes: dice.bytes((nodes * cap - keep_bytes as f64).max(0.0)),
-            hit_bytes_per_s: dice.bytes(speed * GB as f64),
-            ghost_bytes_per_s: dice.bytes(0.3 * GB as f64),
-            s3_bytes_per_s: dice.bytes(GB as f64),
-            wish,
+            wait: if rng.below(8) == 0 { rng.uniform(2.0) } else { 0.0 },
+            unevictable_bytes,
+            dirty_bytes: rng.bytes(unevictable_bytes as f64),
+            clean_bytes: rng.bytes((nodes * cap - unevictable_bytes as f64).max(0.0)),
+            hit_bytes_per_s: rng.bytes(speed * GB as f64),
+            ghost_bytes_per_s: rng.bytes(0.3 * GB as f64),
+            s3_bytes_per_s: rng.bytes(GB as f64),
+            desired,
             active,
-            leaving: u32::from(dice.below(8) == 0),
+            leaving: u32::from(rng.below(8) == 0),
             ..Sample::default()
         };
-        let rose = u64::from(dice.below(400));
+        let rose = u64::from(rng.below(400));
         let sample = |t: u64| Sample {
             at_ms: t * 1000,
-            speed: speed * (0.8 + dice.uniform(0.2)),
-            wish: if t < rose { active } else { wish },
+            speed: speed * (0.8 + rng.uniform(0.2)),
+            desired: if t < rose { active } else { desired },
             ..last
         };
         let samples = (0..=rose + 1).map(sample).collect();
         let job = Job { age_ms: 40_000, hint_bytes_per_s: 3 * GB, ..Job::default() };
-        Self { samples, jobs: vec![job; dice.below(3) as usize], policy }
+        Self { samples, jobs: vec![job; rng.below(3) as usize], policy }
     }
     /// `seconds` samples like `sample`.
     fn steady(policy: Policy, seconds: u64, sample: Sample) -> Self {
@@ -104,11 +104,11 @@ impl Case {
     fn last(&self) -> &Sample {
         self.samples.last().expect("has samples")
     }
-    fn wish(&self) -> Wish {
-        wish(&self.samples, &self.jobs, &self.policy, self.last().at_ms)
+    fn recommend(&self) -> Recommendation {
+        recommend(&self.samples, &self.jobs, &self.policy, self.last().at_ms)
     }
     fn nodes(&self) -> u32 {
-        self.wish().nodes
+        self.recommend().nodes
     }
 }
 
@@ -119,8 +119,8 @@ struct Toy {
     history: History,
     now_ms: u64,
     active: u32,
-    wish: u32,
-    /// When nodes arrive that were wished for.
+    desired: u32,
+    /// When the requested nodes arrive.
     starting: Vec<u64>,
     /// Speed and wait of the last three seconds.
     measured: [(f64, f64); 3],
@@ -134,12 +134,13 @@ impl Toy {
             history: History::default(),
             now_ms: 0,
             active: nodes,
-            wish: nodes,
+            desired: nodes,
             starting: Vec::new(),
             measured: [(0.0, 0.0); 3],
         }
     }
-    /// One second. Nodes of one wish arrive one after the other, between 0.8 and 1.2 starts later.
+    /// One second. Nodes of one scale-up arrive one after the other, between 0.8 and 1.2 starts
+    /// later.
     fn second(&mut self) -> u32 {
         self.now_ms += 1000;
         let waiting = self.starting.len();
@@ -149,9 +150,9 @@ impl Toy {
         let asleep = self.active == 0 && self.load > 0.0;
         self.history.push(Sample {
             at_ms: self.now_ms,
-            speed: if asleep { WAKE_SPEED } else { mean(|m| m.0) },
+            speed: if asleep { WAKE_LOAD } else { mean(|m| m.0) },
             wait: mean(|m| m.1),
-            wish: self.wish,
+            desired: self.desired,
             active: self.active,
             ..Sample::default()
         });
@@ -159,18 +160,18 @@ impl Toy {
         let wait = if self.active > 0 { (self.load / nodes - 1.0).max(0.0) } else { 0.0 };
         self.measured.rotate_left(1);
         self.measured[2] = (self.load.min(nodes), wait);
-        self.wish = wish(self.history.samples(), &[], &self.policy, self.now_ms).nodes;
+        self.desired = recommend(self.history.samples(), &[], &self.policy, self.now_ms).nodes;
         let there = self.active + self.starting.len() as u32;
-        for i in there..self.wish {
-            let part = f64::from(i - there) / f64::from(self.wish - there);
+        for i in there..self.desired {
+            let part = f64::from(i - there) / f64::from(self.desired - there);
             let start_ms = self.policy.start_ms as f64 * (0.8 + 0.4 * part);
             self.starting.push(self.now_ms + start_ms as u64);
         }
-        self.starting.truncate(self.wish.saturating_sub(self.active) as usize);
-        self.active = self.active.min(self.wish);
-        self.wish
+        self.starting.truncate(self.desired.saturating_sub(self.active) as usize);
+        self.active = self.active.min(self.desired);
+        self.desired
     }
-    /// The wishes of some seconds.
+    /// The recommendations of some seconds.
     fn run(&mut self, seconds: usize) -> Vec<u32> {
         (0..seconds).map(|_| self.second()).collect()
     }
@@ -178,30 +179,30 @@ impl Toy {
 
 #[test]
 fn the_limit_holds_and_data_has_room_below_it() {
-    for_seeds(|dice| {
-        let mut case = Case::random(dice);
-        case.policy.copies = 1 + dice.below(3);
+    for_seeds(|rng| {
+        let mut case = Case::random(rng);
+        case.policy.copies = 1 + rng.below(3);
         let (nodes, max) = (case.nodes(), case.policy.max);
-        let has_room = u64::from(nodes) * case.policy.node_bytes >= case.last().keep_bytes;
+        let has_room = u64::from(nodes) * case.policy.node_bytes >= case.last().unevictable_bytes;
         assert!(nodes == max || nodes < max && has_room, "{nodes} nodes: {case:?}");
     });
 }
 
 #[test]
 fn more_load_or_one_more_job_never_means_fewer_nodes() {
-    for_seeds(|dice| {
-        let case = Case::random(dice);
+    for_seeds(|rng| {
+        let case = Case::random(rng);
         let mut more = case.clone();
-        match dice.below(7) {
+        match rng.below(7) {
             0 => more.jobs.push(Job { age_ms: 1, hint_bytes: 70 * GB, ..Job::default() }),
             signal => {
                 let grows = |x: u64| x + x / 3 + GB / 20;
-                let faster = 1.0 + dice.uniform(1.0);
+                let faster = 1.0 + rng.uniform(1.0);
                 for s in &mut more.samples {
                     match signal {
                         1 => s.speed *= faster,
                         2 => s.wait += 0.3,
-                        3 => s.keep_bytes = grows(s.keep_bytes),
+                        3 => s.unevictable_bytes = grows(s.unevictable_bytes),
                         4 => s.hit_bytes_per_s = grows(s.hit_bytes_per_s),
                         5 => s.ghost_bytes_per_s = grows(s.ghost_bytes_per_s),
                         _ => s.dirty_bytes = grows(s.dirty_bytes),
@@ -209,7 +210,7 @@ fn more_load_or_one_more_job_never_means_fewer_nodes() {
                 }
             }
         }
-        let (before, after) = (case.wish(), more.wish());
+        let (before, after) = (case.recommend(), more.recommend());
         assert!(after.nodes >= before.nodes, "{before:?}, then {after:?}: {case:?}");
     });
 }
@@ -219,21 +220,27 @@ fn a_constant_load_has_constant_nodes_after_two_minutes() {
     for tenths in 1..100 {
         for first in [0, 1, 5, 20] {
             let mut toy = Toy::new(QUICK, first, f64::from(tenths) / 10.0);
-            let wishes = toy.run(420);
-            assert!(wishes[120..].iter().all(|w| *w == wishes[120]), "{tenths}/10: {wishes:?}");
-            assert!(f64::from(wishes[120]) >= toy.load, "{tenths}/10: {wishes:?}");
+            let recommendations = toy.run(420);
+            assert!(
+                recommendations[120..].iter().all(|w| *w == recommendations[120]),
+                "{tenths}/10: {recommendations:?}"
+            );
+            assert!(
+                f64::from(recommendations[120]) >= toy.load,
+                "{tenths}/10: {recommendations:?}"
+            );
         }
     }
 }
 
 #[test]
 fn a_job_that_lives_has_a_node() {
-    for_seeds(|dice| {
-        let mut case = Case::random(dice);
-        case.jobs.push(Job { age_ms: u64::from(dice.below(1_000_000)), ..Job::default() });
+    for_seeds(|rng| {
+        let mut case = Case::random(rng);
+        case.jobs.push(Job { age_ms: u64::from(rng.below(1_000_000)), ..Job::default() });
         assert!(case.nodes() >= 1, "{case:?}");
     });
-    let idle = Case::steady(QUICK, 1_000, Sample { wish: 1, active: 1, ..Sample::default() });
+    let idle = Case::steady(QUICK, 1_000, Sample { desired: 1, active: 1, ..Sample::default() });
     assert_eq!(idle.nodes(), 0, "without a job the last node leaves");
 }
 
@@ -243,43 +250,46 @@ fn full_nodes_dont_multiply_while_others_start() {
         let mut toy = Toy::new(policy, 3, 2.0);
         toy.run(20);
         toy.load = 9.0;
-        let mut wishes = toy.run(150);
-        wishes.dedup();
+        let mut recommendations = toy.run(150);
+        recommendations.dedup();
         // Once 3.2 times as many, and then what the load needs.
-        assert!(wishes.contains(&10) && wishes.iter().all(|w| *w <= 12), "{wishes:?}");
+        assert!(
+            recommendations.contains(&10) && recommendations.iter().all(|w| *w <= 12),
+            "{recommendations:?}"
+        );
     }
 }
 
 #[test]
 fn a_node_that_never_arrives_delays_a_shrink_by_three_starts_only() {
-    // Three starts are longer than the hold.
+    // Three starts are longer than the scale-down window.
     let mut toy = Toy::new(Policy { start_ms: 200_000, ..SLOW }, 4, 4.0);
     let rose = toy.run(10).iter().position(|w| *w == 13).expect("full nodes multiply");
     toy.starting.fill(u64::MAX);
     toy.load = 0.5;
-    let wishes = toy.run(700);
-    let fell = 10 + wishes.iter().position(|w| *w < 13).expect("not blocked for ever");
+    let recommendations = toy.run(700);
+    let fell = 10 + recommendations.iter().position(|w| *w < 13).expect("not blocked for ever");
     assert!((600..610).contains(&(fell - rose)), "from {rose} to {fell} s");
-    assert_eq!(toy.wish, 1);
+    assert_eq!(toy.desired, 1);
 }
 
 #[test]
 fn without_s3_no_dirty_node_leaves() {
-    for_seeds(|dice| {
-        let mut case = Case::random(dice);
+    for_seeds(|rng| {
+        let mut case = Case::random(rng);
         // A lower limit is an order.
         case.policy.max = 12;
         case.samples.iter_mut().for_each(|s| s.s3_bytes_per_s = 0);
         let (nodes, s) = (case.nodes(), case.last());
-        assert!(s.dirty_bytes == 0 || nodes >= s.wish, "{nodes} nodes: {case:?}");
+        assert!(s.dirty_bytes == 0 || nodes >= s.desired, "{nodes} nodes: {case:?}");
     });
-    let clean = Sample { wish: 5, active: 5, clean_bytes: 9 * GB, ..Sample::default() };
+    let clean = Sample { desired: 5, active: 5, clean_bytes: 9 * GB, ..Sample::default() };
     assert_eq!(Case::steady(QUICK, 30, clean).nodes(), 1, "clean nodes do leave");
 }
 
 #[test]
 fn a_lost_node_is_waited_for_and_the_others_dont_multiply() {
-    let five = Sample { speed: 3.9, wish: 5, active: 5, ..Sample::default() };
+    let five = Sample { speed: 3.9, desired: 5, active: 5, ..Sample::default() };
     let mut case = Case::steady(SLOW, 400, five);
     assert_eq!(case.nodes(), 5);
     case.samples[390..].iter_mut().for_each(|s| s.active = 4);
@@ -293,14 +303,14 @@ fn full_nodes_multiply_once_although_their_wait_is_known_late() {
     let mut toy = Toy::new(QUICK, 1, 0.7);
     toy.run(30);
     toy.load = 3.1;
-    let wishes = toy.run(20);
-    assert_eq!(wishes.iter().max(), Some(&4), "{wishes:?}");
+    let recommendations = toy.run(20);
+    assert_eq!(recommendations.iter().max(), Some(&4), "{recommendations:?}");
 }
 
 #[test]
-fn the_last_node_has_a_hold_of_its_own() {
+fn the_last_node_has_a_longer_scale_down_window() {
     let idle = |seconds, nodes| {
-        let idle = Sample { wish: nodes, active: nodes, ..Sample::default() };
+        let idle = Sample { desired: nodes, active: nodes, ..Sample::default() };
         Case::steady(QUICK, seconds, idle).nodes()
     };
     assert_eq!([idle(20, 2), idle(21, 2), idle(300, 1), idle(301, 1)], [2, 1, 1, 0]);
@@ -309,15 +319,15 @@ fn the_last_node_has_a_hold_of_its_own() {
 #[test]
 fn short_bursts_dont_start_and_stop_a_node_every_minute() {
     let mut toy = Toy::new(Policy { max: 2, ..QUICK }, 1, 0.1);
-    let mut wishes = Vec::new();
+    let mut recommendations = Vec::new();
     for _ in 0..10 {
         for (load, seconds) in [(0.9, 5), (0.1, 55)] {
             toy.load = load;
-            wishes.extend(toy.run(seconds));
+            recommendations.extend(toy.run(seconds));
         }
     }
-    wishes.dedup();
-    assert_eq!(wishes, [1, 2, 1, 2], "it learns from the first return");
+    recommendations.dedup();
+    assert_eq!(recommendations, [1, 2, 1, 2], "it learns from the first return");
     assert_eq!(toy.run(600).last(), Some(&1), "the bursts have ended");
 }
 
@@ -327,7 +337,7 @@ fn a_reader_that_pauses_keeps_its_cache() {
         speed: 0.9,
         clean_bytes: 170 * GB,
         hit_bytes_per_s: GB * 8 / 10,
-        wish: 3,
+        desired: 3,
         active: 3,
         ..Sample::default()
     };
@@ -340,23 +350,25 @@ fn a_reader_that_pauses_keeps_its_cache() {
 }
 
 #[test]
-fn figures_that_cant_be_right_never_remove_a_node() {
+fn invalid_samples_never_remove_a_node() {
     let policy = Policy { min: 2, max: 5, ..QUICK };
     let job = [Job::default()];
-    assert_eq!(wish(&[], &[], &policy, 7).nodes, 2);
-    assert_eq!(wish(&[], &job, &QUICK, 7).nodes, 1);
-    assert_eq!(wish(&[], &[], &Policy::default(), 7).nodes, 0);
+    assert_eq!(recommend(&[], &[], &policy, 7).nodes, 2);
+    assert_eq!(recommend(&[], &job, &QUICK, 7).nodes, 1);
+    assert_eq!(recommend(&[], &[], &Policy::default(), 7).nodes, 0);
 
-    let busy = Sample { speed: 2.9, wish: 3, active: 3, ..Sample::default() };
+    let busy = Sample { speed: 2.9, desired: 3, active: 3, ..Sample::default() };
     let case = Case::steady(Policy { min: 7, max: 5, ..QUICK }, 30, busy);
     assert_eq!(case.nodes(), 5, "the maximum wins");
 
     let idle = Sample { speed: 0.1, ..busy };
     let case = Case::steady(QUICK, 30, idle);
     assert_eq!(case.nodes(), 1);
-    for (sample, nodes) in [(idle, 3), (busy, 3), (Sample { keep_bytes: 200 * GB, ..idle }, 5)] {
+    for (sample, nodes) in
+        [(idle, 3), (busy, 3), (Sample { unevictable_bytes: 200 * GB, ..idle }, 5)]
+    {
         let case = Case::steady(QUICK, 30, sample);
-        let late = wish(&case.samples, &[], &QUICK, case.last().at_ms + GAP_MS + 1);
+        let late = recommend(&case.samples, &[], &QUICK, case.last().at_ms + GAP_MS + 1);
         assert_eq!(late.nodes, nodes, "an old sample, but its data is there");
     }
     for wrong in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
@@ -372,17 +384,20 @@ fn figures_that_cant_be_right_never_remove_a_node() {
     for policy in [Policy { node_bytes: 0, ..QUICK }, Policy { node_bytes_per_s: 0, ..QUICK }] {
         assert_eq!(Case { policy, ..case.clone() }.nodes(), 3, "no node leaves");
         assert_eq!(Case::steady(policy, 30, busy).nodes(), 10, "but more can come");
-        let asleep = Sample { speed: WAKE_SPEED, keep_bytes: 1, ..Sample::default() };
+        let asleep = Sample { speed: WAKE_LOAD, unevictable_bytes: 1, ..Sample::default() };
         assert_eq!(Case::steady(policy, 1, asleep).nodes(), 1);
     }
-    let huge = Sample { speed: f64::MAX, keep_bytes: u64::MAX, ..busy };
+    let huge = Sample { speed: f64::MAX, unevictable_bytes: u64::MAX, ..busy };
     let policy = Policy { node_bytes: 1, max: 9, ..QUICK };
     assert_eq!(Case::steady(policy, 30, huge).nodes(), 9);
 }
 
 #[test]
 fn a_history_keeps_one_sample_a_second_for_as_long_as_decisions_need() {
-    let longest = HOLD_MAX_MS.max(HOLD_LAST_MS).max(GHOST_MS).max(ARRIVAL_STARTS * START_MAX_MS);
+    let longest = WINDOW_MAX_MS
+        .max(LAST_NODE_WINDOW_MS)
+        .max(GHOST_WINDOW_MS)
+        .max(ARRIVAL_STARTS * START_MAX_MS);
     assert!(HISTORY_MS >= longest);
     let mut history = History::default();
     let sample = |at_ms| Sample { at_ms, ..Sample::default() };
@@ -392,7 +407,7 @@ fn a_history_keeps_one_sample_a_second_for_as_long_as_decisions_need() {
     }
     let (kept, last) = (history.samples(), 19_999 * 200);
     let needed = HISTORY_MS as usize / 1000 + 1;
-    assert!((needed..needed + OLD_MAX).contains(&kept.len()), "{}", kept.len());
+    assert!((needed..needed + EXPIRED_MAX).contains(&kept.len()), "{}", kept.len());
     assert!(kept.iter().all(|s| s.speed == 1.0), "the peak of each second");
     assert_eq!(kept.last().map(|s| s.at_ms), Some(last));
 
@@ -405,14 +420,14 @@ fn a_history_keeps_one_sample_a_second_for_as_long_as_decisions_need() {
 }
 
 #[test]
-fn reasons_are_sentences_with_figures() {
+fn reasons_are_sentences_with_numbers() {
     let says = |policy, seconds, nodes, sample, sentence: &str| {
-        let wish = Case::steady(policy, seconds, sample).wish();
-        assert_eq!((wish.nodes, wish.reason.to_string().as_str()), (nodes, sentence));
+        let desired = Case::steady(policy, seconds, sample).recommend();
+        assert_eq!((desired.nodes, desired.reason.to_string().as_str()), (nodes, sentence));
     };
-    let one = Sample { wish: 1, active: 1, ..Sample::default() };
-    let two = Sample { speed: 1.0, wish: 2, active: 2, ..Sample::default() };
-    let four = Sample { speed: 0.3, wish: 4, active: 4, ..Sample::default() };
+    let one = Sample { desired: 1, active: 1, ..Sample::default() };
+    let two = Sample { speed: 1.0, desired: 2, active: 2, ..Sample::default() };
+    let four = Sample { speed: 0.3, desired: 4, active: 4, ..Sample::default() };
     let limited = Policy { max: 4, limit: Limit::Disk, ..QUICK };
     says(
         QUICK,
@@ -436,10 +451,10 @@ fn reasons_are_sentences_with_figures() {
         Sample { speed: 1.7, ..two },
         "the load needs 3 nodes, and keeps them 57 % busy",
     );
-    says(QUICK, 9, 1, Sample { speed: WAKE_SPEED, ..Sample::default() }, "a client needs a node");
+    says(QUICK, 9, 1, Sample { speed: WAKE_LOAD, ..Sample::default() }, "a client needs a node");
     let sentence = "7 nodes would be better, but the disk has room for 4";
     says(limited, 9, 4, Sample { speed: 1.9, ..two }, sentence);
-    let data = Sample { keep_bytes: 110 * GB, dirty_bytes: 100 * GB, ..one };
+    let data = Sample { unevictable_bytes: 110 * GB, dirty_bytes: 100 * GB, ..one };
     says(QUICK, 9, 3, data, "100.0 GB that S3 doesn't have yet need 3 nodes");
     says(Policy { min: 3, ..QUICK }, 9, 3, two, "the minimum is 3 nodes");
     let misses = Sample { clean_bytes: 119 * GB, ghost_bytes_per_s: GB / 5, ..two };
@@ -453,20 +468,20 @@ fn reasons_are_sentences_with_figures() {
     says(QUICK, 99, 4, Sample { leaving: 1, ..four }, "1 node is leaving");
     let hits = Sample { clean_bytes: 240 * GB, hit_bytes_per_s: GB / 3, ..four };
     says(QUICK, 99, 4, hits, "with 3 nodes the cache would miss 83.3 MB/s more");
-    let dirty = Sample { keep_bytes: 2 * GB, dirty_bytes: 2 * GB, ..four };
+    let dirty = Sample { unevictable_bytes: 2 * GB, dirty_bytes: 2 * GB, ..four };
     says(QUICK, 99, 4, dirty, "S3 is too slow for 2.0 GB of dirty data: no node leaves");
 
     let jobs = vec![Job { hint_bytes_per_s: 3 * GB, ..Job::default() }];
     let case = Case { jobs, ..Case::steady(SLOW, 9, one) };
     let sentence = "the load and the hints of new jobs need 3 nodes";
-    assert_eq!((case.nodes(), case.wish().reason.to_string().as_str()), (3, sentence));
+    assert_eq!((case.nodes(), case.recommend().reason.to_string().as_str()), (3, sentence));
     let case = Case { policy: QUICK, ..case };
     assert_eq!(case.nodes(), 1, "hints don't count where nodes start quickly");
 }
 
 #[test]
 fn a_hint_that_lies_brings_no_more_than_the_maximum_and_soon_none() {
-    let one = Sample { wish: 1, active: 1, ..Sample::default() };
+    let one = Sample { desired: 1, active: 1, ..Sample::default() };
     let nodes = |age_ms| {
         let jobs = vec![Job { age_ms, hint_bytes_per_s: 9_999 * GB, ..Job::default() }];
         Case { jobs, ..Case::steady(Policy { max: 7, ..SLOW }, 9, one) }.nodes()

@@ -1,7 +1,7 @@
-//! Automatic sizing: makes samples of the cluster's status, once a second, and says how many data
-//! nodes there should be ([`crate::size`]).
+//! Automatic sizing: turns the cluster's status into a sample once a second, and asks
+//! [`crate::size`] how many data nodes there should be.
 
-use crate::size::{History, Job, Limit, Policy, Sample, WAKE_SPEED, Wish, wish};
+use crate::size::{History, Job, Limit, Policy, Recommendation, Sample, WAKE_LOAD, recommend};
 use ebb_dataplane_protocol::control::{CoreStats, JOBS_PERMILLE_MAX};
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeStatus;
@@ -12,66 +12,67 @@ use std::collections::{HashMap, VecDeque};
 const SAMPLE_MS: u64 = 1_000;
 /// Load is a mean over this time.
 const MEAN_MS: u64 = 3_000;
-/// Speed of a node until a busy one has shown another.
+/// The assumed throughput of a node, until a busy node has shown a higher one.
 const NODE_BYTES_PER_S: u64 = 500 << 20;
-/// A node shows its speed, and whether requests wait for it, when it is this busy.
-const BUSY_ENOUGH: f64 = 0.5;
-/// Speed of S3 until a flush has shown another.
+/// A node's throughput and queueing time are meaningful only above this utilization.
+const MEASURABLE_UTILIZATION: f64 = 0.5;
+/// The assumed throughput of S3, until a flush has been measured.
 const S3_BYTES_PER_S: u64 = 50 << 20;
-/// S3 counts as away for so long after an error.
+/// S3 counts as unreachable for this long after an error.
 const S3_ERROR_MS: u64 = 5_000;
-/// Time from the wish for a node until it serves, until one has shown another.
+/// The assumed time from requesting a node until it serves, until a start has been measured.
 const START_MS: u64 = 2_000;
 
-/// The counters of a node are up to so much older or newer than its heartbeat says.
-const REPORT_MS: u64 = 500;
+/// A node's counters may have been read up to this long before or after its heartbeat's time.
+const REPORT_SKEW_MS: u64 = 500;
 
-/// Jobs whose hints are known. Those that began last count.
+/// The hints of at most this many jobs are remembered: those of the newest jobs.
 const HINTS_MAX: usize = 64;
 
-/// After so many samples with the same nodes, all of them have reported what they hold now.
-const SETTLED: usize = 5;
+/// After this many samples with the same nodes, every node's report reflects its current groups.
+const SETTLED_SAMPLES: usize = 5;
 
 /// One reading of the counters.
 #[derive(Clone, Debug)]
 struct Reading {
     at_ms: u64,
-    /// With the time of the heartbeat that brought them.
+    /// Each core's counters, with the time of the heartbeat that reported them.
     cores: HashMap<(NodeId, usize), (u64, CoreStats)>,
     flushed_bytes: u64,
 }
 
-/// The nodes that could be started.
+/// What the provisioner knows about the nodes that it can start.
 #[derive(Clone, Copy, Debug)]
-pub struct Basis {
+pub struct NodeSupply {
     /// Device space of a node.
     pub node_bytes: u64,
-    /// Most nodes, if the operator set no maximum.
+    /// The maximum number of nodes if the operator has set none.
     pub default_max: (u32, Limit),
-    /// Most nodes, whatever the operator set.
-    pub room: (u32, Limit),
-    /// Time that a node takes to start, in ms. `None`: the time from the wish until it serves.
+    /// The maximum number of nodes that the machine holds. It overrides the operator's maximum.
+    pub hard_max: (u32, Limit),
+    /// Time that a node takes to start, in ms. `None`: the sizer measures it.
     pub start_ms: Option<u64>,
-    /// Each node has a machine of its own. Otherwise one more doesn't help when the device is full,
-    /// or when other programs have the processors.
+    /// Each node has a machine of its own. If nodes share a machine, another node doesn't help with
+    /// a saturated device, or with processors that other programs use.
     pub own_machines: bool,
 }
 
-/// The state of automatic sizing. A new controller begins with nothing: it may add nodes at once,
-/// and removes some only when it knows the load for long enough.
+/// The state of automatic sizing. A new controller has no history: it may add nodes at once, but
+/// removes nodes only after it has watched the load for a scale-down window.
 #[derive(Debug)]
 pub struct Sizer {
     history: History,
-    /// The readings of the last [`MEAN_MS`], and one before.
+    /// The readings of the last [`MEAN_MS`], and the one before them.
     readings: VecDeque<Reading>,
     node_bytes_per_s: u64,
-    /// Reads and writes of clients.
+    /// The current throughput of clients' reads and writes.
     bytes_per_s: u64,
     s3_bytes_per_s: u64,
     start_ms: u64,
     hints: Hints,
-    /// When more nodes than before were wished for, and how many; until they serve.
-    wished: Option<(u64, u32)>,
+    /// A scale-up in progress: when it began, and the desired number of nodes. It is used to
+    /// measure the start time.
+    scale_up: Option<(u64, u32)>,
 }
 
 impl Default for Sizer {
@@ -84,15 +85,21 @@ impl Default for Sizer {
             s3_bytes_per_s: S3_BYTES_PER_S,
             start_ms: START_MS,
             hints: Hints::default(),
-            wished: None,
+            scale_up: None,
         }
     }
 }
 
 impl Sizer {
-    /// The number of data nodes that there should be, once a second; `None`: automatic sizing is
-    /// off, or less than a second has passed. `now_ms`: a clock that never goes back.
-    pub fn wish(&mut self, status: &ClusterStatus, basis: Basis, now_ms: u64) -> Option<Wish> {
+    /// Recommends a number of data nodes, once a second. Returns `None` if automatic sizing is off,
+    /// if less than a second has passed, or while the last nodes are leaving. `now_ms`: a monotonic
+    /// clock.
+    pub fn recommend(
+        &mut self,
+        status: &ClusterStatus,
+        supply: NodeSupply,
+        now_ms: u64,
+    ) -> Option<Recommendation> {
         let Some((sizing, _)) = &status.sizing else {
             *self = Self::default();
             return None;
@@ -101,45 +108,46 @@ impl Sizer {
         if last.is_some_and(|at| now_ms < at + SAMPLE_MS) {
             return None;
         }
-        let sample = self.sample(status, basis.own_machines, now_ms);
+        let sample = self.sample(status, supply.own_machines, now_ms);
         let copies = copies(status);
         let asked = match sizing.max {
-            0 => (basis.default_max.0.max(sizing.min).max(copies), basis.default_max.1),
+            0 => (supply.default_max.0.max(sizing.min).max(copies), supply.default_max.1),
             max => (max, Limit::Max),
         };
-        let (max, limit) = if basis.room.0 < asked.0 { basis.room } else { asked };
+        let (max, limit) = if supply.hard_max.0 < asked.0 { supply.hard_max } else { asked };
         let policy = Policy {
-            node_bytes: node_bytes(status).unwrap_or(basis.node_bytes),
+            node_bytes: node_bytes(status).unwrap_or(supply.node_bytes),
             node_bytes_per_s: self.node_bytes_per_s,
-            start_ms: basis.start_ms.unwrap_or(self.start_ms),
+            start_ms: supply.start_ms.unwrap_or(self.start_ms),
             copies,
             min: sizing.min,
             max,
             limit,
         };
         self.history.push(sample);
-        let jobs = self.hints.jobs(&status.jobs, (self.bytes_per_s, sample.keep_bytes), now_ms);
-        // After `ebb scale 0` the nodes leave, whatever they still hold or do.
+        let jobs =
+            self.hints.jobs(&status.jobs, self.bytes_per_s, sample.unevictable_bytes, now_ms);
+        // After `ebb scale 0` the nodes leave, whatever data or load they still have.
         let is_needed = status.wake_wanted || !jobs.is_empty() || sizing.min > 0;
-        if sample.wish == 0 && sample.active + sample.leaving > 0 && !is_needed {
+        if sample.desired == 0 && sample.active + sample.leaving > 0 && !is_needed {
             return None;
         }
-        let wish = wish(self.history.samples(), &jobs, &policy, now_ms);
-        if wish.nodes > status.desired_nodes && !sizing.dry_run {
-            self.wished = Some((now_ms, wish.nodes));
+        let desired = recommend(self.history.samples(), &jobs, &policy, now_ms);
+        if desired.nodes > status.desired_nodes && !sizing.dry_run {
+            self.scale_up = Some((now_ms, desired.nodes));
         }
-        Some(wish)
+        Some(desired)
     }
 
     fn sample(&mut self, status: &ClusterStatus, own_machines: bool, now_ms: u64) -> Sample {
         let count = |state| status.map.nodes.iter().filter(|n| n.state == state).count() as u32;
         let active = count(NodeState::Active);
-        self.wished.take_if(|(_, nodes)| status.desired_nodes < *nodes);
-        if let Some((at, nodes)) = self.wished
+        self.scale_up.take_if(|(_, nodes)| status.desired_nodes < *nodes);
+        if let Some((at, nodes)) = self.scale_up
             && active >= nodes
         {
             self.start_ms = now_ms.saturating_sub(at);
-            self.wished = None;
+            self.scale_up = None;
         }
         let flushed = status.counters.iter().find(|(name, _)| name == "flushed_bytes");
         let cores = || status.nodes.iter().flat_map(|n| n.cores.iter().map(move |c| (n, c)));
@@ -160,80 +168,82 @@ impl Sizer {
         let (mut speed, mut wait, mut busy, mut bytes) = (0.0, 0.0, 0.0, 0);
         let (mut hit_bytes, mut ghost_bytes) = (0, 0);
         for (id, (node, now)) in ids().zip(cores()) {
-            // A core that is new has no past, and one that started again counts from 0.
+            // Skip a core that has no earlier reading, or that has restarted and counts from 0.
             let then = past.cores.get(&id).filter(|(_, then)| then.busy_ms <= now.busy_ms);
             let Some((then_ms, then)) = then else { continue };
-            let more = |f: fn(&CoreStats) -> u64| f(now).saturating_sub(f(then));
-            if more(|c| c.reads + c.writes) == 0 {
+            let delta = |f: fn(&CoreStats) -> u64| f(now).saturating_sub(f(then));
+            if delta(|c| c.reads + c.writes) == 0 {
                 // A core's background work doesn't count as load.
                 continue;
             }
-            let (busy_ms, ms) = (more(|c| c.busy_ms), beat_ms(node).saturating_sub(*then_ms));
-            if busy_ms > ms + REPORT_MS {
-                // This machine slept, and its clock stood still.
+            let (busy_ms, ms) = (delta(|c| c.busy_ms), beat_ms(node).saturating_sub(*then_ms));
+            if busy_ms > ms + REPORT_SKEW_MS {
+                // The core was busy for longer than the interval: this machine was suspended, and
+                // its clock stood still.
                 continue;
             }
             let (busy_ms, part) = (busy_ms as f64, 1.0 / node.cores.len() as f64);
-            let device_ms = if own_machines { more(|c| c.device_ms) as f64 } else { 0.0 };
+            let device_ms = if own_machines { delta(|c| c.device_ms) as f64 } else { 0.0 };
             speed += part * (busy_ms.max(device_ms) / ms.max(1) as f64).min(1.0);
             busy += part * busy_ms;
-            // On a busy machine a few requests wait much longer than they are served. So a core
-            // counts as if it served for a part of the time at least.
-            let serving_ms = BUSY_ENOUGH * ms.max(1) as f64;
+            // On a busy machine a few requests can queue much longer than they are served, although
+            // the core is nearly idle. So the service time has a lower bound.
+            let serving_ms = MEASURABLE_UTILIZATION * ms.max(1) as f64;
             if own_machines || busy_ms >= serving_ms {
-                // At most 1, so that one busy core doesn't speak for all.
-                wait += part * (more(|c| c.wait_ms) as f64 / busy_ms.max(serving_ms)).min(1.0);
+                // Cap each core at 1, so that one saturated core doesn't dominate the mean.
+                wait += part * (delta(|c| c.wait_ms) as f64 / busy_ms.max(serving_ms)).min(1.0);
             }
-            bytes += more(|c| c.read_bytes + c.write_bytes);
-            ghost_bytes += more(|c| c.ghost_bytes);
-            let (hits, misses) = (more(|c| c.hits), more(|c| c.misses));
-            hit_bytes += more(|c| c.read_bytes) * hits / (hits + misses).max(1);
+            bytes += delta(|c| c.read_bytes + c.write_bytes);
+            ghost_bytes += delta(|c| c.ghost_bytes);
+            let (hits, misses) = (delta(|c| c.hits), delta(|c| c.misses));
+            hit_bytes += delta(|c| c.read_bytes) * hits / (hits + misses).max(1);
         }
         self.bytes_per_s = per_s(bytes);
-        if speed > BUSY_ENOUGH {
+        if speed > MEASURABLE_UTILIZATION {
             let seen = (bytes as f64 * 1000.0 / busy) as u64;
             self.node_bytes_per_s = self.node_bytes_per_s.max(seen);
         }
         let stored = per_s(reading.flushed_bytes.saturating_sub(past.flushed_bytes));
         if stored > 0 {
-            // S3 may be able to take more than there was to store.
+            // Let the estimate fall slowly: a low rate may only mean that there was little to
+            // flush.
             self.s3_bytes_per_s = stored.max(self.s3_bytes_per_s / 2);
         }
         let errors = status.nodes.iter().map(|n| &n.s3_error).chain([&status.s3_error]);
-        let is_away = errors.flatten().any(|(_, age_ms)| *age_ms < S3_ERROR_MS);
+        let is_s3_unreachable = errors.flatten().any(|(_, age_ms)| *age_ms < S3_ERROR_MS);
 
         let sum = |of: fn(&CoreStats) -> u64| cores().map(|(_, core)| of(core)).sum();
         let dirty: u64 = sum(|c| c.dirty_bytes);
-        // Files aren't spread evenly, and a write to a full node waits, or fails without S3. So
-        // the fullest core counts for all. But not while groups move: a full core would bring more
-        // and more nodes until it reports that it has given groups away.
+        // Files aren't spread evenly, and a write to a full node waits, or fails without S3. So all
+        // cores count as being as full as the fullest. The exception is while groups move: a full
+        // core would then add more and more nodes, until it reports that it has handed groups over.
         let past_samples = self.history.samples();
         let is_same = |s: &Sample| s.active == active && s.leaving == 0;
-        let is_settled = past_samples.len() >= SETTLED
-            && past_samples.iter().rev().take(SETTLED).all(is_same)
+        let is_settled = past_samples.len() >= SETTLED_SAMPLES
+            && past_samples.iter().rev().take(SETTLED_SAMPLES).all(is_same)
             && status.moves.is_empty()
             && status.misplaced() == 0;
-        let pressed = if is_settled {
+        let pressure_bytes = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
             // A waiting job's further demand is unknown: count the space of one node.
             let jobs_wait = status.jobs.jobs > 0 && fullest >= JOBS_PERMILLE_MAX;
             let unseen = node_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
         } else {
-            let before = past_samples.last().map_or(0, |last| last.keep_bytes);
+            let before = past_samples.last().map_or(0, |last| last.unevictable_bytes);
             sum(|c| c.capacity_bytes / 1000 * u64::from(c.pressure_permille)).max(before)
         };
         let sample = Sample {
             at_ms: now_ms,
-            speed: if active == 0 && status.wake_wanted { WAKE_SPEED } else { speed },
+            speed: if active == 0 && status.wake_wanted { WAKE_LOAD } else { speed },
             wait: wait / f64::from(active.max(1)),
-            keep_bytes: if dirty == 0 { 0 } else { dirty.max(pressed) },
+            unevictable_bytes: if dirty == 0 { 0 } else { dirty.max(pressure_bytes) },
             dirty_bytes: dirty,
             clean_bytes: sum(|c| c.clean_bytes),
             hit_bytes_per_s: per_s(hit_bytes),
             ghost_bytes_per_s: per_s(ghost_bytes),
-            s3_bytes_per_s: if is_away { 0 } else { self.s3_bytes_per_s },
-            wish: status.desired_nodes,
+            s3_bytes_per_s: if is_s3_unreachable { 0 } else { self.s3_bytes_per_s },
+            desired: status.desired_nodes,
             active,
             leaving: count(NodeState::Draining) + count(NodeState::Leaving),
         };
@@ -242,7 +252,8 @@ impl Sizer {
     }
 }
 
-/// Mean space for data on the nodes that have reported: a device without its journal and index.
+/// The mean space for data (a device without its journal and index) of the nodes that have
+/// reported.
 fn node_bytes(status: &ClusterStatus) -> Option<u64> {
     let each = status.nodes.iter().map(|n| n.cores.iter().map(|c| c.capacity_bytes).sum::<u64>());
     let each: Vec<u64> = each.filter(|bytes| *bytes > 0).collect();
@@ -256,22 +267,31 @@ fn copies(status: &ClusterStatus) -> u32 {
     of_groups.chain([status.replicas, status.min_in_sync]).max().unwrap_or(1).into()
 }
 
-/// The hints of jobs. The status has sums over all jobs, so a sum that rises is a new job.
+/// The hints of jobs. The status has only sums over all jobs, so a rise of a sum is taken as a new
+/// job.
 #[derive(Debug, Default)]
 struct Hints {
     known: Option<JobTotals>,
-    /// With the load and the data when the job began. The job's own are what came since.
+    /// Each new job, with the time when it began. Its `bytes_per_s` and `bytes` are those of the
+    /// whole cluster at that time; the growth since then is attributed to the job.
     new: VecDeque<(Job, u64)>,
 }
 
 impl Hints {
-    /// The jobs of a status. `used`: bytes/s and bytes that the cluster has now.
-    fn jobs(&mut self, now: &JobTotals, used: (u64, u64), now_ms: u64) -> Vec<Job> {
+    /// The running jobs. `used_bytes_per_s`, `used_bytes`: the cluster's current throughput and
+    /// unevictable data.
+    fn jobs(
+        &mut self,
+        now: &JobTotals,
+        used_bytes_per_s: u64,
+        used_bytes: u64,
+        now_ms: u64,
+    ) -> Vec<Job> {
         let known = self.known.replace(*now).unwrap_or(*now);
         let hint_bytes_per_s = now.peak_bytes_per_s.saturating_sub(known.peak_bytes_per_s);
         let hint_bytes = now.capacity_bytes.saturating_sub(known.capacity_bytes);
         if hint_bytes_per_s + hint_bytes > 0 {
-            let (bytes_per_s, bytes) = used;
+            let (bytes_per_s, bytes) = (used_bytes_per_s, used_bytes);
             let job = Job { age_ms: 0, hint_bytes_per_s, hint_bytes, bytes_per_s, bytes };
             self.new.push_back((job, now_ms));
         }
@@ -284,8 +304,8 @@ impl Hints {
         }
         let since = |(job, began_ms): &(Job, u64)| Job {
             age_ms: now_ms.saturating_sub(*began_ms),
-            bytes_per_s: used.0.saturating_sub(job.bytes_per_s),
-            bytes: used.1.saturating_sub(job.bytes),
+            bytes_per_s: used_bytes_per_s.saturating_sub(job.bytes_per_s),
+            bytes: used_bytes.saturating_sub(job.bytes),
             ..*job
         };
         let others = (now.jobs > 0).then(|| Job { age_ms: u64::MAX, ..Job::default() });
@@ -301,15 +321,15 @@ mod tests {
     use ebb_metaplane_protocol::admin::Sizing;
 
     const NODE: u64 = 1 << 30;
-    const BASIS: Basis = Basis {
+    const SUPPLY: NodeSupply = NodeSupply {
         node_bytes: NODE,
         default_max: (8, Limit::Max),
-        room: (u32::MAX, Limit::Disk),
+        hard_max: (u32::MAX, Limit::Disk),
         start_ms: None,
         own_machines: false,
     };
 
-    /// A cluster whose nodes take over what is asked for as soon as they are wished for.
+    /// A cluster whose nodes take over what is asked for as soon as they are recommended.
     struct Toy {
         status: ClusterStatus,
         sizer: Sizer,
@@ -390,10 +410,13 @@ mod tests {
             for _ in 0..seconds {
                 self.now_ms += 1000;
                 self.work(load);
-                let basis =
-                    Basis { start_ms: self.start_ms, own_machines: self.own_machines, ..BASIS };
-                if let Some(wish) = self.sizer.wish(&self.status, basis, self.now_ms) {
-                    self.resize(wish.nodes);
+                let supply = NodeSupply {
+                    start_ms: self.start_ms,
+                    own_machines: self.own_machines,
+                    ..SUPPLY
+                };
+                if let Some(desired) = self.sizer.recommend(&self.status, supply, self.now_ms) {
+                    self.resize(desired.nodes);
                 }
             }
             self.status.desired_nodes

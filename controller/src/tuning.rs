@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Least bytes of each core of a memory node.
+/// The minimum store size of each core of a memory node.
 const MEMORY_CORE_BYTES_MIN: u64 = 64 << 20;
-/// Memory of a data node that no setting names: mostly the bodies of uploads.
+/// The memory that a data node uses beyond its configured parts: mostly request bodies of uploads.
 const NODE_OTHER_BYTES: u64 = 64 << 20;
 
 /// The settings. A key that the file leaves out has its default.
@@ -17,9 +17,10 @@ const NODE_OTHER_BYTES: u64 = 64 << 20;
 pub struct Tuning {
     /// Dirty data goes to S3 after this many milliseconds.
     pub flush_after_ms: u64,
-    /// Files that are still open for writing, or keep changing, go after this many at the latest.
+    /// Files that are still open for writing, or keep changing, go to S3 after this many
+    /// milliseconds at the latest.
     pub flush_after_max_ms: u64,
-    /// Writes are refused while fewer copies than this are complete.
+    /// Writes are refused while fewer copies than this are in sync.
     pub min_in_sync: u8,
     /// Cores of each data node. Fixed when the cluster is made.
     pub cores_per_node: u16,
@@ -33,7 +34,7 @@ pub struct Tuning {
     pub memory_bytes: u64,
     /// Data nodes run on other machines. `ebb up` starts none.
     pub nodes_elsewhere: bool,
-    /// Program that starts and stops data nodes on other machines. Empty: operators do.
+    /// Program that starts and stops data nodes on other machines. Empty: operators start them.
     pub exec: PathBuf,
     /// Number of metadata shards. It can only change between `ebb down` and `ebb up`.
     pub meta_shards: u8,
@@ -42,15 +43,16 @@ pub struct Tuning {
     /// Metadata servers answer reads without asking each other, for a moment after a majority has
     /// replied (PROTOCOL R62).
     pub lease_reads: bool,
-    /// The size and time in S3's listing are enough: `stat` and reads send no HEAD.
+    /// Trust the size and time in S3's listing: `stat` and reads send no HEAD.
     pub listing_is_enough: bool,
     /// Metadata in use is compared with the bucket when it is this many milliseconds old.
     pub outside_ms: u64,
-    /// Time between two looks at what the data nodes hold, for the bill.
+    /// Interval between two usage scans of the data nodes, for the bill.
     pub census_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
     pub gateway: String,
-    /// Address for metrics and health checks. A port is for the controller. Empty: none.
+    /// Address for metrics and health checks. If it has a port, that is the controller's. Empty:
+    /// none.
     pub metrics: String,
     /// Address of the web page, with or without a port. Empty: no page. The gateway serves it.
     pub page: String,
@@ -107,7 +109,7 @@ impl Tuning {
         (self.memory_bytes / MEMORY_CORE_BYTES_MIN).clamp(1, self.cores_per_node.into()) as u16
     }
 
-    /// The memory that a data node may come to use.
+    /// The most memory that a data node may use.
     pub fn node_memory_bytes(&self) -> u64 {
         let buffers = u64::from(self.cores_per_node) * self.arena_bytes;
         buffers + self.index_bytes + self.dram_bytes + NODE_OTHER_BYTES
@@ -118,7 +120,7 @@ impl Tuning {
         address_of(&self.gateway, port)
     }
 
-    /// The same for the page.
+    /// Where the web page is served; at `port` if the setting names none. `None` without a gateway.
     pub fn page_address(&self, port: u16) -> Option<SocketAddr> {
         self.gateway_address(0).and(address_of(&self.page, port))
     }

@@ -14,7 +14,7 @@ pub struct Voter {
     pub id: u64,
     /// The voter's port. It is chosen before the start, because the other voters must know it.
     pub port: u16,
-    /// The voter joins an existing group. Without this flag it is a founder.
+    /// The voter joins an existing group. Without this flag it bootstraps a new group.
     #[serde(default)]
     pub join: bool,
 }
@@ -22,7 +22,8 @@ pub struct Voter {
 /// All voters of this machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voters {
-    /// The next number. No number is used twice, because a lost directory also loses its votes.
+    /// The next voter's number. No number is reused, because a voter that lost its directory has
+    /// also forgotten its votes.
     pub next: u64,
     /// The voters, in the order of their numbers.
     pub voters: Vec<Voter>,
@@ -34,7 +35,7 @@ pub fn process_name(id: u64) -> String {
 }
 
 impl Voters {
-    /// The founders of a group, one for each port.
+    /// The initial voters of a new group, one for each port.
     pub fn found(ports: &[u16]) -> Self {
         let voters: Vec<Voter> =
             (1..).zip(ports).map(|(id, port)| Voter { id, port: *port, join: false }).collect();
@@ -68,16 +69,18 @@ impl Voters {
         voter
     }
 
-    /// The groups exist: a server that starts from now on joins them and founds none.
+    /// Records that the Raft groups exist: a server that starts from now on joins them, and doesn't
+    /// bootstrap new ones.
     pub fn are_founded(&mut self) {
-        // A voter that is alone continues with its own directory.
+        // A single voter has no group to join: it continues with its own directory.
         if self.voters.len() > 1 {
             self.voters.iter_mut().for_each(|v| v.join = true);
         }
     }
 
-    /// The voters' directories are empty again, so the next start founds a group.
-    pub fn refound(&mut self) {
+    /// Records that the voters' directories are empty again, so that the next start bootstraps a
+    /// group.
+    pub fn reset_to_bootstrap(&mut self) {
         for voter in &mut self.voters {
             voter.join = false;
         }

@@ -1,5 +1,6 @@
-//! Requests to the API server. Each change names the version or the UID of the object that was
-//! read, so that a late request, or a second controller, changes no newer object (R138).
+//! Requests to the Kubernetes API server. Each change names the resource version or the UID of the
+//! object that was read. So neither a late request nor a second controller changes a newer object
+//! (R138).
 
 use crate::Result;
 use ebb_controller::pods::{self, Claim, Set};
@@ -13,50 +14,52 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Annotations of the StatefulSet: the last number that a controller has set; the chart's values
-/// that it has applied; the hook of an uninstall has begun.
+/// Annotation of the StatefulSet: the number of replicas that a controller has set last.
 const WRITTEN: &str = "ebbtide.dev/replicas";
+/// Annotation: the chart's `nodes` setting that a controller has applied last.
 pub(crate) const APPLIED: &str = "ebbtide.dev/nodes";
+/// Annotation: Helm's uninstall hook has begun.
 pub(crate) const UNINSTALLING: &str = "ebbtide.dev/uninstalling";
-/// The name of the claims' template in the chart.
+/// The name of the chart's `volumeClaimTemplate`.
 const CLAIM: &str = "state";
-/// A claim that is at most so much older than its pod was made for it.
-const TOGETHER_S: i64 = 3;
+/// A claim that is at most this many seconds older than its pod was created for that pod.
+const CLAIM_AGE_SLACK_S: i64 = 3;
 /// Time limit of a request.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Another controller takes the Lease when it has not changed for so long.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Another controller takes the Lease over when it has not been renewed for this long.
 const LEASE: Duration = Duration::from_secs(10);
 
 pub(crate) struct Api {
     client: kube::Client,
-    /// Of the StatefulSet and the Lease.
+    /// The name of the StatefulSet, and of the Lease.
     name: String,
     /// This pod's name.
-    own: String,
-    /// The Lease's version, and since when this process has seen it.
+    pod_name: String,
+    /// The Lease's resource version, and when this process first saw that version.
     lease: Option<(Option<String>, Instant)>,
 }
 
-/// The StatefulSet at one moment.
-pub(crate) struct View {
+/// A snapshot of the StatefulSet, with its pods and claims by ordinal.
+pub(crate) struct Snapshot {
     pub(crate) set: Set,
     metadata: ObjectMeta,
     pods: BTreeMap<u32, ObjectMeta>,
     claims: BTreeMap<u32, ObjectMeta>,
 }
 
-impl View {
+impl Snapshot {
     pub(crate) fn annotation(&self, name: &str) -> Option<&str> {
         self.metadata.annotations.as_ref()?.get(name).map(String::as_str)
     }
 }
 
-async fn within<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
-    let reply = tokio::time::timeout(PATIENCE, request).await;
+async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+    let reply = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
     Ok(reply.map_err(|_| "the API server doesn't answer")??)
 }
 
-fn only(object: &ObjectMeta) -> DeleteParams {
+/// Parameters that delete only this object, and no newer object of the same name.
+fn exact_uid(object: &ObjectMeta) -> DeleteParams {
     let preconditions = Some(Preconditions { uid: object.uid.clone(), resource_version: None });
     DeleteParams { preconditions, ..DeleteParams::default() }
 }
@@ -81,8 +84,8 @@ fn pod(pod: &Pod) -> pods::Pod {
 
 impl Api {
     pub(crate) async fn new(name: String) -> Result<Self> {
-        let own = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
-        Ok(Self { client: kube::Client::try_default().await?, name, own, lease: None })
+        let pod_name = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
+        Ok(Self { client: kube::Client::try_default().await?, name, pod_name, lease: None })
     }
 
     fn of<K>(&self) -> kube::Api<K>
@@ -92,45 +95,49 @@ impl Api {
         kube::Api::default_namespaced(self.client.clone())
     }
 
-    pub(crate) async fn look(&self) -> Result<View> {
-        let StatefulSet { metadata, spec, .. } = within(self.of().get(&self.name)).await?;
+    /// Reads the StatefulSet, its pods and its claims.
+    pub(crate) async fn snapshot(&self) -> Result<Snapshot> {
+        let StatefulSet { metadata, spec, .. } = with_timeout(self.of().get(&self.name)).await?;
         let spec = spec.ok_or("the StatefulSet has no spec")?;
         let labels = spec.selector.match_labels.iter().flatten().map(|(k, v)| format!("{k}={v}"));
         let selected = ListParams::default().labels(&Vec::from_iter(labels).join(","));
         let replicas = spec.replicas.unwrap_or(1).try_into()?;
         let set = Set { name: self.name.clone(), replicas, ..Set::default() };
-        let mut view = View { set, metadata, pods: BTreeMap::new(), claims: BTreeMap::new() };
-        view.set.written = view.annotation(WRITTEN).and_then(|text| text.parse().ok());
-        for one in within(self.of::<Pod>().list(&selected)).await? {
-            if let Some(at) = one.metadata.name.as_ref().and_then(|name| view.set.ordinal(name)) {
-                view.set.pods.insert(at, pod(&one));
-                view.pods.insert(at, one.metadata);
+        let mut snapshot =
+            Snapshot { set, metadata, pods: BTreeMap::new(), claims: BTreeMap::new() };
+        snapshot.set.written = snapshot.annotation(WRITTEN).and_then(|text| text.parse().ok());
+        for object in with_timeout(self.of::<Pod>().list(&selected)).await? {
+            if let Some(ordinal) =
+                object.metadata.name.as_ref().and_then(|name| snapshot.set.ordinal(name))
+            {
+                snapshot.set.pods.insert(ordinal, pod(&object));
+                snapshot.pods.insert(ordinal, object.metadata);
             }
         }
-        for one in within(self.of::<PersistentVolumeClaim>().list(&selected)).await? {
-            let pod = one.metadata.name.as_ref().and_then(|n| n.strip_prefix(CLAIM)?.get(1..));
-            let Some(at) = pod.and_then(|pod| view.set.ordinal(pod)) else { continue };
+        for object in with_timeout(self.of::<PersistentVolumeClaim>().list(&selected)).await? {
+            let pod = object.metadata.name.as_ref().and_then(|n| n.strip_prefix(CLAIM)?.get(1..));
+            let Some(ordinal) = pod.and_then(|pod| snapshot.set.ordinal(pod)) else { continue };
             let made = |m: &ObjectMeta| Some(m.creation_timestamp.as_ref()?.0.as_second());
-            let is_older =
-                made(&one.metadata).map(|s| s + TOGETHER_S) < view.pods.get(&at).and_then(made);
-            let claim = match one.status.and_then(|status| status.phase).as_deref() {
-                _ if one.metadata.deletion_timestamp.is_some() => Claim::Deleted,
+            let is_older = made(&object.metadata).map(|s| s + CLAIM_AGE_SLACK_S)
+                < snapshot.pods.get(&ordinal).and_then(made);
+            let claim = match object.status.and_then(|status| status.phase).as_deref() {
+                _ if object.metadata.deletion_timestamp.is_some() => Claim::Deleted,
                 Some("Bound" | "Lost") if is_older => Claim::Old,
                 _ => Claim::New,
             };
-            view.set.claims.insert(at, claim);
-            view.claims.insert(at, one.metadata);
+            snapshot.set.claims.insert(ordinal, claim);
+            snapshot.claims.insert(ordinal, object.metadata);
         }
-        Ok(view)
+        Ok(snapshot)
     }
 
     async fn patch(&self, change: Value) -> Result<()> {
         let (sets, how) = (self.of::<StatefulSet>(), PatchParams::default());
-        within(sets.patch(&self.name, &how, &Patch::Merge(change))).await.map(drop)
+        with_timeout(sets.patch(&self.name, &how, &Patch::Merge(change))).await.map(drop)
     }
 
-    pub(crate) async fn scale(&self, view: &View, replicas: u32) -> Result<()> {
-        let (version, written) = (&view.metadata.resource_version, replicas.to_string());
+    pub(crate) async fn scale(&self, snapshot: &Snapshot, replicas: u32) -> Result<()> {
+        let (version, written) = (&snapshot.metadata.resource_version, replicas.to_string());
         let metadata = json!({ "resourceVersion": version, "annotations": { WRITTEN: written } });
         self.patch(json!({ "metadata": metadata, "spec": { "replicas": replicas } })).await
     }
@@ -140,31 +147,39 @@ impl Api {
         self.patch(json!({ "metadata": { "annotations": { name: value } } })).await
     }
 
-    pub(crate) async fn delete_pod(&self, view: &View, at: u32) -> Result<()> {
-        let Some(pod @ ObjectMeta { name: Some(name), .. }) = view.pods.get(&at) else {
+    pub(crate) async fn delete_pod(&self, snapshot: &Snapshot, ordinal: u32) -> Result<()> {
+        let Some(pod @ ObjectMeta { name: Some(name), .. }) = snapshot.pods.get(&ordinal) else {
             return Ok(());
         };
-        within(self.of::<Pod>().delete(name, &only(pod))).await.map(drop)
+        with_timeout(self.of::<Pod>().delete(name, &exact_uid(pod))).await.map(drop)
     }
 
-    pub(crate) async fn delete_claim(&self, view: &View, at: u32) -> Result<()> {
-        let Some(claim @ ObjectMeta { name: Some(name), .. }) = view.claims.get(&at) else {
+    pub(crate) async fn delete_claim(&self, snapshot: &Snapshot, ordinal: u32) -> Result<()> {
+        let Some(claim @ ObjectMeta { name: Some(name), .. }) = snapshot.claims.get(&ordinal)
+        else {
             return Ok(());
         };
-        within(self.of::<PersistentVolumeClaim>().delete(name, &only(claim))).await.map(drop)
+        with_timeout(self.of::<PersistentVolumeClaim>().delete(name, &exact_uid(claim)))
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn delete_claims(&self, labels: &str) -> Result<()> {
         let (claims, selected) =
             (self.of::<PersistentVolumeClaim>(), ListParams::default().labels(labels));
-        within(claims.delete_collection(&DeleteParams::default(), &selected)).await.map(drop)
+        with_timeout(claims.delete_collection(&DeleteParams::default(), &selected)).await.map(drop)
     }
 
     /// Adds a line to `kubectl describe statefulset`.
-    pub(crate) async fn event(&self, view: &View, is_warning: bool, message: &str) -> Result<()> {
+    pub(crate) async fn event(
+        &self,
+        snapshot: &Snapshot,
+        is_warning: bool,
+        message: &str,
+    ) -> Result<()> {
         let (kind, reason) =
             if is_warning { ("Warning", "Trouble") } else { ("Normal", "Resized") };
-        let (object, now) = (&view.metadata, Time(Timestamp::now()));
+        let (object, now) = (&snapshot.metadata, Time(Timestamp::now()));
         let event: Event = serde_json::from_value(json!({
             "metadata": { "generateName": format!("{}.", self.name) },
             "involvedObject": {
@@ -174,28 +189,30 @@ impl Api {
             "source": { "component": "ebbtide" }, "firstTimestamp": now, "lastTimestamp": now,
             "type": kind, "reason": reason, "message": message,
         }))?;
-        within(self.of().create(&PostParams::default(), &event)).await.map(drop)
+        with_timeout(self.of().create(&PostParams::default(), &event)).await.map(drop)
     }
 
-    /// Takes or renews the Lease, or with `keeps` false gives it up. Returns whether this process
-    /// had it, or could take it. Two holders would resize back and forth, but lose nothing.
-    pub(crate) async fn lease(&mut self, keeps: bool) -> Result<bool> {
+    /// Acquires or renews the Lease; with `keep` false, releases it. Returns `false` if another
+    /// controller holds the Lease. If two controllers both believe that they hold it, they may
+    /// resize back and forth, but no data is lost.
+    pub(crate) async fn lease(&mut self, keep: bool) -> Result<bool> {
         let leases = self.of::<Lease>();
-        let Lease { metadata, spec } = within(leases.get(&self.name)).await?;
+        let Lease { metadata, spec } = with_timeout(leases.get(&self.name)).await?;
         let version = metadata.resource_version;
         self.lease.take_if(|(seen, _)| *seen != version);
         let age = self.lease.get_or_insert((version.clone(), Instant::now())).1.elapsed();
         let holder = spec.and_then(|spec| spec.holder_identity);
-        if holder.is_some_and(|holder| holder != self.own && age < LEASE) {
+        if holder.is_some_and(|holder| holder != self.pod_name && age < LEASE) {
             return Ok(false);
         }
         let change = Patch::Merge(json!({
             "metadata": { "resourceVersion": version },
             "spec": {
-                "holderIdentity": keeps.then_some(&self.own), "renewTime": MicroTime(Timestamp::now()),
+                "holderIdentity": keep.then_some(&self.pod_name),
+                "renewTime": MicroTime(Timestamp::now()),
                 "leaseDurationSeconds": LEASE.as_secs(),
             },
         }));
-        within(leases.patch(&self.name, &PatchParams::default(), &change)).await.map(|_| true)
+        with_timeout(leases.patch(&self.name, &PatchParams::default(), &change)).await.map(|_| true)
     }
 }

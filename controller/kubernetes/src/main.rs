@@ -1,6 +1,17 @@
 //! `ebb-kubernetes`: the controller of a cluster whose data nodes are the pods of a StatefulSet
-//! (docs/adr/0020-kubernetes.md). [`ebb_controller::pods`] decides. [`api`] has all requests to
-//! Kubernetes, [`run`] the loop, and [`uninstall`] the hook of Helm.
+//! (docs/adr/0020-kubernetes.md).
+//!
+//! The path of a resize:
+//!
+//! 1. [`run`] has the loop. Every 2 s it renews its Lease and reads the StatefulSet, through
+//!    [`api`], which has all requests to Kubernetes.
+//! 2. The loop reads the cluster's status from the metadata leader. [`ebb_controller::sizer`]
+//!    recommends a number of nodes.
+//! 3. [`ebb_controller::pods`] compares status and StatefulSet, and returns the next steps.
+//! 4. [`run`] carries the steps out: it changes the nodes' states at the leader, and scales the
+//!    StatefulSet or deletes pods and claims through [`api`].
+//!
+//! [`uninstall`] is Helm's hook, which flushes everything before the volumes are deleted.
 
 mod api;
 mod run;

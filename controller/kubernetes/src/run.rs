@@ -1,13 +1,14 @@
-//! The controller's loop. While the API server is away, it goes on with the pods that there are.
+//! The controller's loop. While the API server is unreachable, the loop keeps managing the nodes of
+//! the pods that it saw last.
 
 use crate::Result;
-use crate::api::{APPLIED, Api, UNINSTALLING, View};
+use crate::api::{APPLIED, Api, Snapshot, UNINSTALLING};
 use clap::Args;
 use ebb_controller::ControllerError;
 use ebb_controller::pods::Step;
 use ebb_controller::run::{admin, resize, status};
 use ebb_controller::size::Limit;
-use ebb_controller::sizer::{Basis, Sizer};
+use ebb_controller::sizer::{NodeSupply, Sizer};
 use ebb_dataplane_protocol::Medium;
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus, FsError};
@@ -16,26 +17,28 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Pause between two turns, and the same after a turn with steps.
+/// Pause between two turns of the loop.
 const TURN: Duration = Duration::from_millis(200);
+/// Pause after a turn that had steps to carry out.
 const TURN_BUSY: Duration = Duration::from_millis(50);
-/// Pause between two looks at Kubernetes, unless a step needs one.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// A warning that lasts gets another event after this time. Kubernetes keeps one for an hour.
+/// Interval between two polls of the API server. A step that needs a fresh snapshot polls earlier.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A warning that persists gets another event after this time. Kubernetes keeps events for an hour.
 const WARN_EVERY: Duration = Duration::from_secs(1_800);
-/// At most so many warnings get events in that time.
+/// At most this many warnings get events within [`WARN_EVERY`].
 const WARNINGS_MAX: usize = 64;
 
-/// The chart's values. They are applied when they change, so `ebb scale` holds until then.
+/// The chart's values. They are applied only when they change, so a number from `ebb scale` stays
+/// in effect until then.
 #[derive(Args, Debug)]
 pub(crate) struct Settings {
     /// A fixed number of data nodes; without it, the load decides
     #[arg(long)]
     nodes: Option<u32>,
-    /// The fewest nodes that the load gets
+    /// Minimum number of data nodes, if the load decides
     #[arg(long)]
     min: u32,
-    /// The most
+    /// Maximum number of data nodes, if the load decides
     #[arg(long)]
     max: u32,
     /// Bytes of a node's store
@@ -49,14 +52,16 @@ struct Controller {
     settings: Settings,
     sizer: Sizer,
     began: Instant,
-    view: Option<View>,
-    next_look: Instant,
-    /// The last look has failed. Steps that wait for one then don't hasten the next.
-    is_api_away: bool,
-    is_holder: bool,
-    /// It has seen the cluster since it began.
+    /// The last snapshot of the StatefulSet. `None` unless this controller holds the Lease.
+    snapshot: Option<Snapshot>,
+    next_poll: Instant,
+    /// The last poll has failed. Steps that need a fresh snapshot then wait for the next regular
+    /// poll.
+    is_api_unreachable: bool,
+    holds_lease: bool,
+    /// This controller has read the cluster's status once, and resumed the cluster if it was down.
     has_resumed: bool,
-    /// The warnings that have events, without their figures.
+    /// When each warning last got an event. The key is the warning's text without its numbers.
     warned: HashMap<String, Instant>,
 }
 
@@ -68,10 +73,10 @@ pub(crate) async fn run(api: Api, meta: MetaClient, settings: Settings) -> Resul
         settings,
         sizer: Sizer::default(),
         began,
-        view: None,
-        next_look: began,
-        is_api_away: false,
-        is_holder: false,
+        snapshot: None,
+        next_poll: began,
+        is_api_unreachable: false,
+        holds_lease: false,
         has_resumed: false,
         warned: HashMap::new(),
     };
@@ -84,7 +89,7 @@ pub(crate) async fn run(api: Api, meta: MetaClient, settings: Settings) -> Resul
             }
         };
         if tokio::time::timeout(pause, stop.recv()).await.is_ok() {
-            // Otherwise the next controller waits for the Lease's end.
+            // Release the Lease, so that the next controller needn't wait until it expires.
             let _ = controller.api.lease(false).await;
             return Ok(());
         }
@@ -92,27 +97,28 @@ pub(crate) async fn run(api: Api, meta: MetaClient, settings: Settings) -> Resul
 }
 
 impl Controller {
-    /// Renews the Lease and the view. A holder that can't reach the API server stays one.
-    async fn look(&mut self) -> Result<()> {
-        let is_holder = self.api.lease(true).await?;
-        if is_holder != std::mem::replace(&mut self.is_holder, is_holder) {
-            tracing::info!(is_holder, "the Lease has changed hands");
+    /// Renews the Lease, and reads the StatefulSet again. If the API server is unreachable, this
+    /// fails, and a controller that held the Lease goes on as its holder, with the old snapshot.
+    async fn poll(&mut self) -> Result<()> {
+        let holds_lease = self.api.lease(true).await?;
+        if holds_lease != std::mem::replace(&mut self.holds_lease, holds_lease) {
+            tracing::info!(holds_lease, "the Lease has changed hands");
             self.sizer = Sizer::default();
         }
-        self.view = if is_holder { Some(self.api.look().await?) } else { None };
+        self.snapshot = if holds_lease { Some(self.api.snapshot().await?) } else { None };
         Ok(())
     }
 
-    /// Returns the pause before the next turn.
+    /// Runs one turn of the loop. Returns the pause before the next turn.
     async fn turn(&mut self) -> Result<Duration> {
         let mut is_fresh = false;
-        if Instant::now() >= self.next_look {
-            let warn = |error: &_| tracing::warn!(%error, "cannot look at the StatefulSet");
-            is_fresh = self.look().await.inspect_err(warn).is_ok();
-            self.next_look = Instant::now() + LOOK_EVERY;
-            self.is_api_away = !is_fresh;
+        if Instant::now() >= self.next_poll {
+            let warn = |error: &_| tracing::warn!(%error, "cannot read the StatefulSet");
+            is_fresh = self.poll().await.inspect_err(warn).is_ok();
+            self.next_poll = Instant::now() + POLL_INTERVAL;
+            self.is_api_unreachable = !is_fresh;
         }
-        if self.view.is_none() {
+        if self.snapshot.is_none() {
             return Ok(TURN);
         }
         let status = match status(&self.meta).await {
@@ -124,8 +130,9 @@ impl Controller {
             }
         };
         if !self.has_resumed && status.is_down {
-            // After the status: the hook annotates before it shuts the cluster down.
-            if self.api.look().await?.annotation(UNINSTALLING).is_none() {
+            // Read the annotation after the status, because the uninstall hook sets it before it
+            // shuts the cluster down.
+            if self.api.snapshot().await?.annotation(UNINSTALLING).is_none() {
                 admin(&self.meta, AdminCall::Resume).await?;
             }
         }
@@ -140,17 +147,21 @@ impl Controller {
         self.carry_out(&status, is_fresh).await
     }
 
-    /// Returns whether it has changed the number of nodes.
+    /// Sends the chart's values to the metadata plane, if they have changed or the cluster is new.
+    /// Returns whether they were applied now.
     async fn apply_settings(&mut self, status: &ClusterStatus) -> Result<bool> {
         let Settings { nodes, min, max, .. } = self.settings;
         let text = nodes.map_or(format!("auto {min} {max}"), |nodes| nodes.to_string());
         let is_new = status.desired_nodes == 0 && status.wake_nodes == 0;
-        if !is_new && self.view.as_ref().and_then(|view| view.annotation(APPLIED)) == Some(&text) {
+        if !is_new
+            && self.snapshot.as_ref().and_then(|snapshot| snapshot.annotation(APPLIED))
+                == Some(&text)
+        {
             return Ok(false);
         }
         let copies = u32::from(status.replicas);
         let calls = match nodes {
-            // Only a cluster that has had nodes wakes.
+            // A cluster wakes to its last number of nodes above zero, so set such a number first.
             Some(0) => {
                 vec![AdminCall::SetDesired { nodes: copies }, AdminCall::SetDesired { nodes: 0 }]
             }
@@ -171,60 +182,66 @@ impl Controller {
             }
         }
         self.api.annotate(APPLIED, Some(&text)).await?;
-        self.next_look = Instant::now();
+        self.next_poll = Instant::now();
         Ok(true)
     }
 
+    /// Lets automatic sizing choose the number of nodes.
     async fn size(&mut self, status: &ClusterStatus) -> Result<()> {
-        let basis = Basis {
+        let supply = NodeSupply {
             node_bytes: self.settings.node_bytes,
             default_max: (self.settings.max, Limit::Max),
-            room: (u32::MAX, Limit::Max),
+            hard_max: (u32::MAX, Limit::Max),
             start_ms: None,
             own_machines: true,
         };
         let now_ms = self.began.elapsed().as_millis() as u64;
-        let Some(wish) = self.sizer.wish(&status.only(Medium::Device), basis, now_ms) else {
+        let Some(desired) = self.sizer.recommend(&status.only(Medium::Device), supply, now_ms)
+        else {
             return Ok(());
         };
-        Ok(resize(&self.meta, status, wish).await?)
+        Ok(resize(&self.meta, status, desired).await?)
     }
 
+    /// Plans the next steps and carries them out. `is_fresh`: the snapshot is from this turn.
+    /// Without a fresh snapshot only the nodes' states are changed. Returns the pause before the
+    /// next turn.
     async fn carry_out(&mut self, status: &ClusterStatus, is_fresh: bool) -> Result<Duration> {
-        let Some(view) = &self.view else { return Ok(TURN) };
-        let (steps, warnings) = (view.set.plan(status), view.set.warnings());
+        let Some(snapshot) = &self.snapshot else { return Ok(TURN) };
+        let (steps, warnings) = (snapshot.set.plan(status), snapshot.set.warnings());
         if warnings != status.controller_warnings {
             admin(&self.meta, AdminCall::Warn(warnings)).await?;
         }
         let pause = if steps.is_empty() { TURN } else { TURN_BUSY };
         for step in steps {
-            let needs_look = !matches!(step, Step::Admin(AdminCall::SetNodeState { .. }));
-            if needs_look && !self.is_api_away {
-                self.next_look = Instant::now();
+            let needs_snapshot = !matches!(step, Step::Admin(AdminCall::SetNodeState { .. }));
+            if needs_snapshot && !self.is_api_unreachable {
+                self.next_poll = Instant::now();
             }
-            if needs_look && !is_fresh {
+            if needs_snapshot && !is_fresh {
                 continue;
             }
             tracing::info!(?step, "carrying out");
             match step {
                 Step::Admin(call @ AdminCall::SetDesired { .. }) => {
                     match admin(&self.meta, call).await {
-                        // The StatefulSet then gets the number that the cluster still wants.
+                        // The next step still runs. A later turn scales the StatefulSet back to the
+                        // number that the cluster wants.
                         Err(ControllerError::Refused(FsError::Invalid(why))) => {
-                            self.api.event(view, true, &format!("cannot scale: {why}")).await?;
+                            self.api.event(snapshot, true, &format!("cannot scale: {why}")).await?;
                         }
                         reply => drop(reply?),
                     }
                 }
                 Step::Admin(call) => drop(admin(&self.meta, call).await?),
-                Step::DeletePod(at) => self.api.delete_pod(view, at).await?,
-                Step::DeleteClaim(at) => self.api.delete_claim(view, at).await?,
+                Step::DeletePod(ordinal) => self.api.delete_pod(snapshot, ordinal).await?,
+                Step::DeleteClaim(ordinal) => self.api.delete_claim(snapshot, ordinal).await?,
                 Step::Scale(pods) => {
-                    self.api.scale(view, pods).await?;
-                    if pods != view.set.replicas {
+                    self.api.scale(snapshot, pods).await?;
+                    if pods != snapshot.set.replicas {
                         let why = status.sizing.as_ref().map_or("set by hand", |(_, why)| why);
                         let text = format!("{pods} pods for {} nodes: {why}", status.desired_nodes);
-                        self.api.event(view, false, &text).await?;
+                        self.api.event(snapshot, false, &text).await?;
                     }
                 }
             }
@@ -232,15 +249,15 @@ impl Controller {
         Ok(pause)
     }
 
-    /// Makes an event of each new warning.
+    /// Creates a Kubernetes event for each new warning.
     async fn warn(&mut self, warnings: impl IntoIterator<Item = String>) -> Result<()> {
-        let Some(view) = &self.view else { return Ok(()) };
+        let Some(snapshot) = &self.snapshot else { return Ok(()) };
         self.warned.retain(|_, at| at.elapsed() < WARN_EVERY);
         for warning in warnings {
             let kind = warning.chars().filter(|c| c.is_alphabetic()).take(80).collect();
             if self.warned.len() < WARNINGS_MAX && !self.warned.contains_key(&kind) {
                 self.warned.insert(kind, Instant::now());
-                self.api.event(view, true, &warning).await?;
+                self.api.event(snapshot, true, &warning).await?;
             }
         }
         Ok(())

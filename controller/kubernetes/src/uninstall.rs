@@ -1,5 +1,5 @@
-//! Helm's hook before an uninstall: `ebb down`, and then the servers' volumes go. If it fails, Helm
-//! removes nothing, and the cluster goes on.
+//! Helm's hook before an uninstall: runs `ebb down`, and then deletes the servers' volumes. If the
+//! hook fails, Helm removes nothing, and the cluster keeps running.
 
 use crate::Result;
 use crate::api::{Api, UNINSTALLING};
@@ -9,28 +9,28 @@ use ebb_metaplane_protocol::job::POD_LABEL;
 use ebb_rpc::MetaClient;
 use std::time::{Duration, Instant};
 
-/// How long the mounts of pods that have just ended may take to go.
-const MOUNTS_PATIENCE: Duration = Duration::from_secs(5);
+/// How long the hook waits for the mounts of pods that have just ended to disappear.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(crate) struct Settings {
     /// The labels of the servers' claims
     #[arg(long)]
     selector: String,
-    /// Seconds without progress after which it fails
+    /// Seconds without progress after which the hook fails
     #[arg(long)]
-    patience: u64,
-    /// Seconds after which it fails in any case: it must not succeed after Helm has given up
+    timeout: u64,
+    /// Seconds after which the hook fails in any case: it must not succeed after Helm has given up
     #[arg(long)]
     deadline: u64,
 }
 
 pub(crate) async fn uninstall(api: &Api, meta: &MetaClient, settings: &Settings) -> Result<()> {
-    // From here on no controller resumes the cluster, whose volumes may be about to go.
+    // With this annotation no controller resumes the cluster, whose volumes may be deleted soon.
     api.annotate(UNINSTALLING, Some("true")).await?;
     let deadline = Duration::from_secs(settings.deadline);
     let late = "the flush takes longer than uninstall.deadlineSeconds: run `helm uninstall` again";
-    let ended = tokio::time::timeout(deadline, shut_down(meta, settings.patience)).await;
+    let ended = tokio::time::timeout(deadline, shut_down(meta, settings.timeout)).await;
     if let Err(e) = ended.unwrap_or_else(|_| Err(late.into())) {
         api.annotate(UNINSTALLING, None).await?;
         return Err(format!("nothing is removed: {e}").into());
@@ -44,10 +44,10 @@ fn ebb() -> Result<tokio::process::Command> {
     Ok(command)
 }
 
-async fn shut_down(meta: &MetaClient, patience_s: u64) -> Result<()> {
+async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
     let began = Instant::now();
     loop {
-        let status = status_within(meta, Duration::from_secs(patience_s)).await;
+        let status = status_within(meta, Duration::from_secs(timeout_s)).await;
         let status =
             status.map_err(|e| format!("{e}. If the release has never worked, use --no-hooks"))?;
         let mounts =
@@ -56,7 +56,7 @@ async fn shut_down(meta: &MetaClient, patience_s: u64) -> Result<()> {
             return Ok(());
         } else if mounts.is_empty() {
             break;
-        } else if began.elapsed() >= MOUNTS_PATIENCE {
+        } else if began.elapsed() >= UNMOUNT_TIMEOUT {
             let mounts = mounts.join("\n");
             return Err(
                 format!("volumes are still mounted; delete their pods first:\n{mounts}").into()
@@ -64,7 +64,8 @@ async fn shut_down(meta: &MetaClient, patience_s: u64) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    // No pod has a volume. Its job stays if the cluster was away when the pod ended.
+    // No pod has a volume mounted any more. But a pod's job is still there if the cluster was
+    // unreachable when the pod ended.
     let jobs = ebb()?.args(["--json", "job", "list"]).output().await?.stdout;
     for job in serde_json::from_slice::<Vec<serde_json::Value>>(&jobs)? {
         if let Some(name) = job["name"].as_str().filter(|name| name.starts_with(POD_LABEL)) {
@@ -72,9 +73,9 @@ async fn shut_down(meta: &MetaClient, patience_s: u64) -> Result<()> {
             ebb()?.args(["job", "end", name]).status().await?;
         }
     }
-    // If it is killed, the leader undoes the shutdown (R102).
+    // If `ebb down` is killed, the leader undoes the shutdown (R102).
     let mut down = ebb()?;
-    down.args(["down", "--patience", &patience_s.to_string()]);
+    down.args(["down", "--timeout", &timeout_s.to_string()]);
     match down.status().await?.success() {
         true => Ok(()),
         false => Err("the bucket doesn't have everything".into()),

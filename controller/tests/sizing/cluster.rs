@@ -1,12 +1,12 @@
 //! A simulated cluster that serves a trace, with as many nodes as a sizing rule asks for, and what
 //! an oracle would pay for the same trace.
 
-use crate::traces::{Dice, Kind, Trace};
-use ebb_controller::size::{History, Job, Sample, WAKE_SPEED};
+use crate::traces::{Kind, Rng, Trace};
+use ebb_controller::size::{History, Job, Sample, WAKE_LOAD};
 
 /// The random parts of a run.
 pub(crate) struct Luck {
-    /// Factors of each second's figures for speed and wait.
+    /// Factors of each second's measured speed and wait.
     pub(crate) noise: Vec<[f64; 2]>,
     /// Factors of the times that nodes take to start, in order.
     pub(crate) starts: Box<dyn Iterator<Item = f64>>,
@@ -14,13 +14,13 @@ pub(crate) struct Luck {
 
 impl Luck {
     pub(crate) fn new(seed: u64, seconds: usize) -> Self {
-        let mut dice = Dice(seed);
-        let noise = (0..seconds).map(|_| [(); 2].map(|()| 1.0 + 0.05 * dice.normal())).collect();
-        Self { noise, starts: Box::new(std::iter::repeat_with(move || dice.uniform(0.8, 1.2))) }
+        let mut rng = Rng(seed);
+        let noise = (0..seconds).map(|_| [(); 2].map(|()| 1.0 + 0.05 * rng.normal())).collect();
+        Self { noise, starts: Box::new(std::iter::repeat_with(move || rng.uniform(0.8, 1.2))) }
     }
 }
 
-/// The figures that a sizing rule may look at.
+/// The inputs of a sizing rule.
 pub(crate) struct Seen<'a> {
     pub(crate) history: &'a History,
     pub(crate) jobs: &'a [Job],
@@ -29,14 +29,14 @@ pub(crate) struct Seen<'a> {
 
 /// What a run cost, and how well it served.
 pub(crate) struct Served {
-    /// Node-seconds, from the wish for a node until it has left.
+    /// Node-seconds, from the request for a node until it has left.
     pub(crate) paid: f64,
     /// Part of what the paid nodes could have moved.
     pub(crate) used: f64,
     /// Part of the time with too few nodes.
     pub(crate) short: f64,
-    /// The wish of each second.
-    pub(crate) wishes: Vec<u32>,
+    /// The recommendation of each second.
+    pub(crate) recommendations: Vec<u32>,
 }
 
 /// Bytes of GB, or of GB/s.
@@ -49,7 +49,7 @@ fn hit(space: f64, set: f64) -> f64 {
     (space / set).clamp(0.0, 1.0).powf(0.7)
 }
 
-/// Serves `trace` with `first` nodes, and then as many as `decide` wishes for. `late_wait`: the
+/// Serves `trace` with `first` nodes, and then as many as `decide` recommends. `late_wait`: the
 /// wait of requests is known like speeds, a second late and as a mean over 3 s; else at once.
 pub(crate) fn serve(
     trace: &Trace,
@@ -61,12 +61,13 @@ pub(crate) fn serve(
 ) -> Served {
     let n = trace.load.len();
     let mut history = History::default();
-    let (mut active, mut wish) = (first, first);
+    let (mut active, mut desired) = (first, first);
     // When they serve, and when they are gone; the latest last.
     let (mut starting, mut leaving): (Vec<usize>, Vec<f64>) = (Vec::new(), Vec::new());
     let (mut cache, mut evicted) = (0.0_f64, false);
     let (mut speeds, mut waits) = (vec![0.0; n], vec![0.0; n]);
-    let mut served = Served { paid: 0.0, used: 0.0, short: 0.0, wishes: Vec::with_capacity(n) };
+    let mut served =
+        Served { paid: 0.0, used: 0.0, short: 0.0, recommendations: Vec::with_capacity(n) };
     let mut running: Vec<usize> = Vec::new();
     let mut next_job = 0;
     for t in 0..n {
@@ -98,19 +99,19 @@ pub(crate) fn serve(
         let before = t.saturating_sub(1);
         history.push(Sample {
             at_ms: t as u64 * 1000,
-            speed: if active == 0 && load > 0.0 { WAKE_SPEED } else { mean(&speeds) },
+            speed: if active == 0 && load > 0.0 { WAKE_LOAD } else { mean(&speeds) },
             wait: if late_wait { mean(&waits) } else { waits[t] },
-            keep_bytes: bytes(trace.keep(before)),
+            unevictable_bytes: bytes(trace.keep(before)),
             dirty_bytes: bytes(trace.dirty[before]),
             clean_bytes: bytes(cache),
             hit_bytes_per_s: bytes(reread * got * hits),
             ghost_bytes_per_s: bytes(ghost),
             s3_bytes_per_s: bytes(trace.s3[t] / 2.0),
-            wish,
+            desired,
             active,
             leaving: leaving.len() as u32,
         });
-        served.wishes.push(wish);
+        served.recommendations.push(desired);
         while trace.jobs.get(next_job).is_some_and(|job| job.start <= t) {
             running.push(next_job);
             next_job += 1;
@@ -128,9 +129,9 @@ pub(crate) fn serve(
             }
         };
         let jobs: Vec<Job> = running.iter().map(job).collect();
-        wish = decide(&Seen { history: &history, jobs: &jobs, now_ms: t as u64 * 1000 });
+        desired = decide(&Seen { history: &history, jobs: &jobs, now_ms: t as u64 * 1000 });
 
-        while wish > active + starting.len() as u32 {
+        while desired > active + starting.len() as u32 {
             if leaving.pop().is_some() {
                 active += 1;
             } else {
@@ -139,7 +140,7 @@ pub(crate) fn serve(
                 starting.sort_unstable();
             }
         }
-        while wish < active + starting.len() as u32 {
+        while desired < active + starting.len() as u32 {
             if starting.pop().is_some() {
                 continue;
             }

@@ -8,8 +8,8 @@ mod cluster;
 mod traces;
 
 use cluster::{Luck, Oracle, Seen, Served, serve};
-use ebb_controller::size::{Policy, wish};
-use traces::{Dice, Kind, QUICK, SLOW, Trace};
+use ebb_controller::size::{Policy, recommend};
+use traces::{Kind, QUICK, Rng, SLOW, Trace};
 
 /// No constant of the rule was chosen on these.
 const SEEDS: [u64; 3] = [31, 32, 33];
@@ -21,7 +21,7 @@ const SHORT_BAND: f64 = 0.3;
 
 /// A trace, and the reference's results for it: node-seconds divided by the oracle's, and percent
 /// of the time with too few nodes.
-type Row = (&'static str, fn(&mut Dice, &Kind) -> Trace, f64, f64);
+type Row = (&'static str, fn(&mut Rng, &Kind) -> Trace, f64, f64);
 
 fn serve_by_rule(trace: &Trace, kind: &Kind, first: f64, luck: Luck, late_wait: bool) -> Served {
     let policy = Policy {
@@ -33,7 +33,7 @@ fn serve_by_rule(trace: &Trace, kind: &Kind, first: f64, luck: Luck, late_wait: 
         max: 64,
         ..Policy::default()
     };
-    let rule = |s: &Seen<'_>| wish(s.history.samples(), s.jobs, &policy, s.now_ms).nodes;
+    let rule = |s: &Seen<'_>| recommend(s.history.samples(), s.jobs, &policy, s.now_ms).nodes;
     serve(trace, kind, (first / 0.7).ceil() as u32, luck, late_wait, rule)
 }
 
@@ -43,7 +43,7 @@ fn compare(title: &str, kind: &Kind, rows: &[Row]) {
     for (name, make, cost_there, short_there) in rows {
         let [mut cost, mut used, mut short, mut fixed] = [0.0; 4];
         for seed in SEEDS {
-            let trace = make(&mut Dice(seed), kind);
+            let trace = make(&mut Rng(seed), kind);
             let luck = || Luck::new(seed + 1000, trace.load.len());
             let oracle = Oracle::new(&trace, kind);
             let ours = serve_by_rule(&trace, kind, oracle.first, luck(), false);
@@ -97,11 +97,11 @@ fn nodes_that_start_slowly_cost_as_much_as_in_the_reference() {
 /// this writes to the directory `EBB_TRACES`, and compares the node-seconds.
 #[test]
 fn data_that_only_nodes_have_finds_room() {
-    type Row = (&'static str, fn(&mut Dice, &Kind) -> Trace, usize);
+    type Row = (&'static str, fn(&mut Rng, &Kind) -> Trace, usize);
     let rows: [Row; 3] =
         [("b", traces::day_and_night, 60), ("c", traces::constant, 12), ("d", traces::step, 18)];
     for (name, make, pace) in rows {
-        let load = make(&mut Dice(SEEDS[0]), &QUICK).load;
+        let load = make(&mut Rng(SEEDS[0]), &QUICK).load;
         // Four nodes at most, because all of them run on one machine.
         let most = load.iter().copied().fold(0.0, f64::max);
         let nodes: Vec<f64> = load.iter().step_by(pace).map(|x| x / most * 4.0).collect();
@@ -125,7 +125,7 @@ fn data_that_only_nodes_have_finds_room() {
 fn waits_that_are_known_late_cost_no_nodes() {
     for make in [traces::sort_video_sort, traces::step, traces::wrong_hints] {
         for seed in SEEDS {
-            let trace = make(&mut Dice(seed), &QUICK);
+            let trace = make(&mut Rng(seed), &QUICK);
             let first = trace.need(0, &QUICK);
             let run = |late| {
                 let luck = Luck::new(seed + 1000, trace.load.len());
@@ -147,7 +147,7 @@ fn waits_that_are_known_late_cost_no_nodes() {
 fn a_hint_that_lies_costs_the_maximum_for_minutes_only() {
     for seed in SEEDS {
         let [honest, lying] = [0.0, 1e3 * SLOW.speed].map(|peak| {
-            let mut trace = traces::day_and_night(&mut Dice(seed), &SLOW);
+            let mut trace = traces::day_and_night(&mut Rng(seed), &SLOW);
             let (end, first) = (trace.load.len(), trace.need(0, &SLOW));
             let (speed, stored) = (vec![0.0; end], vec![0.0; end]);
             trace.jobs.push(traces::Work { start: 60, end, hint: (peak, 0.0), speed, stored });

@@ -9,7 +9,7 @@ pub(crate) struct Kind {
     pub(crate) speed: f64,
     /// GB.
     pub(crate) space: f64,
-    /// Seconds from the wish to a node that serves.
+    /// Seconds from requesting a node until it serves.
     pub(crate) start: usize,
 }
 
@@ -19,9 +19,9 @@ pub(crate) const QUICK: Kind = Kind { speed: 1.0, space: 60.0, start: 2 };
 pub(crate) const SLOW: Kind = Kind { speed: 1.0, space: 2000.0, start: 60 };
 
 /// Numbers from a seed (SplitMix64).
-pub(crate) struct Dice(pub(crate) u64);
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn uniform(&mut self, low: f64, high: f64) -> f64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
@@ -140,7 +140,7 @@ const POCKET: &[u32] = &[
     4, 2, 1, 0, 2, 2, 0, 1, 0, 3, 4, 8, 6, 3, 2, 1, 1, 1,
 ];
 
-pub(crate) fn sort_video_sort(_: &mut Dice, _: &Kind) -> Trace {
+pub(crate) fn sort_video_sort(_: &mut Rng, _: &Kind) -> Trace {
     let mut load = vec![0.0; 38];
     load.extend(POCKET.iter().flat_map(|x| [f64::from(*x) / 10.0; 2]));
     load.extend([0.0; 116]);
@@ -165,20 +165,20 @@ pub(crate) fn sort_video_sort(_: &mut Dice, _: &Kind) -> Trace {
 }
 
 /// Noise of about ±1 that forgets in a minute.
-fn wander(dice: &mut Dice, n: usize) -> Vec<f64> {
+fn wander(rng: &mut Rng, n: usize) -> Vec<f64> {
     let keep = (-1.0_f64 / 60.0).exp();
     let mut x = 0.0;
     let mut next = || {
-        x = keep * x + (1.0 - keep * keep).sqrt() * dice.normal();
+        x = keep * x + (1.0 - keep * keep).sqrt() * rng.normal();
         (x / 2.0).clamp(-1.0, 1.0)
     };
     (0..n).map(|_| next()).collect()
 }
 
-pub(crate) fn day_and_night(dice: &mut Dice, kind: &Kind) -> Trace {
+pub(crate) fn day_and_night(rng: &mut Rng, kind: &Kind) -> Trace {
     let n = 86_400;
-    let top = dice.uniform(2.0, 5.0);
-    let mut load = wander(dice, n);
+    let top = rng.uniform(2.0, 5.0);
+    let mut load = wander(rng, n);
     for (t, load) in load.iter_mut().enumerate() {
         let hour = t as f64 * 24.0 / n as f64;
         let sun = ((hour - 7.0) / 12.0 * PI).sin().clamp(0.0, 1.0);
@@ -186,46 +186,46 @@ pub(crate) fn day_and_night(dice: &mut Dice, kind: &Kind) -> Trace {
         *load = if day { top * sun * (1.0 + 0.15 * *load) } else { 0.0 };
     }
     let mut burst = |from: f64, to: f64, top: f64| {
-        let start = (dice.uniform(from, to) % 24.0 / 24.0 * n as f64) as usize;
-        let end = (start + dice.uniform(60.0, 300.0) as usize).min(n);
-        let more = dice.uniform(0.5, top);
+        let start = (rng.uniform(from, to) % 24.0 / 24.0 * n as f64) as usize;
+        let end = (start + rng.uniform(60.0, 300.0) as usize).min(n);
+        let more = rng.uniform(0.5, top);
         load[start..end].iter_mut().for_each(|x| *x += more);
     };
     (0..12).for_each(|_| burst(7.0, 19.0, 4.0));
     (0..2).for_each(|_| burst(20.0, 30.0, 2.0));
-    let mut trace = Trace::new(load.clone(), dice.uniform(1.0, 3.0)).writing(|t| load[t] * 0.2);
+    let mut trace = Trace::new(load.clone(), rng.uniform(1.0, 3.0)).writing(|t| load[t] * 0.2);
     trace.reread = load.iter().map(|x| x * 0.6).collect();
     trace.set = vec![0.8 * kind.space; n];
     trace
 }
 
-pub(crate) fn constant(dice: &mut Dice, _: &Kind) -> Trace {
-    let mean = dice.uniform(1.0, 8.0);
-    let mut load = wander(dice, 7_200);
+pub(crate) fn constant(rng: &mut Rng, _: &Kind) -> Trace {
+    let mean = rng.uniform(1.0, 8.0);
+    let mut load = wander(rng, 7_200);
     for x in &mut load {
-        *x = mean * (1.0 + 0.2 * (*x + dice.uniform(-0.5, 0.5)).clamp(-1.0, 1.0));
+        *x = mean * (1.0 + 0.2 * (*x + rng.uniform(-0.5, 0.5)).clamp(-1.0, 1.0));
     }
-    Trace::new(load.clone(), dice.uniform(1.0, 3.0)).writing(|t| load[t] * 0.2)
+    Trace::new(load.clone(), rng.uniform(1.0, 3.0)).writing(|t| load[t] * 0.2)
 }
 
-pub(crate) fn step(dice: &mut Dice, _: &Kind) -> Trace {
-    let low = dice.uniform(0.5, 2.5);
+pub(crate) fn step(rng: &mut Rng, _: &Kind) -> Trace {
+    let low = rng.uniform(0.5, 2.5);
     let at = |t| if (1_200..2_700).contains(&t) { 4.0 * low } else { low };
-    let load = (0..5_400).map(|t| at(t) * (1.0 + 0.03 * dice.normal())).collect();
-    Trace::new(load, dice.uniform(1.0, 3.0)).writing(|t| at(t) * 0.2)
+    let load = (0..5_400).map(|t| at(t) * (1.0 + 0.03 * rng.normal())).collect();
+    Trace::new(load, rng.uniform(1.0, 3.0)).writing(|t| at(t) * 0.2)
 }
 
 /// Queries whose intermediate data spans eight decades. A few have most of the bytes, and none
 /// gives hints.
-pub(crate) fn tenants(dice: &mut Dice, _: &Kind) -> Trace {
+pub(crate) fn tenants(rng: &mut Rng, _: &Kind) -> Trace {
     let n = 10_800;
     let (mut load, mut jobs, mut t) = (vec![0.0; n], Vec::new(), 0.0);
     loop {
-        t += dice.exponential(15.0);
+        t += rng.exponential(15.0);
         if t >= n as f64 - 5.0 {
             break;
         }
-        let size = (0.02_f64.ln() + 3.0 * dice.normal()).exp().min(300.0);
+        let size = (0.02_f64.ln() + 3.0 * rng.normal()).exp().min(300.0);
         let speed = (size / 3.0).min(0.3 * size.sqrt()).min(3.0);
         let start = t as usize;
         let time = ((2.0 * size / speed) as usize + 1).min(n - start);
@@ -239,12 +239,12 @@ pub(crate) fn tenants(dice: &mut Dice, _: &Kind) -> Trace {
             stored: (0..time).map(|t| (t as f64 * speed).min(size)).collect(),
         });
     }
-    Trace::new(load, dice.uniform(1.0, 3.0)).with_jobs(jobs)
+    Trace::new(load, rng.uniform(1.0, 3.0)).with_jobs(jobs)
 }
 
-pub(crate) fn growing_set(dice: &mut Dice, kind: &Kind) -> Trace {
-    let load: Vec<f64> = (0..10_800).map(|_| 0.6 * (1.0 + 0.05 * dice.normal())).collect();
-    let mut trace = Trace::new(load, dice.uniform(1.0, 3.0));
+pub(crate) fn growing_set(rng: &mut Rng, kind: &Kind) -> Trace {
+    let load: Vec<f64> = (0..10_800).map(|_| 0.6 * (1.0 + 0.05 * rng.normal())).collect();
+    let mut trace = Trace::new(load, rng.uniform(1.0, 3.0));
     trace.reread = trace.load.iter().map(|x| x * 0.9).collect();
     let grown = |t: usize| ((t as f64 - 1_800.0) / 5_400.0).clamp(0.0, 1.0);
     trace.set = (0..10_800).map(|t| (0.3 + 3.7 * grown(t)) * kind.space).collect();
@@ -252,34 +252,34 @@ pub(crate) fn growing_set(dice: &mut Dice, kind: &Kind) -> Trace {
 }
 
 /// Half of the jobs announce ten times what they need, the others nothing.
-pub(crate) fn wrong_hints(dice: &mut Dice, _: &Kind) -> Trace {
+pub(crate) fn wrong_hints(rng: &mut Rng, _: &Kind) -> Trace {
     let n = 7_200;
     let (mut load, mut jobs, mut start) = (vec![0.0; n], Vec::new(), 60);
     while start < n - 600 {
-        let time = dice.uniform(90.0, 400.0) as usize;
-        let (peak, period) = (dice.uniform(0.3, 3.0), dice.uniform(8.0, 30.0));
+        let time = rng.uniform(90.0, 400.0) as usize;
+        let (peak, period) = (rng.uniform(0.3, 3.0), rng.uniform(8.0, 30.0));
         let works = |t: usize| (t as f64 / period).sin() > -0.3;
         let speed: Vec<f64> = (0..time).map(|t| if works(t) { peak } else { 0.0 }).collect();
         load[start..].iter_mut().zip(&speed).for_each(|(sum, x)| *sum += x);
         jobs.push(Work {
             start,
             end: start + time,
-            hint: if dice.uniform(0.0, 1.0) < 0.5 { (10.0 * peak, 100.0) } else { (0.0, 0.0) },
+            hint: if rng.uniform(0.0, 1.0) < 0.5 { (10.0 * peak, 100.0) } else { (0.0, 0.0) },
             speed,
             stored: (0..time).map(|t| 10.0 * t as f64 / (time - 1) as f64).collect(),
         });
-        start += dice.exponential(240.0) as usize + 5;
+        start += rng.exponential(240.0) as usize + 5;
     }
-    Trace::new(load, dice.uniform(1.0, 3.0)).with_jobs(jobs)
+    Trace::new(load, rng.uniform(1.0, 3.0)).with_jobs(jobs)
 }
 
-pub(crate) fn slow_s3(dice: &mut Dice, _: &Kind) -> Trace {
-    let high = dice.uniform(3.0, 6.0);
+pub(crate) fn slow_s3(rng: &mut Rng, _: &Kind) -> Trace {
+    let high = rng.uniform(3.0, 6.0);
     let busy = |t| t < 1_800;
     let load = (0..7_200)
-        .map(|t| if busy(t) { high } else { 0.3 } * (1.0 + 0.05 * dice.normal()))
+        .map(|t| if busy(t) { high } else { 0.3 } * (1.0 + 0.05 * rng.normal()))
         .collect();
-    let mut trace = Trace::new(load, dice.uniform(1.0, 3.0));
+    let mut trace = Trace::new(load, rng.uniform(1.0, 3.0));
     trace.s3[1_501..4_500].fill(0.03);
     trace.writing(|t| if busy(t) { 0.8 } else { 0.02 })
 }
