@@ -1,9 +1,9 @@
-//! Who may do what (R126). s3s checks a request's signature with the secret from here. Each handler
-//! then asks its [`Caller`] about each path before it looks there, and about each inode that it
-//! reads, lists or changes.
+//! Authentication and authorization (R126). s3s checks a request's signature with the secret from
+//! here. Each handler then checks the rights of its [`Caller`]: for each path before it is looked
+//! up, and for each inode that the handler reads, lists or changes.
 
-use crate::error::of_client;
-use crate::front::Intake;
+use crate::error::from_client_error;
+use crate::front::RequestContext;
 use crate::lock;
 use crate::server::{Gateway, client_config};
 use crate::tree::Tree;
@@ -25,17 +25,17 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The name of who has the operator's key. No user can have it.
+/// The user name of requests that are signed with the operator's key. No real user can have it.
 pub(crate) const OPERATOR: &str = "ebb:operator";
-/// The beginning of the operator's access key.
-const OPERATORS_KEY: &str = "EBBGW";
-/// How long the leader's word on a token counts.
+/// The prefix of the operator's access key.
+const OPERATOR_KEY_PREFIX: &str = "EBBGW";
+/// How long a token's rights are cached, before the leader is asked again.
 const RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
-/// Calls of one user at the leader: half of what the gateway's connection may have in progress.
+/// One user's concurrent calls to the leader: half of the limit of the gateway's connection.
 const CALLS_MAX: usize = 128;
-/// Listings of one user that are being made. Each can have some MB until it is a reply.
+/// One user's concurrent listings. Each can take some MB of memory while it is built.
 const LISTINGS_MAX: usize = 32;
-/// Tokens whose rights are remembered.
+/// Limit of the cache of rights, in tokens.
 const KNOWN_MAX: usize = 4_096;
 
 /// The credentials of an S3 client.
@@ -48,11 +48,12 @@ pub struct S3Key {
 }
 
 impl S3Key {
-    /// The key that may do everything at a gateway. It doesn't give the cluster's key away.
+    /// The operator's key, which may do everything at a gateway. It is derived from the cluster's
+    /// key, and doesn't reveal it.
     pub fn of_operator(key: &ClusterKey) -> Self {
         let name = hex::encode_upper(&key.sign(&[b"ebb-gateway-access"])[..8]);
         let secret = hex::encode(key.sign(&[b"ebb-gateway-secret"]));
-        Self { access: format!("{OPERATORS_KEY}{name}"), secret }
+        Self { access: format!("{OPERATOR_KEY_PREFIX}{name}"), secret }
     }
 
     /// The key with the rights of a token.
@@ -61,9 +62,9 @@ impl S3Key {
     }
 }
 
-/// Whether an access key is one for gateways, and so not for the bucket.
+/// Whether an access key is meant for a gateway, and not for the cluster's bucket.
 pub fn is_gateway_key(access: &str) -> bool {
-    access.starts_with(OPERATORS_KEY) || Claims::of_access_key(access).is_ok()
+    access.starts_with(OPERATOR_KEY_PREFIX) || Claims::of_access_key(access).is_ok()
 }
 
 /// Seconds since 1970.
@@ -71,26 +72,26 @@ pub(crate) fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// Who has signed a request. An extension of the request.
+/// The authenticated sender of a request. It is stored in the request's extensions.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
-    /// `None`: the operator.
-    token: Option<Arc<(Claims, Mutex<Standing>)>>,
-    turns: Arc<Turns>,
+    /// The token's claims and rights. `None` for the operator, who has all rights.
+    token: Option<Arc<(Claims, Mutex<RequestRights>)>>,
+    limits: Arc<UserLimits>,
 }
 
 /// The rights of a token, and when the leader was asked for them.
-type Known = (Arc<Rights>, Instant);
+type CachedRights = (Arc<Rights>, Instant);
 
-/// The rights of a request, and those that it has made use of.
-struct Standing {
-    known: Known,
+/// The rights that a request has, and those that it has used so far.
+struct RequestRights {
+    known: CachedRights,
     used: BTreeSet<(VolumeId, Right)>,
 }
 
-/// One user's part of what all users wait for.
-struct Turns {
+/// One user's concurrency limits, so that no user takes all of a shared resource.
+struct UserLimits {
     calls: Semaphore,
     listings: Semaphore,
     parses: Arc<Semaphore>,
@@ -102,17 +103,17 @@ impl Caller {
         self.token.as_ref().map(|token| Arc::clone(&lock(&token.1).known.0))
     }
 
-    /// Waits for the turn to make a listing.
-    pub(crate) async fn listing(&self) -> Option<SemaphorePermit<'_>> {
-        self.turns.listings.acquire().await.ok()
+    /// Waits until the user may begin another listing.
+    pub(crate) async fn listing_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.limits.listings.acquire().await.ok()
     }
 
-    /// The user's part of the buffer for writes. `None`: the operator has all of it.
+    /// The user's share of the write buffer. `None` for the operator, who may use all of it.
     pub(crate) fn writes(&self) -> Option<&Arc<WriteShare>> {
-        self.token.as_ref().map(|_| &self.turns.writes)
+        self.token.as_ref().map(|_| &self.limits.writes)
     }
 
-    fn refusal(has: Option<Right>, wanted: Right) -> S3Result<()> {
+    fn require(has: Option<Right>, wanted: Right) -> S3Result<()> {
         match has {
             None => Err(s3_error!(AccessDenied, "this is in no volume of the token")),
             Some(right) if right < wanted => {
@@ -122,56 +123,63 @@ impl Caller {
         }
     }
 
-    /// Refuses what the caller may not do with an inode.
-    pub(crate) fn may(&self, attr: &Attr, wanted: Right) -> S3Result<()> {
+    /// Fails unless the caller has the `wanted` right on an inode. Records that the request uses
+    /// this right.
+    pub(crate) fn check_right(&self, attr: &Attr, wanted: Right) -> S3Result<()> {
         let Some(token) = &self.token else { return Ok(()) };
-        let mut standing = lock(&token.1);
-        Self::refusal(standing.known.0.right_in(attr.volume), wanted)?;
-        standing.used.insert((attr.volume, wanted));
+        let mut rights_in_use = lock(&token.1);
+        Self::require(rights_in_use.known.0.right_in(attr.volume), wanted)?;
+        rights_in_use.used.insert((attr.volume, wanted));
         Ok(())
     }
 
-    /// The same for a folder that may not exist. This comes before any look-up, so that a token
-    /// causes none outside of its volumes, and can't tell which keys exist there.
-    pub(crate) fn may_at(&self, names: &[String], wanted: Right) -> S3Result<()> {
+    /// Fails unless the caller has the `wanted` right at a path, which need not exist. This is
+    /// checked before any lookup, so that a token causes no lookup outside of its volumes, and
+    /// can't tell which keys exist there.
+    pub(crate) fn check_right_at(&self, names: &[String], wanted: Right) -> S3Result<()> {
         let Some(rights) = self.rights() else { return Ok(()) };
         let own = rights.volume_at(&names.join("/")).map(|volume| volume.right);
-        Self::refusal(own.max(rights.everywhere), wanted)
+        Self::require(own.max(rights.everywhere), wanted)
     }
 
-    /// The names in a folder that lead to the caller's volumes. `None`: the caller may read the
-    /// folder itself.
-    pub(crate) fn ways_in(&self, names: &[String]) -> Option<Vec<String>> {
-        let rights = self.rights().filter(|_| self.may_at(names, Right::Read).is_err())?;
+    /// For a folder that the caller may not read: the names in it that lead to the caller's
+    /// volumes. `None` if the caller may read the folder itself.
+    pub(crate) fn names_towards_volumes(&self, names: &[String]) -> Option<Vec<String>> {
+        let rights = self.rights().filter(|_| self.check_right_at(names, Right::Read).is_err())?;
         Some(rights.names_in(&names.join("/")).into_iter().map(str::to_owned).collect())
     }
 }
 
+/// The operator's key, the cache of tokens' rights, and the users' limits.
 pub(crate) struct Access {
     operator: S3Key,
-    /// By the text of the claims without their end.
-    known: Mutex<HashMap<String, Known>>,
-    /// For each user of the roster who has called.
-    turns: Mutex<HashMap<String, Arc<Turns>>>,
+    /// The cached rights, by the text of the token's claims without their expiry.
+    known: Mutex<HashMap<String, CachedRights>>,
+    /// The limits of each user who has sent a request. The user table bounds their number.
+    limits: Mutex<HashMap<String, Arc<UserLimits>>>,
 }
 
 impl Access {
     pub(crate) fn new(key: &ClusterKey) -> Self {
-        Self { operator: S3Key::of_operator(key), known: Mutex::default(), turns: Mutex::default() }
+        Self {
+            operator: S3Key::of_operator(key),
+            known: Mutex::default(),
+            limits: Mutex::default(),
+        }
     }
 
-    fn caller(&self, name: &str, token: Option<(Claims, Known)>) -> Caller {
-        let new = || Turns {
+    fn caller(&self, name: &str, token: Option<(Claims, CachedRights)>) -> Caller {
+        let new = || UserLimits {
             calls: Semaphore::new(CALLS_MAX),
             listings: Semaphore::new(LISTINGS_MAX),
             parses: Arc::new(Semaphore::new(1)),
             writes: Arc::new(WriteShare::of(&client_config())),
         };
-        let turns =
-            Arc::clone(lock(&self.turns).entry(name.into()).or_insert_with(|| new().into()));
-        let standing = |known| Mutex::new(Standing { known, used: BTreeSet::new() });
-        let token = token.map(|(claims, known)| Arc::new((claims, standing(known))));
-        Caller { name: name.into(), token, turns }
+        let limits =
+            Arc::clone(lock(&self.limits).entry(name.into()).or_insert_with(|| new().into()));
+        let rights_in_use = |known| Mutex::new(RequestRights { known, used: BTreeSet::new() });
+        let token = token.map(|(claims, known)| Arc::new((claims, rights_in_use(known))));
+        Caller { name: name.into(), token, limits }
     }
 }
 
@@ -182,11 +190,16 @@ fn denied(why: &str) -> ClientError {
 const ENDED: &str = "the token has ended: ask for a new one";
 
 impl Gateway {
-    /// The rights of a token whose secret was proved, whatever its end is.
-    async fn rights_of(&self, fs: &FileSystem, claims: &Claims) -> ebb_client::Result<Known> {
-        let mut lasting = claims.clone();
-        lasting.caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_)));
-        let text = lasting.text();
+    /// The rights of a token whose signature was verified, from the cache or from the leader. The
+    /// token's expiry is not checked here.
+    async fn rights_of(
+        &self,
+        fs: &FileSystem,
+        claims: &Claims,
+    ) -> ebb_client::Result<CachedRights> {
+        let mut without_expiry = claims.clone();
+        without_expiry.caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_)));
+        let text = without_expiry.text();
         let known = lock(&self.access.known).get(&text).cloned();
         if let Some(known) = known.filter(|(_, asked)| asked.elapsed() < RIGHTS_AGE_MAX) {
             return Ok(known);
@@ -205,11 +218,11 @@ impl Gateway {
         Ok((rights, asked))
     }
 
-    /// Asks for the caller's rights again if they are old, and fails if one that the request has
-    /// used is gone. A request can last for hours.
-    async fn check_again(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
-        let Some((claims, standing)) = caller.token.as_deref() else { return Ok(()) };
-        if lock(standing).known.1.elapsed() < RIGHTS_AGE_MAX {
+    /// Refreshes the caller's rights if they are older than [`RIGHTS_AGE_MAX`]. Fails if the token
+    /// has expired, or has lost a right that the request has used. A request can last for hours.
+    async fn recheck_rights(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
+        let Some((claims, rights_in_use)) = caller.token.as_deref() else { return Ok(()) };
+        if lock(rights_in_use).known.1.elapsed() < RIGHTS_AGE_MAX {
             return Ok(());
         }
         if claims.until() <= now_s() {
@@ -218,14 +231,14 @@ impl Gateway {
         Box::pin(self.renew(fs, caller)).await
     }
 
-    /// Returns when the caller of a request has lost its right.
-    pub(crate) async fn refusal_of(self: Arc<Self>, intake: Intake) -> S3Error {
+    /// Checks the caller's rights periodically, and returns the error once access is denied.
+    pub(crate) async fn wait_for_denial(self: Arc<Self>, context: RequestContext) -> S3Error {
         loop {
             tokio::time::sleep(RIGHTS_AGE_MAX / 2).await;
-            if let Some(caller) = intake.caller()
+            if let Some(caller) = context.caller()
                 && let Ok(fs) = self.fs().await
-                && let Err(e) = self.check_again(fs, &caller).await
-                && let refusal = of_client(e)
+                && let Err(e) = self.recheck_rights(fs, &caller).await
+                && let refusal = from_client_error(e)
                 && *refusal.code() == S3ErrorCode::AccessDenied
             {
                 return refusal;
@@ -233,38 +246,41 @@ impl Gateway {
         }
     }
 
-    /// Gives a caller its present rights. `Denied` if one that it has used is gone.
+    /// Refreshes a caller's rights. Fails with `Denied` if a right that the caller has used is
+    /// gone.
     pub(crate) async fn renew(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
-        let Some((claims, standing)) = caller.token.as_deref() else { return Ok(()) };
+        let Some((claims, rights_in_use)) = caller.token.as_deref() else { return Ok(()) };
         let known = self.rights_of(fs, claims).await?;
-        let mut standing = lock(standing);
-        if standing.used.iter().any(|(volume, right)| known.0.right_in(*volume) < Some(*right)) {
+        let mut rights_in_use = lock(rights_in_use);
+        if rights_in_use.used.iter().any(|(volume, right)| known.0.right_in(*volume) < Some(*right))
+        {
             return Err(denied("the token has lost a right that this request needs"));
         }
-        standing.known = known;
+        rights_in_use.known = known;
         Ok(())
     }
 }
 
 impl Tree {
-    /// See [`Gateway::check_again`].
-    pub(crate) async fn check_again(&self) -> ebb_client::Result<()> {
-        self.gateway.check_again(&self.fs, &self.caller).await
+    /// See [`Gateway::recheck_rights`].
+    pub(crate) async fn recheck_rights(&self) -> ebb_client::Result<()> {
+        self.gateway.recheck_rights(&self.fs, &self.caller).await
     }
 
-    /// Makes a call that may wait long at the leader. A user can make calls wait, for example by
-    /// keeping a delegation, and all users share one connection.
-    pub(crate) async fn in_turn<T>(
+    /// Makes a call to the leader, within the user's limit of concurrent calls. All users share one
+    /// connection, and a user could fill it with calls that wait, for example by keeping a
+    /// delegation.
+    pub(crate) async fn limited_call<T>(
         &self,
         call: impl Future<Output = ebb_client::Result<T>>,
     ) -> ebb_client::Result<T> {
-        let _turn = self.caller.turns.calls.acquire().await;
-        self.check_again().await?;
+        let _permit = self.caller.limits.calls.acquire().await;
+        self.recheck_rights().await?;
         call.await
     }
 }
 
-/// What s3s asks before it calls a handler.
+/// The hooks for authentication and authorization that s3s calls before a handler.
 pub(crate) struct Gate(pub(crate) Arc<Gateway>);
 
 #[async_trait::async_trait]
@@ -284,18 +300,19 @@ impl S3Auth for Gate {
 #[async_trait::async_trait]
 impl S3Access for Gate {
     async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
-        // s3s doesn't look at the date of such a request, so it could be replayed for ever. A URL
-        // of that version has an end, and boto3 makes them by default.
+        // Refuse signatures of version 2 in a header: s3s doesn't check their date, so such a
+        // request could be replayed for ever. Presigned URLs of version 2 are allowed: they expire,
+        // and boto3 makes them by default.
         let mut signatures = cx.headers().get_all(AUTHORIZATION).iter();
         if signatures.any(|value| !value.as_bytes().starts_with(b"AWS4-")) {
             return Err(s3_error!(AccessDenied, "sign requests with version 4"));
         }
         Signed.check(cx).await?;
-        let intake: Intake = cx.extensions_mut().get().cloned().unwrap_or_default();
+        let context: RequestContext = cx.extensions_mut().get().cloned().unwrap_or_default();
         let access_key = cx.credentials().map_or("", |key| &key.access_key);
         let caller = if access_key == self.0.access.operator.access {
-            intake.names(OPERATOR.into(), None);
-            intake.admit(&self.0, &OPERATOR.into())?;
+            context.set_user(OPERATOR.into(), None);
+            context.admit(&self.0, &OPERATOR.into())?;
             self.0.access.caller(OPERATOR, None)
         } else {
             let claims = Claims::of_access_key(access_key).map_err(|_| s3_error!(AccessDenied))?;
@@ -305,18 +322,19 @@ impl S3Access for Gate {
                 S3Path::Object { bucket, key } => format!("{bucket}/{key}"),
             };
             let user: Arc<str> = claims.user.as_str().into();
-            intake.names(Arc::clone(&user), Some((cx.s3_op().name().to_owned(), path)));
+            context.set_user(Arc::clone(&user), Some((cx.s3_op().name().to_owned(), path)));
             if claims.until() <= now_s() {
                 return Err(s3_error!(ExpiredToken, "{ENDED}"));
             }
-            intake.admit(&self.0, &user)?;
-            let known = self.0.rights_of(self.0.fs().await?, &claims).await.map_err(of_client)?;
+            context.admit(&self.0, &user)?;
+            let known =
+                self.0.rights_of(self.0.fs().await?, &claims).await.map_err(from_client_error)?;
             self.0.access.caller(&user, Some((claims, known)))
         };
         if !matches!(cx.s3_op().name(), "PutObject" | "UploadPart") {
-            intake.parses_in_turn(Arc::clone(&caller.turns.parses));
+            context.limit_xml_parsing(Arc::clone(&caller.limits.parses));
         }
-        intake.is_of(caller.clone());
+        context.set_caller(caller.clone());
         cx.extensions_mut().insert(caller);
         Ok(())
     }

@@ -8,17 +8,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// A new connection has the files read again if that was longer ago than this.
+/// A new connection makes the gateway read the files again, if it last read them longer ago than
+/// this.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) struct Certificate {
     files: [PathBuf; 2],
-    state: Mutex<State>,
+    state: Mutex<LoadedCertificate>,
 }
 
-struct State {
+struct LoadedCertificate {
     read_at: Instant,
-    /// The contents of the files, also if they are not valid.
+    /// The contents of the files as last read, even if they are not valid.
     texts: Result<[Vec<u8>; 2], String>,
     config: Arc<ServerConfig>,
 }
@@ -44,12 +45,12 @@ impl Certificate {
     pub(crate) fn load(certificate: PathBuf, private_key: PathBuf) -> Result<Self, String> {
         let files = [certificate, private_key];
         let texts = read(&files);
-        let state = State { read_at: Instant::now(), config: parse(&texts)?, texts };
+        let state = LoadedCertificate { read_at: Instant::now(), config: parse(&texts)?, texts };
         Ok(Self { files, state: Mutex::new(state) })
     }
 
-    /// The configuration of the last files that were valid and belonged together. A renewal
-    /// replaces one file after the other.
+    /// The TLS configuration from the last valid pair of certificate and key. A renewal replaces
+    /// one file after the other, so for a moment they may not match.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         let mut state = lock(&self.state);
         if state.read_at.elapsed() >= AGE_MAX {

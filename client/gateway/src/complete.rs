@@ -1,14 +1,14 @@
 //! Completes a multipart upload (R129): checks the list of parts, stops all writers, copies the
-//! parts that are not in their places, and gives the file its name.
+//! parts that are not at their final offsets, and links the file into the tree.
 
 use crate::access::Right;
-use crate::error::of_client;
+use crate::error::from_client_error;
 use crate::headers::{new_object, signed, tag};
 use crate::lock;
 use crate::multipart::part_tag;
 use crate::put::Conditions;
-use crate::sums::{Algorithm, Sum, field, with_sum};
-use crate::tree::{Open, Tree};
+use crate::sums::{Algorithm, ObjectChecksum, field, with_sum};
+use crate::tree::{OpenFile, Tree};
 use crate::uploads::{Outcome, Part, Upload, no_such_upload};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_s3::PART_BYTES_MIN;
@@ -21,38 +21,43 @@ use s3s::{S3Error, S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// After this time the reply begins, with white space until the end is known. Clients wait a minute
-/// for a byte, and a copy or a write-through folder may take longer.
+/// If Complete takes longer than this, the reply begins, and white space keeps it alive until the
+/// result is known. Clients wait only a minute for a byte, and a copy or a write-through folder may
+/// take longer.
 const QUIET_MAX: Duration = Duration::from_secs(10);
 
-/// What a client says of the whole object.
-struct Claims {
+/// The parts, checksum, size and conditions of a Complete request.
+struct CompleteRequest {
     parts: Vec<CompletedPart>,
-    sum: Option<Sum>,
+    sum: Option<ObjectChecksum>,
     size: Option<i64>,
     conditions: Conditions,
 }
 
-/// The parts that a client has listed, and what they make.
-fn choose(upload: &Upload, claims: &mut Claims) -> S3Result<(Vec<Part>, Outcome)> {
+/// Validates the client's list of parts. Returns these parts, and the etag and checksum of the
+/// resulting object.
+fn validate_parts(
+    upload: &Upload,
+    declared: &mut CompleteRequest,
+) -> S3Result<(Vec<Part>, Outcome)> {
     let state = lock(&upload.state);
     if state.is_broken {
         return Err(s3_error!(NoSuchUpload, "a write of this upload has failed: begin it again"));
     }
-    if !claims.parts.is_sorted_by(|a, b| a.part_number <= b.part_number) {
+    if !declared.parts.is_sorted_by(|a, b| a.part_number <= b.part_number) {
         return Err(s3_error!(InvalidPartOrder));
     }
     // Some clients list each attempt at a part. The last one counts.
-    claims.parts.reverse();
-    claims.parts.dedup_by_key(|part| part.part_number);
-    claims.parts.reverse();
+    declared.parts.reverse();
+    declared.parts.dedup_by_key(|part| part.part_number);
+    declared.parts.reverse();
     let mut parts = Vec::new();
-    for listed in &mut claims.parts {
+    for listed in &mut declared.parts {
         let number = listed.part_number.unwrap_or(0);
         let part = u16::try_from(number).ok().and_then(|number| state.parts.get(&number));
         let is_same = |part: &&Part| {
             let Part { received, .. } = part;
-            let is_other = |sum: &Sum| {
+            let is_other = |sum: &ObjectChecksum| {
                 field!(listed, sum.algorithm).as_ref().is_some_and(|text| *text != sum.text)
             };
             !received.sum.iter().any(is_other)
@@ -66,19 +71,22 @@ fn choose(upload: &Upload, claims: &mut Claims) -> S3Result<(Vec<Part>, Outcome)
         return Err(s3_error!(EntityTooSmall, "each part but the last must have 5 MiB"));
     }
     let size: u64 = parts.iter().map(|part| part.received.size).sum();
-    if claims.size.is_some_and(|claimed| claimed != signed(size)) {
+    if declared.size.is_some_and(|claimed| claimed != signed(size)) {
         return Err(s3_error!(InvalidRequest, "the parts have {size} bytes"));
     }
     let sums = parts.iter().map(|part| Some((part.received.sum.as_ref()?, part.received.size)));
     let sums: Option<Vec<_>> = sums.collect();
-    // A client may also name the checksum only now.
-    let late = claims.sum.as_ref().map(|sum| (sum.algorithm, !sum.text.contains('-')));
-    let sum = upload.algorithm.or(late).zip(sums).and_then(|((algorithm, is_of_bytes), sums)| {
-        let are_alike = sums.iter().all(|(sum, _)| sum.algorithm == algorithm);
-        are_alike.then(|| Sum::of_parts(algorithm, is_of_bytes, &sums))
-    });
-    let bare = |sum: &Sum| (sum.algorithm, sum.text.split('-').next().map(str::to_owned));
-    if claims.sum.as_ref().is_some_and(|claimed| Some(bare(claimed)) != sum.as_ref().map(bare)) {
+    // A client may name the checksum's algorithm only in Complete, and not when it creates the
+    // upload.
+    let late = declared.sum.as_ref().map(|sum| (sum.algorithm, !sum.text.contains('-')));
+    let sum =
+        upload.algorithm.or(late).zip(sums).and_then(|((algorithm, is_full_object), sums)| {
+            let are_alike = sums.iter().all(|(sum, _)| sum.algorithm == algorithm);
+            are_alike.then(|| ObjectChecksum::of_parts(algorithm, is_full_object, &sums))
+        });
+    let bare =
+        |sum: &ObjectChecksum| (sum.algorithm, sum.text.split('-').next().map(str::to_owned));
+    if declared.sum.as_ref().is_some_and(|claimed| Some(bare(claimed)) != sum.as_ref().map(bare)) {
         return Err(s3_error!(BadDigest, "the parts do not match the object's checksum"));
     }
     let md5 = parts.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.received.md5));
@@ -87,55 +95,57 @@ fn choose(upload: &Upload, claims: &mut Claims) -> S3Result<(Vec<Part>, Outcome)
 }
 
 impl Tree {
-    /// The file that has exactly these parts. No request writes to the upload any more.
-    async fn assemble(&self, upload: &Upload, parts: &[Part]) -> S3Result<Arc<Open>> {
+    /// Returns a file that consists of exactly these parts: the upload's own file if the parts are
+    /// in place, else a copy. The upload must be closed for writes.
+    async fn assemble(&self, upload: &Upload, parts: &[Part]) -> S3Result<Arc<OpenFile>> {
         let mut size = 0;
         let mut offset = |part: &Part| {
             size += part.received.size;
             size - part.received.size
         };
         let parts: Vec<_> = parts.iter().map(|part| (offset(part), part)).collect();
-        let is_in_place = lock(&upload.state).layout.end <= size
-            && parts.iter().all(|(at, part)| part.place.is_aside || part.place.at == *at);
-        let whole = match is_in_place {
+        let is_in_place = lock(&upload.state).allocator.end <= size
+            && parts.iter().all(|(at, part)| part.place.is_overflow || part.place.at == *at);
+        let assembled_file = match is_in_place {
             true => Arc::clone(&upload.file),
             false => self.begin(&upload.path, &Conditions::default()).await?,
         };
         for (mut at, Part { place, received, .. }) in parts {
-            let from = match upload.aside.get().filter(|_| place.is_aside) {
-                Some(aside) => aside,
+            let from = match upload.overflow.get().filter(|_| place.is_overflow) {
+                Some(overflow) => overflow,
                 None if is_in_place => continue,
                 None => &upload.file,
             };
             let mut pieces = self.pieces_of(from, place.at..place.at + received.size);
-            while let Some(piece) = pieces.try_next().await.map_err(of_client)? {
-                self.write(&whole, at, &piece).await.map_err(of_client)?;
+            while let Some(piece) = pieces.try_next().await.map_err(from_client_error)? {
+                self.write(&assembled_file, at, &piece).await.map_err(from_client_error)?;
                 at += piece.len() as u64;
             }
         }
-        Ok(whole)
+        Ok(assembled_file)
     }
 
     async fn finish(
         self,
         id: String,
         upload: Arc<Upload>,
-        mut claims: Claims,
+        mut declared: CompleteRequest,
     ) -> S3Result<Outcome> {
         let uploads = &self.gateway.uploads;
-        let mut whole = upload.whole.lock().await;
+        let mut assembled_file = upload.assembled_file.lock().await;
         if uploads.get(&id, &upload.target).is_err() {
             return uploads.outcome(&id, &upload.target).ok_or_else(no_such_upload);
         }
-        // A refusal up to here leaves the upload as it is.
-        claims.conditions.check(self.find(&upload.path, Right::Write).await?.1.as_ref())?;
+        // An error up to and including the validation of the parts leaves the upload open and
+        // unchanged.
+        declared.conditions.check(self.find(&upload.path, Right::Write).await?.1.as_ref())?;
         let (parts, outcome) = {
             let mut is_open = upload.is_open.write().await;
-            let chosen = choose(&upload, &mut claims)?;
+            let chosen = validate_parts(&upload, &mut declared)?;
             *is_open = false;
             chosen
         };
-        let file = match &*whole {
+        let file = match &*assembled_file {
             Some((before, file)) if *before == outcome => Arc::clone(file),
             Some(_) => {
                 return Err(s3_error!(InvalidPart, "an earlier Complete listed other parts"));
@@ -146,16 +156,17 @@ impl Tree {
                 assembled.inspect_err(|_| lock(&upload.state).is_broken = true)?
             }
         };
-        *whole = Some((outcome.clone(), Arc::clone(&file)));
+        *assembled_file = Some((outcome.clone(), Arc::clone(&file)));
         let sizes: Vec<_> =
             parts.iter().map(|p| (p.received.size, p.received.sum.as_ref())).collect();
         let sizes: Vec<_> =
             sizes.into_iter().map(|(n, s)| (n, outcome.sum.as_ref().and(s))).collect();
         let object = new_object(upload.headers.clone(), outcome.etag, outcome.sum.as_ref(), &sizes);
-        match self.publish((&file, &object), &upload.path, &claims.conditions).await {
+        match self.publish(&file, &object, &upload.path, &declared.conditions).await {
             Ok(_) => uploads.end(&id, Some((upload.target.clone(), outcome.clone()))),
             Err(e) => {
-                // The file may have its name, and then can't get it again.
+                // After these statuses the client may try again. After any other error the file may
+                // already be linked, and can't be linked again, so the upload ends.
                 if !matches!(e.status_code().map(|s| s.as_u16()), Some(404 | 409 | 412)) {
                     uploads.end(&id, None);
                 }
@@ -170,15 +181,16 @@ impl Tree {
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<CompleteMultipartUploadOutput> {
         let (algorithm, mut input) = (Algorithm::of_request(&request.headers)?, request.input);
-        let sum = algorithm
-            .and_then(|algorithm| Some(Sum { algorithm, text: field!(input, algorithm).take()? }));
+        let sum = algorithm.and_then(|algorithm| {
+            Some(ObjectChecksum { algorithm, text: field!(input, algorithm).take()? })
+        });
         let parts = input.multipart_upload.and_then(|list| list.parts).unwrap_or_default();
         if parts.is_empty() {
             return Err(s3_error!(MalformedXML, "an upload needs at least one part"));
         }
         let conditions =
             Conditions { if_match: input.if_match, if_none_match: input.if_none_match };
-        let claims = Claims { parts, sum, size: input.mpu_object_size, conditions };
+        let declared = CompleteRequest { parts, sum, size: input.mpu_object_size, conditions };
         let (id, target) = (input.upload_id, self.target(&input.bucket, &input.key));
         let found = self.upload(&id, &input.bucket, &input.key).await;
         let reply = move |Outcome { etag, sum }| {
@@ -197,8 +209,9 @@ impl Tree {
             Err(e) if *e.code() != s3s::S3ErrorCode::NoSuchUpload => return Err(e),
             Err(e) => return self.gateway.uploads.outcome(&id, &target).map(reply).ok_or(e),
         };
-        // A task, because the body of a reply is dropped when its client leaves.
-        let task = tokio::spawn(self.finish(id, upload, claims));
+        // Run it as a task, so that it finishes even if the client disconnects and the reply's body
+        // is dropped.
+        let task = tokio::spawn(self.finish(id, upload, declared));
         let mut finishing =
             Box::pin(async move { task.await.map_err(S3Error::internal_error)?.map(reply) });
         match tokio::time::timeout(QUIET_MAX, &mut finishing).await {

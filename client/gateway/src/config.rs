@@ -14,7 +14,8 @@ pub struct GatewayConfig {
     pub meta: Vec<String>,
     /// The file with the cluster's key.
     pub key_file: PathBuf,
-    /// The cluster's bucket, `s3://BUCKET[/PREFIX]`. Its name stands for the whole tree.
+    /// The cluster's bucket, `s3://BUCKET[/PREFIX]`. At the gateway, a bucket of that name shows
+    /// the whole tree.
     pub bucket: String,
     /// PEM file with the certificate and its chain. Without it, the gateway speaks plain HTTP.
     #[serde(default)]
@@ -25,8 +26,9 @@ pub struct GatewayConfig {
     /// In a host name `BUCKET.DOMAIN`, the first part names the bucket.
     #[serde(default = "localhost")]
     pub domain: String,
-    /// The address at which other gateways reach this one. The default is that of `listen`, or, if
-    /// that is any address, the one that leads to the metadata servers.
+    /// The address at which other gateways reach this one. The default is the address of `listen`.
+    /// If that is a wildcard, the default is the local address of the route to the metadata
+    /// servers.
     #[serde(default)]
     pub advertise: Option<IpAddr>,
     /// The port for other gateways; 0: any.
@@ -53,11 +55,12 @@ pub struct GatewayConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Issuer {
-    /// The claim `iss` of its JWTs.
+    /// The `iss` claim of the provider's JWTs.
     pub issuer: String,
-    /// What their claim `aud` must have.
+    /// The value that the `aud` claim of these JWTs must contain.
     pub audience: String,
-    /// File with its public keys, as a JSON Web Key Set. It is read again when it changes.
+    /// File with the provider's public keys, as a JSON Web Key Set. It is read again when it
+    /// changes.
     pub keys_file: PathBuf,
 }
 

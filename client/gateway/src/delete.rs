@@ -1,7 +1,8 @@
-//! Deletes objects and buckets. The last DELETE below a folder without a marker removes it (R127).
+//! Deletes objects and buckets. A folder without a marker object is removed when the last object
+//! below it is deleted (R127).
 
 use crate::access::Right;
-use crate::error::{contended, is_gone, of_client};
+use crate::error::{contended, from_client_error, is_not_found};
 use crate::get::check_version;
 use crate::headers::{etag_of, signed, timestamp};
 use crate::keys::Path;
@@ -17,15 +18,20 @@ use s3s::{S3Result, s3_error};
 
 /// The most keys in one DeleteObjects.
 const KEYS_MAX: usize = 1_000;
-/// Keys of one request that are deleted at a time. They share entries of the log.
+/// Keys of one request that are deleted concurrently, so that they share Raft log entries.
 const AT_ONCE: usize = 32;
 
-/// What must be true of an object that is deleted: its etag, size and time.
-type Wanted = (Option<ETagCondition>, Option<i64>, Option<Timestamp>);
+/// The preconditions of a delete: the object's etag, size and modification time.
+struct DeleteConditions {
+    etag: Option<ETagCondition>,
+    size: Option<i64>,
+    time: Option<Timestamp>,
+}
 
 impl Tree {
     /// As in S3, it is no error if the object doesn't exist.
-    async fn remove(&self, path: &Path, (etag, size, time): &Wanted) -> S3Result<()> {
+    async fn remove(&self, path: &Path, conditions: &DeleteConditions) -> S3Result<()> {
+        let DeleteConditions { etag, size, time } = conditions;
         let has_conditions = etag.is_some() || size.is_some() || time.is_some();
         for attempt in 0..ATTEMPTS {
             pause(attempt).await;
@@ -39,18 +45,19 @@ impl Tree {
             }
             let (dir, what) = match (path.is_marker, folders.above.last()) {
                 (true, Some(parent)) => {
-                    // The folder itself may go, which changes the one above it.
-                    self.folders((path.split().0, 0), Right::Write).await?;
+                    // Deleting a marker may remove the folder, so the caller needs the right to
+                    // write its parent.
+                    self.folders(path.split().0, 0, Right::Write).await?;
                     (*parent, Deleted::Marker)
                 }
                 _ => (folders.dir.inode, Deleted::File(has_conditions.then_some(attr.etag))),
             };
-            match self.in_turn(self.fs.delete(dir, path.split().1, what)).await {
-                // Another request has changed the name.
+            match self.limited_call(self.fs.delete(dir, path.split().1, what)).await {
+                // Another request has changed the name in the meantime: try again.
                 Err(ClientError::Fs(
                     FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,
                 )) => {}
-                Err(e) if !is_gone(&e) => return Err(of_client(e)),
+                Err(e) if !is_not_found(&e) => return Err(from_client_error(e)),
                 _ => {
                     self.prune(path).await;
                     return Ok(());
@@ -63,8 +70,12 @@ impl Tree {
     pub(crate) async fn delete(self, input: DeleteObjectInput) -> S3Result<DeleteObjectOutput> {
         check_version(input.version_id.as_deref())?;
         let path = self.path(&input.bucket, &input.key)?;
-        let wanted = (input.if_match, input.if_match_size, input.if_match_last_modified_time);
-        self.remove(&path, &wanted).await.map(|()| DeleteObjectOutput::default())
+        let conditions = DeleteConditions {
+            etag: input.if_match,
+            size: input.if_match_size,
+            time: input.if_match_last_modified_time,
+        };
+        self.remove(&path, &conditions).await.map(|()| DeleteObjectOutput::default())
     }
 
     pub(crate) async fn delete_many(
@@ -80,12 +91,16 @@ impl Tree {
             let ObjectIdentifier { e_tag, key, last_modified_time, size, version_id } = object;
             let removed = async {
                 check_version(version_id.as_deref())?;
-                let wanted = (e_tag.map(ETagCondition::ETag), size, last_modified_time);
-                tree.remove(&tree.path(bucket, &key)?, &wanted).await
+                let conditions = DeleteConditions {
+                    etag: e_tag.map(ETagCondition::ETag),
+                    size,
+                    time: last_modified_time,
+                };
+                tree.remove(&tree.path(bucket, &key)?, &conditions).await
             };
             let removed = removed.await;
             let result = removed.as_ref().map_or_else(|e| e.code().as_str(), |()| "ok");
-            tree.intake.audit(Some(&format!("{bucket}/{key}")), None, result);
+            tree.context.audit(Some(&format!("{bucket}/{key}")), None, result);
             (removed, Some(key), version_id)
         });
         let results: Vec<_> = futures::stream::iter(each).buffered(AT_ONCE).collect().await;
@@ -111,12 +126,12 @@ impl Tree {
         if bucket == self.gateway.buckets.own {
             return Err(s3_error!(AccessDenied, "the cluster's own bucket can't be deleted here"));
         }
-        self.folders((&[], 0), Right::Write).await?;
-        self.folders((&[bucket.to_owned()], 1), Right::Write).await?;
-        match self.in_turn(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
+        self.folders(&[], 0, Right::Write).await?;
+        self.folders(&[bucket.to_owned()], 1, Right::Write).await?;
+        match self.limited_call(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
             Err(ClientError::Fs(FsError::NotEmpty)) => Err(s3_error!(BucketNotEmpty)),
-            Err(e) if is_gone(&e) => Err(s3_error!(NoSuchBucket)),
-            removed => removed.map_err(of_client),
+            Err(e) if is_not_found(&e) => Err(s3_error!(NoSuchBucket)),
+            removed => removed.map_err(from_client_error),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The errors of the cluster as those of S3.
+//! Converts the cluster's errors to S3 errors.
 
 use ebb_client::ClientError;
 use ebb_metaplane_protocol::FsError;
@@ -6,39 +6,42 @@ use hyper::StatusCode;
 use nix::libc;
 use s3s::{S3Error, S3ErrorCode};
 
-/// An error whose code S3 doesn't have, or has with another status.
-pub(crate) fn own(status: StatusCode, code: &'static str, message: String) -> S3Error {
+/// An error with a code that S3 doesn't have, or that S3 sends with another status.
+pub(crate) fn custom(status: StatusCode, code: &'static str, message: String) -> S3Error {
     let mut error = S3Error::with_message(S3ErrorCode::Custom(code.into()), message);
     error.set_status_code(status);
     error
 }
 
 /// The error for a key that is a file and a folder at once.
-pub(crate) fn clash() -> S3Error {
+pub(crate) fn key_conflict() -> S3Error {
     let why = "a name can't be both an object and a prefix of others: delete one, or choose \
                another key";
-    own(StatusCode::CONFLICT, "KeyConflict", why.into())
+    custom(StatusCode::CONFLICT, "KeyConflict", why.into())
 }
 
-/// The error when other requests kept changing the same name.
+/// The error for a request that ran out of attempts, because other requests kept changing its key.
 pub(crate) fn contended() -> S3Error {
     S3Error::with_message(S3ErrorCode::SlowDown, "others keep changing this key: try again")
 }
 
-/// Whether a name, or the directory in which it was looked for, doesn't exist.
-pub(crate) fn is_gone(e: &ClientError) -> bool {
+/// Whether the error says that a name, or its parent directory, doesn't exist.
+pub(crate) fn is_not_found(e: &ClientError) -> bool {
     matches!(e.errno(), libc::ENOENT | libc::ESTALE | libc::ENOTDIR)
 }
 
-pub(crate) fn of_client(e: ClientError) -> S3Error {
+/// Converts an error of the client library. Logs those that are not the caller's fault.
+pub(crate) fn from_client_error(e: ClientError) -> S3Error {
     let text = e.to_string();
     let code = match e.errno() {
         _ if e.is_outage() || matches!(e, ClientError::Fs(FsError::ShuttingDown)) => {
             S3ErrorCode::ServiceUnavailable
         }
-        libc::ENOSPC => return own(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", text),
-        libc::EDQUOT => return own(StatusCode::FORBIDDEN, "QuotaExceeded", text),
-        libc::EISDIR | libc::ENOTDIR => return clash(),
+        libc::ENOSPC => {
+            return custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", text);
+        }
+        libc::EDQUOT => return custom(StatusCode::FORBIDDEN, "QuotaExceeded", text),
+        libc::EISDIR | libc::ENOTDIR => return key_conflict(),
         libc::EBUSY | libc::EPERM | libc::EACCES | libc::EROFS => S3ErrorCode::AccessDenied,
         libc::ENAMETOOLONG => S3ErrorCode::KeyTooLongError,
         libc::EFBIG => S3ErrorCode::EntityTooLarge,

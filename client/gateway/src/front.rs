@@ -1,7 +1,8 @@
-//! What happens to a request before s3s has it, and to its reply afterwards.
+//! The layer around s3s: admits a request, limits its body, forwards it to another gateway if
+//! necessary, and audits its reply.
 //!
-//! s3s keeps a whole `aws-chunked` chunk, or a whole XML body, in memory before it hands out a
-//! byte, and the client chooses their sizes. So the bytes that s3s holds are counted here.
+//! s3s buffers a whole `aws-chunked` chunk, or a whole XML body, before it passes a byte on, and
+//! the client chooses their sizes. So this module counts and limits the bytes that s3s buffers.
 
 use crate::access::{Caller, Gate};
 use crate::server::Gateway;
@@ -29,34 +30,39 @@ use tokio::runtime::{Handle, RuntimeFlavor::MultiThread};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep};
 
-/// Bytes of one request that s3s may always hold.
+/// Bytes that s3s may buffer for a request without taking a share of the gateway's memory.
 const HELD_BYTES: usize = 128 << 10;
 /// Limit of an XML body. A list of 10,000 parts with checksums has about 2 MiB.
 const XML_BYTES_MAX: usize = 4 << 20;
 /// The timeout for the next piece of a body.
 const BODY_IDLE: Duration = Duration::from_secs(60);
-/// The rest of a refused body is read for this time. Else its client may get a reset connection in
-/// place of the refusal.
+/// The rest of a refused request's body is read and discarded for this long. Otherwise the client
+/// may see a connection reset instead of the error.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// What is known of a request, and what it has of the gateway. An extension of the request.
+/// The context of a request: its sender, its audit record, and its shares of the gateway's limits.
+/// It is stored in the request's extensions.
 #[derive(Clone, Default)]
-pub(crate) struct Intake(Arc<Mutex<IntakeState>>);
+pub(crate) struct RequestContext(Arc<Mutex<RequestState>>);
 
 #[derive(Default)]
-struct IntakeState {
+struct RequestState {
     from: Option<SocketAddr>,
-    /// Who has signed it.
+    /// The user who has signed the request.
     user: Option<Arc<str>>,
     caller: Option<Caller>,
-    /// For the audit: its action and path.
-    told: Option<(String, String)>,
-    seat: Option<Share>,
-    was_asked: bool,
-    held: usize,
-    beyond: Option<Share>,
+    /// The request's action and path, for the audit log.
+    audit_record: Option<(String, String)>,
+    /// The request's share of the limit on concurrent requests.
+    request_share: Option<Share>,
+    /// The body was polled, so a client that expects "100 Continue" has got it.
+    was_body_polled: bool,
+    /// Bytes of the body that s3s buffers now.
+    buffered_bytes: usize,
+    /// The share of the gateway's memory for buffered bytes above [`HELD_BYTES`].
+    excess: Option<Share>,
     failure: Option<S3Error>,
-    /// The user's turn for a large XML body.
+    /// Lets a user's requests parse one large XML body at a time.
     parses: Option<Arc<Semaphore>>,
 }
 
@@ -64,15 +70,16 @@ fn too_many() -> S3Error {
     s3_error!(SlowDown, "too many requests at a time")
 }
 
-impl Intake {
-    /// Notes who has signed the request, and what the audit says of it. `None`: nothing.
-    pub(crate) fn names(&self, user: Arc<str>, told: Option<(String, String)>) {
+impl RequestContext {
+    /// Records the user who has signed the request, and its action and path for the audit log.
+    /// Without these the request is not audited.
+    pub(crate) fn set_user(&self, user: Arc<str>, audit_record: Option<(String, String)>) {
         let mut state = lock(&self.0);
-        (state.user, state.told) = (Some(user), told);
+        (state.user, state.audit_record) = (Some(user), audit_record);
     }
 
-    /// Notes the rights with which the request has begun.
-    pub(crate) fn is_of(&self, caller: Caller) {
+    /// Records the caller, so that its rights can be checked again while the body arrives.
+    pub(crate) fn set_caller(&self, caller: Caller) {
         lock(&self.0).caller = Some(caller);
     }
 
@@ -80,45 +87,49 @@ impl Intake {
         lock(&self.0).caller.clone()
     }
 
-    /// Counts the request among those of its user.
+    /// Counts the request against its user's share of concurrent requests. Fails with `SlowDown` if
+    /// that is used up.
     pub(crate) fn admit(&self, gateway: &Gateway, user: &Arc<str>) -> S3Result<()> {
-        let seat = gateway.requests.take(user, 1).ok_or_else(too_many)?;
+        let request_share = gateway.requests.take(user, 1).ok_or_else(too_many)?;
         let mut state = lock(&self.0);
-        (state.seat, state.beyond) = (Some(seat), Some(gateway.held.share(user)));
+        (state.request_share, state.excess) =
+            (Some(request_share), Some(gateway.buffered.share(user)));
         Ok(())
     }
 
-    /// Writes a line of the audit, unless the operator has signed the request. `path`: in place of
-    /// the request's own.
+    /// Writes a line to the audit log, unless the operator has signed the request. `path` replaces
+    /// the request's own path.
     pub(crate) fn audit(&self, path: Option<&str>, source: Option<&str>, result: &str) {
         let state = lock(&self.0);
-        if state.user.is_none() || state.told.is_some() {
+        if state.user.is_none() || state.audit_record.is_some() {
             let (user, from) = (state.user.as_deref(), state.from.map(|from| from.to_string()));
-            let (action, own) = state.told.as_ref().map_or(("request", ""), |(a, p)| (a, p));
+            let (action, own) =
+                state.audit_record.as_ref().map_or(("request", ""), |(a, p)| (a, p));
             let (user, path) = (user.unwrap_or_default(), path.unwrap_or(own));
             tracing::info!(target: ebb_rpc::AUDIT, user, action, path, source, result, from);
         }
     }
 
-    /// Notes that the body, if there is one, is XML.
-    pub(crate) fn parses_in_turn(&self, turn: Arc<Semaphore>) {
-        lock(&self.0).parses = Some(turn);
+    /// Records that the body, if there is one, is XML, and must be parsed under this semaphore.
+    pub(crate) fn limit_xml_parsing(&self, permit: Arc<Semaphore>) {
+        lock(&self.0).parses = Some(permit);
     }
 
-    /// Runs the request in s3s, which parses a whole XML body in one poll. So a user's requests
-    /// with large ones are polled one at a time, while another thread runs the other tasks.
-    async fn in_turns<T>(&self, work: impl Future<Output = T>) -> T {
+    /// Runs the request in s3s. s3s parses a whole XML body in one poll, which blocks the thread.
+    /// So a user's requests with large XML bodies are polled one at a time, while another thread
+    /// takes over the runtime's other tasks.
+    async fn poll_fairly<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
-            let turns = {
+            let semaphore = {
                 let state = lock(&self.0);
-                state.parses.clone().filter(|_| state.held > HELD_BYTES)
+                state.parses.clone().filter(|_| state.buffered_bytes > HELD_BYTES)
             };
-            let mut turn = None;
-            if let Some(turns) = turns {
-                turn = Some(turns.acquire_owned().await);
+            let mut permit = None;
+            if let Some(semaphore) = semaphore {
+                permit = Some(semaphore.acquire_owned().await);
             }
-            let blocks = turn.is_some() && Handle::current().runtime_flavor() == MultiThread;
+            let blocks = permit.is_some() && Handle::current().runtime_flavor() == MultiThread;
             let mut poll = |cx: &mut Context<'_>| match blocks {
                 true => tokio::task::block_in_place(|| work.as_mut().poll(cx)),
                 false => work.as_mut().poll(cx),
@@ -126,56 +137,57 @@ impl Intake {
             if let Poll::Ready(done) = std::future::poll_fn(|cx| Poll::Ready(poll(cx))).await {
                 return done;
             }
-            drop(turn);
+            drop(permit);
             futures::pending!();
         }
     }
 
-    /// Notes that s3s has handed out so many bytes.
-    pub(crate) fn taken(&self, bytes: usize) {
+    /// Records that s3s has passed `bytes` on to the handler, and no longer buffers them.
+    pub(crate) fn release_buffered(&self, bytes: usize) {
         let mut state = lock(&self.0);
-        // A chunk also has some hundred bytes around its data, which s3s drops.
-        state.held = state.held.saturating_sub(bytes + 1_024);
-        state.fits();
+        // A chunk also has some hundred bytes of framing, which s3s has dropped.
+        state.buffered_bytes = state.buffered_bytes.saturating_sub(bytes + 1_024);
+        state.resize_share();
     }
 
-    fn hold(&self, bytes: usize) -> S3Result<()> {
+    fn add_buffered(&self, bytes: usize) -> S3Result<()> {
         let mut state = lock(&self.0);
-        state.held += bytes;
+        state.buffered_bytes += bytes;
         let why =
             || s3_error!(SlowDown, "no memory for this body now: send smaller chunks or parts");
-        state.fits().then_some(()).ok_or_else(why)
+        state.resize_share().then_some(()).ok_or_else(why)
     }
 
-    /// Keeps the reason, which s3s would turn into another one.
+    /// Stores the error for the reply, because s3s would replace it with a generic one.
     fn fail(&self, error: S3Error) -> StdError {
         lock(&self.0).failure = Some(error);
         "the body was not received".into()
     }
 }
 
-impl IntakeState {
-    /// Makes the share as large as what is held. `false`: there is no room.
-    fn fits(&mut self) -> bool {
-        let beyond = self.held.saturating_sub(HELD_BYTES);
-        self.beyond.as_mut().map_or(beyond == 0, |share| share.set(beyond))
+impl RequestState {
+    /// Resizes the request's share of memory to its buffered bytes. Returns `false` if the share
+    /// can't grow.
+    fn resize_share(&mut self) -> bool {
+        let excess = self.buffered_bytes.saturating_sub(HELD_BYTES);
+        self.excess.as_mut().map_or(excess == 0, |share| share.set(excess))
     }
 }
 
-/// The body of a request, within the limits of time and memory.
-struct Limited {
+/// The body of a request, with an idle timeout and a limit on buffered bytes.
+struct LimitedBody {
     body: Option<Incoming>,
-    intake: Intake,
+    context: RequestContext,
     idle: Pin<Box<Sleep>>,
     is_waiting: bool,
-    /// Ends when the caller has lost its right. No handler would see that while s3s collects a
-    /// chunk.
+    /// Resolves when the caller has lost its right. The handler can't notice that while s3s is
+    /// collecting a chunk.
     refusal: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
-    /// The client sends the body only when it is asked to.
-    expects: bool,
+    /// The client has sent `Expect: 100-continue`, and is still waiting with its body.
+    expects_continue: bool,
 }
 
-impl hyper::body::Body for Limited {
+impl hyper::body::Body for LimitedBody {
     type Data = Bytes;
     type Error = StdError;
 
@@ -184,19 +196,19 @@ impl hyper::body::Body for Limited {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
         let this = self.get_mut();
-        lock(&this.intake.0).was_asked = true;
-        this.expects = false;
+        lock(&this.context.0).was_body_polled = true;
+        this.expects_continue = false;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         let Poll::Ready(next) = Pin::new(body).poll_frame(cx) else {
             if let Poll::Ready(refusal) = lock(&this.refusal).poll_unpin(cx) {
-                return Poll::Ready(Some(Err(this.intake.fail(refusal))));
+                return Poll::Ready(Some(Err(this.context.fail(refusal))));
             }
             if !std::mem::replace(&mut this.is_waiting, true) {
                 this.idle.as_mut().reset(Instant::now() + BODY_IDLE);
             }
             ready!(this.idle.as_mut().poll(cx));
             let late = s3_error!(RequestTimeout, "the rest of the body did not arrive in time");
-            return Poll::Ready(Some(Err(this.intake.fail(late))));
+            return Poll::Ready(Some(Err(this.context.fail(late))));
         };
         this.is_waiting = false;
         let Some(frame) = next else {
@@ -205,9 +217,9 @@ impl hyper::body::Body for Limited {
         };
         let frame = frame.map_err(|e| s3_error!(IncompleteBody, "the body ended early: {e}"));
         let frame = frame.and_then(|frame| {
-            this.intake.hold(frame.data_ref().map_or(0, Bytes::len)).map(|()| frame)
+            this.context.add_buffered(frame.data_ref().map_or(0, Bytes::len)).map(|()| frame)
         });
-        Poll::Ready(Some(frame.map_err(|e| this.intake.fail(e))))
+        Poll::Ready(Some(frame.map_err(|e| this.context.fail(e))))
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -215,9 +227,9 @@ impl hyper::body::Body for Limited {
     }
 }
 
-impl Drop for Limited {
+impl Drop for LimitedBody {
     fn drop(&mut self) {
-        let rest = self.body.take().filter(|body| !self.expects && !body.is_end_stream());
+        let rest = self.body.take().filter(|body| !self.expects_continue && !body.is_end_stream());
         if let (Some(mut rest), Ok(runtime)) = (rest, Handle::try_current()) {
             let read = async move { while let Some(Ok(_)) = rest.frame().await {} };
             runtime.spawn(async { tokio::time::timeout(LINGER, read).await });
@@ -225,15 +237,16 @@ impl Drop for Limited {
     }
 }
 
-/// The work of a request, which goes on if its client leaves. The leader goes on with its calls, so
-/// they must still count for the user. And the audit must get its line.
-struct ToTheEnd(Option<BoxFuture<'static, Result<HttpResponse, HttpError>>>);
+/// A request's future that runs to completion even if the client disconnects. The leader keeps
+/// working on the request's calls, so they must still count against the user's limits. The audit
+/// log must also get its line.
+struct RunToCompletion(Option<BoxFuture<'static, Result<HttpResponse, HttpError>>>);
 
-impl Future for ToTheEnd {
+impl Future for RunToCompletion {
     type Output = Result<HttpResponse, HttpError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        // Taken out, so that work that has panicked doesn't go on.
+        // Take the future out while it is polled, so that `drop` doesn't spawn it after a panic.
         let Some(mut work) = self.0.take() else { return Poll::Pending };
         let polled = work.as_mut().poll(cx);
         self.0 = polled.is_pending().then_some(work);
@@ -241,7 +254,7 @@ impl Future for ToTheEnd {
     }
 }
 
-impl Drop for ToTheEnd {
+impl Drop for RunToCompletion {
     fn drop(&mut self) {
         if let (Some(work), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
             runtime.spawn(work);
@@ -282,78 +295,83 @@ impl Front {
         Arc::new(Self { gateway, service: builder.build(), next_id })
     }
 
-    /// What a port does with its requests. `passes_on`: they come from clients, not from gateways.
-    pub(crate) fn answer(self: &Arc<Self>, passes_on: bool) -> Answer {
+    /// The request handler for a port. `may_forward` is set for the clients' port, whose requests
+    /// may be forwarded to another gateway, and not for the port of other gateways.
+    pub(crate) fn answer(self: &Arc<Self>, may_forward: bool) -> Answer {
         let front = Arc::clone(self);
         Box::new(move |request| {
-            Box::pin(ToTheEnd(Some(Box::pin(Arc::clone(&front).reply(request, passes_on)))))
+            Box::pin(RunToCompletion(Some(Box::pin(
+                Arc::clone(&front).reply(request, may_forward),
+            ))))
         })
     }
 
     async fn reply(
         self: Arc<Self>,
         mut request: hyper::Request<Incoming>,
-        passes_on: bool,
+        may_forward: bool,
     ) -> Result<HttpResponse, HttpError> {
-        let (intake, expects) = (Intake::default(), request.headers().contains_key(EXPECT));
+        let (context, expects_continue) =
+            (RequestContext::default(), request.headers().contains_key(EXPECT));
         let from = request.extensions().get().copied();
         if sts::is_login(&request) {
             return Ok(Box::pin(sts::answer(&self.gateway, request, from)).await);
         }
-        if !passes_on && let Some(page) = upload_lists::answer(&self.gateway, &request) {
+        if !may_forward && let Some(page) = upload_lists::answer(&self.gateway, &request) {
             request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
             return Ok(page);
         }
-        lock(&intake.0).from = from;
+        lock(&context.0).from = from;
         let source = request.headers().get("x-amz-copy-source").cloned();
-        let owner = passes_on.then(|| peers::owner(&self.gateway, request.uri())).flatten();
+        let owner = may_forward.then(|| peers::owner(&self.gateway, request.uri())).flatten();
         let mut reply = if is_form(request.method(), request.headers()) {
             refusal(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
         } else if let Some((owner, user)) = owner {
-            // Only a signed request gets the id of an upload.
+            // A valid upload id counts as authentication of the connection: only a signed request
+            // can have obtained it.
             request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
             let passing = async {
-                intake.admit(&self.gateway, &user)?;
-                peers::pass_on(&self.gateway.key, owner, request).await
+                context.admit(&self.gateway, &user)?;
+                peers::forward(&self.gateway.key, owner, request).await
             };
             match Box::pin(passing).await {
                 Ok(reply) => {
                     // The request counts for its user until the reply is sent.
-                    let keep = move |frame| (frame, &intake).0;
+                    let keep = move |frame| (frame, &context).0;
                     return Ok(reply.map(|body| Body::http_body(body.map_frame(keep))));
                 }
                 Err(error) => refusal(error)?,
             }
         } else {
-            request.extensions_mut().insert(intake.clone());
+            request.extensions_mut().insert(context.clone());
             let request = request.map(|body| match body.is_end_stream() {
                 true => Body::empty(),
-                false => Body::http_body(Limited {
+                false => Body::http_body(LimitedBody {
                     body: Some(body),
-                    intake: intake.clone(),
+                    context: context.clone(),
                     idle: Box::pin(tokio::time::sleep(BODY_IDLE)),
                     is_waiting: false,
                     refusal: Arc::clone(&self.gateway)
-                        .refusal_of(intake.clone())
+                        .wait_for_denial(context.clone())
                         .boxed()
                         .fuse()
                         .into(),
-                    expects,
+                    expects_continue,
                 }),
             });
-            intake.in_turns(self.service.call(request)).await?
+            context.poll_fairly(self.service.call(request)).await?
         };
-        let (was_asked, failure) = {
-            let mut state = lock(&intake.0);
-            (state.was_asked, state.failure.take())
+        let (was_body_polled, failure) = {
+            let mut state = lock(&context.0);
+            (state.was_body_polled, state.failure.take())
         };
         if let Some(failure) = failure.filter(|_| !reply.status().is_success()) {
             reply = refusal(failure)?;
         }
         if let Some(bytes) = reply.body().bytes().filter(|bytes| bytes.len() > HELD_BYTES) {
             // A listing can have 6 MB, which stay in memory until the client reads them.
-            let user = lock(&intake.0).user.clone().unwrap_or_default();
-            match self.gateway.held.take(&user, bytes.len()) {
+            let user = lock(&context.0).user.clone().unwrap_or_default();
+            match self.gateway.buffered.take(&user, bytes.len()) {
                 Some(share) => *reply.body_mut() = Body::from(share.until_sent(bytes)),
                 None => reply = refusal(s3_error!(SlowDown, "no memory for this reply now"))?,
             }
@@ -361,8 +379,9 @@ impl Front {
         if let Some(status) = reply.extensions_mut().remove() {
             *reply.status_mut() = status;
         }
-        if expects && !was_asked {
-            // The client got no "100 Continue". boto3 then takes this reply for the next one, too.
+        if expects_continue && !was_body_polled {
+            // The client got no "100 Continue". On the same connection boto3 would mistake this
+            // reply for that of its next request, too.
             reply.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let text =
@@ -371,7 +390,7 @@ impl Front {
             .ok()
             .and_then(|text| text.split_once("<Code>")?.1.split_once('<'));
         let source = source.as_ref().and_then(|source| source.to_str().ok());
-        intake.audit(None, source, code.map_or("ok", |(code, _)| code));
+        context.audit(None, source, code.map_or("ok", |(code, _)| code));
         Ok(with_id(reply, self.next_id.fetch_add(1, Ordering::Relaxed)))
     }
 }
@@ -380,7 +399,7 @@ fn refusal(error: S3Error) -> Result<HttpResponse, HttpError> {
     error.to_http_response().map_err(|e| HttpError::new(Box::new(e)))
 }
 
-/// Gives a reply an id, which an error also has in its text.
+/// Adds a request id to a reply: as a header, and in the XML of an error.
 fn with_id(mut reply: HttpResponse, id: u64) -> HttpResponse {
     let id = format!("{id:016X}");
     let text = reply.body().bytes().filter(|_| reply.status().as_u16() >= 400);

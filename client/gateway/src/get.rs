@@ -1,9 +1,9 @@
 //! GET and HEAD of an object, with ranges, parts and conditions.
 
-use crate::error::of_client;
+use crate::error::from_client_error;
 use crate::headers::{etag_of, for_reply, part_of, signed, sum_of, tag, timestamp};
 use crate::read::{Object, Pieces};
-use crate::sums::{Sum, with_sum};
+use crate::sums::{ObjectChecksum, with_sum};
 use crate::tree::Tree;
 use ebb_s3::server::conditions::ReadConditions;
 use futures::StreamExt;
@@ -13,7 +13,7 @@ use s3s::dto::*;
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use std::sync::Mutex;
 
-/// Each object has one version, which S3 calls this in a bucket without versions.
+/// The id of an object's only version. S3 uses this id in a bucket without versioning.
 pub(crate) const VERSION: &str = "null";
 
 pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
@@ -23,8 +23,8 @@ pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
     }
 }
 
-/// What a GET or HEAD asks for.
-struct Asked<'a> {
+/// The range, part and conditions of a GET or HEAD.
+struct ReadRequest<'a> {
     conditions: ReadConditions<'a>,
     range: Option<Range>,
     part: Option<i32>,
@@ -32,8 +32,8 @@ struct Asked<'a> {
     headers: &'a HeaderMap,
 }
 
-/// The same from the input of either.
-macro_rules! asked {
+/// Makes a [`ReadRequest`] from the input of a GET or a HEAD.
+macro_rules! read_request {
     ($request:expr) => {{
         let input = &$request.input;
         check_version(input.version_id.as_deref())?;
@@ -45,7 +45,7 @@ macro_rules! asked {
         };
         let (range, part, wants_sum) =
             (input.range, input.part_number, input.checksum_mode.is_some());
-        Asked { conditions, range, part, wants_sum, headers: &$request.headers }
+        ReadRequest { conditions, range, part, wants_sum, headers: &$request.headers }
     }};
 }
 
@@ -55,25 +55,28 @@ fn put(headers: &mut HeaderMap, name: &'static str, value: impl ToString) {
     }
 }
 
-/// The bytes of the reply, and its headers.
+/// Checks the request's conditions. Returns the byte range to send, and the reply's headers.
 fn plan(
     object: &Object,
     key: &str,
-    asked: &Asked<'_>,
+    read_request: &ReadRequest<'_>,
 ) -> S3Result<(std::ops::Range<u64>, HeaderMap)> {
     let (etag, size) = (etag_of(&object.attr), object.size);
     let mut headers = for_reply(&object.headers, key);
     put(&mut headers, "etag", format_args!("\"{etag}\""));
     let stale = S3ErrorCode::NotModified;
-    asked.conditions.check(&etag.to_string(), object.attr.mtime.0, stale).map_err(|mut e| {
-        e.set_headers(headers.get(ETAG).map(|etag| (ETAG, etag.clone())).into_iter().collect());
-        e
-    })?;
+    read_request.conditions.check(&etag.to_string(), object.attr.mtime.0, stale).map_err(
+        |mut e| {
+            e.set_headers(headers.get(ETAG).map(|etag| (ETAG, etag.clone())).into_iter().collect());
+            e
+        },
+    )?;
     // A client that continues a download must not get the rest of another object.
-    let is_same = asked.headers.get(IF_RANGE).is_none_or(|etag| Some(etag) == headers.get(ETAG));
-    let sum = sum_of(&object.headers).filter(|_| asked.wants_sum);
-    let kind = sum.as_ref().map(Sum::kind);
-    let (range, sum) = match (asked.range.filter(|_| is_same), asked.part) {
+    let is_same =
+        read_request.headers.get(IF_RANGE).is_none_or(|etag| Some(etag) == headers.get(ETAG));
+    let sum = sum_of(&object.headers).filter(|_| read_request.wants_sum);
+    let kind = sum.as_ref().map(ObjectChecksum::kind);
+    let (range, sum) = match (read_request.range.filter(|_| is_same), read_request.part) {
         (None, None) => (None, sum),
         (Some(range), None) => {
             let range = range.check(size).ok().filter(|range| !range.is_empty());
@@ -85,7 +88,8 @@ fn plan(
             let part = part.filter(|(range, _)| range.end <= size);
             let (range, text) = part.ok_or_else(|| s3_error!(InvalidPart))?;
             put(&mut headers, "x-amz-mp-parts-count", etag.parts);
-            let sum = sum.zip(text).map(|(sum, text)| Sum { text: text.to_owned(), ..sum });
+            let sum =
+                sum.zip(text).map(|(sum, text)| ObjectChecksum { text: text.to_owned(), ..sum });
             (Some(range), sum)
         }
         (None, Some(1)) => (Some(0..size), sum),
@@ -104,12 +108,12 @@ fn plan(
     Ok((range.unwrap_or(0..size), headers))
 }
 
-/// The body of a GET. If a read fails, or the caller loses the right to it, the connection is
-/// closed: the client gets a short body.
+/// The body of a GET. If a read fails, or the caller loses the right to read, the connection is
+/// closed, and the client sees a short body.
 fn body(tree: Tree, pieces: Pieces) -> StreamingBlob {
     let pieces = futures::stream::try_unfold((tree, pieces), async |(tree, mut pieces)| {
-        tree.check_again().await.map_err(of_client)?;
-        let piece = pieces.next().await.transpose().map_err(of_client)?;
+        tree.recheck_rights().await.map_err(from_client_error)?;
+        let piece = pieces.next().await.transpose().map_err(from_client_error)?;
         Ok::<_, s3s::S3Error>(piece.map(|piece| (piece, (tree, pieces))))
     });
     // s3s wants a stream that is `Sync`.
@@ -124,24 +128,26 @@ impl Tree {
         &self,
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
-        let (input, asked) = (&request.input, asked!(request));
+        let (input, read_request) = (&request.input, read_request!(request));
         let path = self.path(&input.bucket, &input.key)?;
         let mut is_repeated = false;
         let (object, range, mut headers, pieces) = loop {
             let object = self.object(&path, true).await?;
-            let (range, headers) = plan(&object, &input.key, &asked)?;
-            // The first piece comes before the status, which can then still be an error.
+            let (range, headers) = plan(&object, &input.key, &read_request)?;
+            // Read the first piece before sending the status, so that a failure can still be an
+            // error reply.
             let mut pieces = self.pieces(&object, range.clone());
             match pieces.next().await.transpose() {
                 // Another program has replaced the object in the bucket.
                 Err(ebb_client::ClientError::Stale) if !is_repeated => is_repeated = true,
                 first => {
-                    pieces.ready = first.map_err(of_client)?;
+                    pieces.ready = first.map_err(from_client_error)?;
                     break (object, range, headers, pieces);
                 }
             }
         };
-        // s3s has put those into the reply that the request overrides.
+        // Drop the headers that the request overrides with `response-*`: s3s has already put those
+        // into the reply.
         let query = request.uri.query().unwrap_or_default().as_bytes();
         for (name, _) in form_urlencoded::parse(query) {
             name.strip_prefix("response-").map(|header| headers.remove(header));
@@ -161,9 +167,9 @@ impl Tree {
         &self,
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
-        let (input, asked) = (&request.input, asked!(request));
+        let (input, read_request) = (&request.input, read_request!(request));
         let object = self.object(&self.path(&input.bucket, &input.key)?, false).await?;
-        let (range, headers) = plan(&object, &input.key, &asked)?;
+        let (range, headers) = plan(&object, &input.key, &read_request)?;
         let output = HeadObjectOutput {
             content_length: Some(signed(range.end - range.start)),
             last_modified: Some(timestamp(object.attr.mtime)),

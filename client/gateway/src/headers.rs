@@ -1,7 +1,8 @@
-//! The headers of objects: from a request into a file's record, and from there into a reply (R128).
+//! The headers of objects: a PUT stores them in an extended attribute of the file (its *record*),
+//! and a GET returns them from there (R128).
 
 use crate::lock;
-use crate::sums::Sum;
+use crate::sums::ObjectChecksum;
 use crate::tree::Tree;
 use ebb_client::{Attr, FileKind, InodeId, Time};
 use ebb_metaplane_protocol::object::{CHECKSUM, Etag, HEADERS, Headers, KEPT, NewObject, PARTS};
@@ -14,9 +15,10 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-/// Room in a record for what the gateway adds: a checksum, and the etag for which it holds.
+/// Bytes of a record that are reserved for the gateway's own entries: a checksum, and the etag to
+/// which it belongs.
 const OWN_BYTES: usize = 160;
-/// Files whose headers are remembered.
+/// Limit of the cache of headers, in files.
 const KNOWN_MAX: usize = 16_384;
 const USER: &str = "x-amz-meta-";
 
@@ -24,7 +26,7 @@ pub(crate) fn tag(etag: Etag) -> ETag {
     ETag::Strong(etag.to_string())
 }
 
-/// The etag of an object. That of a marker is the MD5 of no bytes.
+/// The etag of an object. A folder's marker has the MD5 of an empty body.
 pub(crate) fn etag_of(attr: &Attr) -> Etag {
     match attr.kind {
         FileKind::Directory => Etag::of_object("d41d8cd98f00b204e9800998ecf8427e"),
@@ -46,13 +48,15 @@ fn bytes_of(headers: &Headers, etag: Etag) -> usize {
     text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS.to_vec(), record))))
 }
 
-/// The headers of a request that its object keeps. Refuses what would promise more than is done.
+/// The headers of a request that are stored with its object. Refuses headers that ask for a feature
+/// that the gateway doesn't have.
 pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
     let mut headers = Headers::default();
     for (name, value) in request {
         let name = name.as_str();
-        let unkept = ["x-amz-server-side-encryption-", "x-amz-object-lock-", "x-amz-write-offset-"];
-        if unkept.iter().any(|begin| name.starts_with(begin)) {
+        let unsupported =
+            ["x-amz-server-side-encryption-", "x-amz-object-lock-", "x-amz-write-offset-"];
+        if unsupported.iter().any(|begin| name.starts_with(begin)) {
             return Err(s3_error!(NotImplemented, "the gateway has no {name}: leave it out"));
         }
         let kept = match name.strip_prefix(USER) {
@@ -63,7 +67,7 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
         };
         let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
         if name == "content-encoding" {
-            // That one says how the request was sent.
+            // `aws-chunked` describes the request's transfer, not the object.
             let codings = value.split(',').filter(|coding| coding.trim() != "aws-chunked");
             value = codings.collect::<Vec<_>>().join(",").trim().to_owned();
         }
@@ -77,12 +81,13 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
     Ok(headers)
 }
 
-/// The record of a new object. What it says of the parts is shortened until it fits.
+/// The record of a new object. The parts' checksums, and then their sizes, are left out if they
+/// don't fit.
 pub(crate) fn new_object(
     mut headers: Headers,
     etag: Etag,
-    sum: Option<&Sum>,
-    parts: &[(u64, Option<&Sum>)],
+    sum: Option<&ObjectChecksum>,
+    parts: &[(u64, Option<&ObjectChecksum>)],
 ) -> NewObject {
     headers.0.retain(|name, _| !name.starts_with("ebb-"));
     let with_sums = parts.iter().map(|(size, sum)| Some(format!("{size}x1x{}", (*sum)?.text)));
@@ -93,20 +98,22 @@ pub(crate) fn new_object(
     for (name, text) in sum.map(|sum| (CHECKSUM, sum.record())).into_iter().chain(texts) {
         let mut more = headers.clone();
         more.0.insert(name.to_owned(), text);
-        // Half of the room stays for the attributes that a mount may set.
-        let room = XATTRS_TEXT_BYTES_MAX / if name == PARTS { 2 } else { 1 };
-        if bytes_of(&more, etag) <= room {
+        // The list of parts may fill only half of the space: the rest stays for extended attributes
+        // that a mount may set.
+        let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS { 2 } else { 1 };
+        if bytes_of(&more, etag) <= bytes_max {
             headers = more;
         }
     }
     NewObject { etag, headers: headers.record(etag) }
 }
 
-pub(crate) fn sum_of(headers: &Headers) -> Option<Sum> {
-    Sum::of_record(headers.0.get(CHECKSUM)?)
+pub(crate) fn sum_of(headers: &Headers) -> Option<ObjectChecksum> {
+    ObjectChecksum::of_record(headers.0.get(CHECKSUM)?)
 }
 
-/// The bytes of a part, counted from 1, and its checksum if that is known.
+/// The byte range of a part (numbered from 1), and its checksum if that was stored. The record has
+/// the parts' sizes run-length encoded, as `SIZExCOUNT[xCHECKSUM];…`.
 pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Option<&str>)> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
     for run in headers.0.get(PARTS)?.split(';') {
@@ -139,10 +146,10 @@ pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
     reply
 }
 
-/// The headers of files that were read lately. The client caches no extended attributes, and each
-/// change of them raises the ctime.
+/// A cache of the headers of recently read files, because the client library doesn't cache extended
+/// attributes. The key includes the ctime, which each change of an attribute raises.
 #[derive(Default)]
-pub(crate) struct KnownHeaders(Mutex<HashMap<(InodeId, Time, Etag), Arc<Headers>>>);
+pub(crate) struct HeaderCache(Mutex<HashMap<(InodeId, Time, Etag), Arc<Headers>>>);
 
 impl Tree {
     pub(crate) async fn headers(&self, attr: &Attr) -> ebb_client::Result<Arc<Headers>> {
@@ -153,7 +160,7 @@ impl Tree {
         if let Some(headers) = lock(known).get(&version) {
             return Ok(Arc::clone(headers));
         }
-        let xattrs = self.in_turn(self.fs.xattrs(attr.inode)).await?;
+        let xattrs = self.limited_call(self.fs.xattrs(attr.inode)).await?;
         let headers = Arc::new(Headers::of(&xattrs, attr.etag));
         let mut known = lock(known);
         if known.len() >= KNOWN_MAX {

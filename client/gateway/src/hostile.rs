@@ -1,7 +1,8 @@
-//! Sends any bytes to a gateway as a request, for `fuzz/` and the mutation test.
+//! Sends arbitrary bytes to a gateway as a request, for the fuzzer and the mutation test.
 //!
-//! The request takes the real way: HTTP, limits, logins, signatures, XML, and its handler up to the
-//! first call of the cluster, which fails at once. It is sent as it is, and then with a signature.
+//! The request takes the real path: HTTP, limits, logins, signatures, XML, and its handler up to
+//! the first call to the cluster, which fails at once. It is sent twice: as it is, and with a valid
+//! signature.
 
 use crate::access::S3Key;
 use crate::config::GatewayConfig;
@@ -23,8 +24,8 @@ fn key() -> ClusterKey {
 static GATEWAY: LazyLock<(Runtime, Answer)> = LazyLock::new(|| {
     let own = ([127, 0, 0, 1], 0).into();
     let config = GatewayConfig::new(own, vec!["nowhere".into()], "".into(), "s3://ebb".into());
-    let mut gateway = Gateway::new(&config, key(), [own; 2]).expect("a valid configuration");
-    gateway.patience = Duration::ZERO;
+    let mut gateway = Gateway::new(&config, key(), own, own).expect("a valid configuration");
+    gateway.cluster_timeout = Duration::ZERO;
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
     (runtime, Front::new(Arc::new(gateway), config.domain).answer(true))
 });
@@ -45,7 +46,7 @@ fn status(request: &[u8]) -> Option<u16> {
     str::from_utf8(reply.get(9..12)?).ok()?.parse().ok()
 }
 
-/// The request with the operator's signature of all its headers.
+/// Adds the operator's signature over all headers to a request.
 fn signed(request: &[u8]) -> Option<Vec<u8>> {
     let end = request.windows(4).position(|four| four == b"\r\n\r\n")?;
     let mut lines = str::from_utf8(&request[..end]).ok()?.split("\r\n");
@@ -68,10 +69,14 @@ fn signed(request: &[u8]) -> Option<Vec<u8>> {
     Some([&request[..end], String::from_iter(added).as_bytes(), &request[end..]].concat())
 }
 
-/// Checks that the gateway ends the request without a panic, and grants a stranger nothing.
+/// Checks that the gateway handles the request without a panic, and grants an unauthenticated peer
+/// nothing.
 pub fn request(bytes: &[u8]) {
-    let of_stranger = status(bytes);
-    assert!(of_stranger.is_none_or(|status| status >= 400), "a stranger got {of_stranger:?}");
+    let unsigned_status = status(bytes);
+    assert!(
+        unsigned_status.is_none_or(|status| status >= 400),
+        "an unauthenticated peer got {unsigned_status:?}"
+    );
     signed(bytes).and_then(|request| status(&request));
 }
 

@@ -1,6 +1,7 @@
 //! Checks a JSON Web Token (RFC 7519) that is signed with RS256 or ES256. No I/O.
 //!
-//! The keys come from the operator, never from the token: its `jku`, `jwk` and `x5c` mean nothing.
+//! The keys come from the operator, never from the token: its `jku`, `jwk` and `x5c` headers are
+//! ignored.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -45,7 +46,7 @@ impl Keys {
     }
 }
 
-/// A token that nobody has checked yet.
+/// A parsed token whose signature is not verified yet.
 pub(crate) struct Jwt<'a> {
     signed: &'a str,
     signature: Vec<u8>,
@@ -64,12 +65,13 @@ impl<'a> Jwt<'a> {
         parsed.ok_or("this is no JSON Web Token")
     }
 
-    /// Only good for finding the keys.
+    /// The unverified `iss` claim. Use it only to find the issuer's keys.
     pub(crate) fn issuer(&self) -> &str {
         self.claims["iss"].as_str().unwrap_or_default()
     }
 
-    /// The subject, and the token's end in seconds since 1970.
+    /// Verifies signature, audience and validity period. Returns the subject, and the expiry in
+    /// seconds since 1970.
     pub(crate) fn verify(
         &self,
         keys: &Keys,

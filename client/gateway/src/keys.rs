@@ -1,31 +1,34 @@
-//! Buckets and keys as paths (R127). No I/O.
+//! Maps buckets and keys to paths (R127). No I/O.
 //!
-//! A key that no path shows is refused. It is never normalised: `a/../b` would name the object `b`.
+//! A key that is not a valid path is refused. It is never normalised, because then `a/../b` would
+//! name the object `b`.
 
 use ebb_dataplane_protocol::NAME_BYTES_MAX;
 use ebb_metaplane_protocol::job::RESERVED;
 use s3s::{S3Result, s3_error};
 
-/// The cluster's own bucket. Every other name of a bucket is that of a top-level folder.
+/// The buckets that the gateway shows. The cluster's own bucket (`own`) is the whole tree. Any
+/// other bucket name means the top-level folder of that name.
 pub(crate) struct Buckets {
     pub(crate) own: String,
-    /// The prefix of the tree's keys in that bucket: empty, or with `/` at its end.
+    /// The prefix of the tree's keys in the cluster's bucket: empty, or with `/` at its end.
     prefix: String,
 }
 
 /// The place of an object in the tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Path {
-    /// The names from the root. There is at least one.
+    /// The path's components, from the root. There is at least one.
     pub(crate) names: Vec<String>,
-    /// How many of them are the bucket: 0 or 1.
-    pub(crate) of_bucket: usize,
-    /// The key ends in `/`.
+    /// How many leading components stand for the bucket: 0 for the cluster's own bucket, else 1.
+    pub(crate) bucket_depth: usize,
+    /// The key ends in `/`, so it names a folder's *marker*: the empty object that S3 tools use for
+    /// a directory.
     pub(crate) is_marker: bool,
 }
 
 impl Path {
-    /// The names of its folders, and its own.
+    /// Splits the path into its parent folders and its last name.
     pub(crate) fn split(&self) -> (&[String], &[u8]) {
         self.names.split_last().map_or((&[], b""), |(name, dirs)| (dirs, name.as_bytes()))
     }
@@ -43,7 +46,7 @@ impl Buckets {
         Some(Self { own: config.bucket, prefix })
     }
 
-    /// The names of a bucket's folder, and what precedes the paths below it in their keys.
+    /// The path of a bucket's root folder, and the prefix that all keys of the bucket have.
     pub(crate) fn top(&self, bucket: &str) -> (Vec<String>, &str) {
         if bucket == self.own { (Vec::new(), &self.prefix) } else { (vec![bucket.into()], "") }
     }
@@ -53,7 +56,7 @@ impl Buckets {
         let Some(below) = key.strip_prefix(prefix) else {
             return Err(s3_error!(AccessDenied, "the cluster has only the keys below {prefix}"));
         };
-        let of_bucket = names.len();
+        let bucket_depth = names.len();
         names.extend(below.strip_suffix('/').unwrap_or(below).split('/').map(str::to_owned));
         if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
             return Err(s3_error!(KeyTooLongError, "a key may have 255 bytes between two slashes"));
@@ -67,7 +70,7 @@ impl Buckets {
         if names[0].as_bytes() == RESERVED {
             return Err(s3_error!(AccessDenied, "the keys below .ebb/ are the cluster's own"));
         }
-        Ok(Path { names, of_bucket, is_marker: below.ends_with('/') })
+        Ok(Path { names, bucket_depth, is_marker: below.ends_with('/') })
     }
 }
 

@@ -1,11 +1,23 @@
 //! The S3 gateway: the files of a cluster as objects (docs/GATEWAY.md).
 //!
-//! A gateway is one more client of the cluster, so several can serve it. It has no state but the
-//! multipart uploads that it began. Its rules are R126 to R129 of docs/PROTOCOL-GATEWAY.md.
+//! A gateway is one more client of the cluster, so a cluster can have several. A gateway's only
+//! state is the multipart uploads that it began. Its rules are R126 to R129 of
+//! docs/PROTOCOL-GATEWAY.md.
 //!
-//! The way of a request: `ebb_s3::server::port` (connections) → `front` (limits; `peers` for the
-//! upload of another gateway) → s3s (signatures, XML) → `access` → `service` → `get`, `put`,
-//! `list`, `delete`, `multipart` → `tree` (keys as paths) → `ebb_client`.
+//! The path of a PUT:
+//!
+//! 1. `server` accepts the connection, with the TLS `certificate` of its `config`.
+//! 2. `front` limits the request's body. The library s3s parses the request.
+//! 3. `access` checks signature and token, and counts the request against its user's `shares`.
+//! 4. `service` dispatches to the handler, `put`.
+//! 5. `keys` turns bucket and key into a path, and `tree` looks its folders up in the cluster.
+//! 6. `receive` streams the body into a tmpfile, and verifies its checksums (`sums`).
+//! 7. `put` links the file into the tree, with its `headers`. `error` converts a failure for S3.
+//!
+//! A GET goes through `get` and `read`, a listing through `listings` and `list`, a DELETE through
+//! `delete`. Multipart uploads are in `multipart`, `uploads` and `complete`; `peers` and
+//! `upload_lists` reach the uploads of other gateways. `sts`, `jwt` and `login` exchange a JWT for
+//! a token.
 
 mod access;
 mod certificate;
@@ -43,7 +55,7 @@ pub use config::{GatewayConfig, Issuer};
 pub use login::log_in;
 pub use server::{Server, StartError};
 
-/// Locks a table that each change leaves whole, so that a panic elsewhere doesn't spoil it.
+/// Locks a mutex, and ignores poisoning: no change of the gateway's tables can stop halfway.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

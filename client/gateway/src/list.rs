@@ -1,8 +1,8 @@
-//! One page of keys in the order of S3, from directories in the order of their names (R127).
+//! Builds one page of keys in S3's order, from directories that are sorted by name (R127).
 //!
 //! The two orders differ: the keys of a folder `a` come after a file `a-b`, because `-` sorts
-//! before `/`. So a folder is held back until a name after `a/` comes. A page that begins at `a-b`
-//! looks for each folder that an earlier page was holding back. No state stays between pages.
+//! before `/`. So a folder is deferred until a name after `a/` comes. No state is kept between
+//! pages: a page that begins at `a-b` looks up each folder that an earlier page may have deferred.
 
 use ebb_client::{Attr, FileKind, InodeId};
 use ebb_dataplane_protocol::ids::NAME_BYTES_MAX;
@@ -11,47 +11,54 @@ use std::collections::VecDeque;
 
 /// Most entries that one request to the leader asks for.
 const NAMES_MAX: usize = 1_000;
-/// Folders below this depth don't keep their unread entries while a folder in them is listed.
+/// Folders deeper than this drop their unread entries while a subfolder is listed, and read them
+/// again afterwards. This bounds the memory of a listing.
 const KEEPING_DEPTH: usize = 8;
 /// Sorts after each byte of UTF-8.
 const LAST: u8 = 0xff;
 
-/// Some entries of a folder, and the name after which more may follow.
+/// Some entries of a folder, and the name to continue after; `None` at the folder's end.
 pub(crate) type Entries = (Vec<(String, Attr)>, Option<Vec<u8>>);
 
-/// Where the entries come from.
+/// The source of directory entries: the cluster, or a model in tests.
 pub(crate) trait Folders {
-    /// The entries after a name that the caller may see, in the folder with this key and inode.
+    /// Up to `limit` entries after the name `after` that the caller may see, in the folder with
+    /// this key and inode.
     fn entries(
         &self,
-        dir: (&str, InodeId),
+        key: &str,
+        dir: InodeId,
         after: &[u8],
         limit: usize,
     ) -> impl Future<Output = S3Result<Entries>> + Send;
 
-    /// The attributes of a folder whose first entries were read, if it has a marker.
+    /// The attributes of a folder if it has a marker object. Call this after `entries` for the
+    /// folder.
     fn marker(&self, dir: &Attr) -> impl Future<Output = S3Result<Option<Attr>>> + Send;
 }
 
+/// The parameters of a listing.
 pub(crate) struct Query<'a> {
     pub(crate) prefix: &'a str,
-    /// Empty: none.
+    /// Empty: no delimiter.
     pub(crate) delimiter: &'a str,
-    /// Only keys above this count.
-    pub(crate) floor: Vec<u8>,
+    /// Only keys that sort after this are listed.
+    pub(crate) start_after: Vec<u8>,
+    /// Most keys and common prefixes in the page.
     pub(crate) max: usize,
 }
 
 impl Query<'_> {
     /// The common prefix that stands for a key, and for all keys that begin with it.
-    pub(crate) fn group_of<'k>(&self, key: &'k str) -> Option<&'k str> {
+    pub(crate) fn common_prefix_of<'k>(&self, key: &'k str) -> Option<&'k str> {
         let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
         key.get(..self.prefix.len() + rest.find(self.delimiter)? + self.delimiter.len())
     }
 
-    /// The floor after an entry of an earlier page: a key or a common prefix.
-    pub(crate) fn floor_after(&self, entry: &str) -> Vec<u8> {
-        let is_group = self.group_of(entry) == Some(entry);
+    /// The value of `start_after` that continues after an entry of an earlier page. For a common
+    /// prefix it skips all keys with that prefix.
+    pub(crate) fn resume_after(&self, entry: &str) -> Vec<u8> {
+        let is_group = self.common_prefix_of(entry) == Some(entry);
         entry.bytes().chain(is_group.then_some(LAST)).collect()
     }
 }
@@ -73,11 +80,11 @@ struct Level {
     entries: VecDeque<(String, Attr)>,
     /// The name after which more entries may follow.
     next: Option<Vec<u8>>,
-    /// Folders that wait, with their slashes. The last one is the least.
-    held: Vec<(String, Attr)>,
+    /// Deferred subfolders, each name with a trailing slash. The last one sorts first.
+    deferred: Vec<(String, Attr)>,
 }
 
-/// Bytes that sort before `name`, and after each name before it.
+/// A value that sorts before `name`, but after every smaller name.
 fn before(name: &[u8]) -> Vec<u8> {
     match name.split_last() {
         Some((0, rest)) => rest.to_vec(),
@@ -95,18 +102,20 @@ struct Walk<'a, F> {
 }
 
 impl<F: Folders + Sync> Walk<'_, F> {
-    /// Adds a key, or its group. Returns whether the page goes on.
+    /// Adds a key, or its common prefix, to the page. Returns `false` if the page is full.
     fn add(&mut self, key: String, attr: Attr) -> bool {
-        if key.as_bytes() <= self.query.floor.as_slice() || !key.starts_with(self.query.prefix) {
+        if key.as_bytes() <= self.query.start_after.as_slice()
+            || !key.starts_with(self.query.prefix)
+        {
             return true;
         }
         if self.page.objects.len() + self.page.groups.len() >= self.query.max {
             self.page.more_after = Some(std::mem::take(&mut self.last));
             return false;
         }
-        self.last = self.query.group_of(&key).unwrap_or(&key).to_owned();
-        self.query.floor = self.query.floor_after(&self.last);
-        if self.query.group_of(&key).is_some() {
+        self.last = self.query.common_prefix_of(&key).unwrap_or(&key).to_owned();
+        self.query.start_after = self.query.resume_after(&self.last);
+        if self.query.common_prefix_of(&key).is_some() {
             self.page.groups.push(self.last.clone());
             self.levels.retain(|level| !level.key.starts_with(&self.last));
         } else {
@@ -116,39 +125,41 @@ impl<F: Folders + Sync> Walk<'_, F> {
     }
 
     fn names_wanted(&self) -> usize {
-        // One more shows whether the page is the last, and another that no folder must wait.
+        // Ask for two more: one shows whether this page is the last, and one that no folder must be
+        // deferred.
         (self.query.max + 2 - self.page.objects.len() - self.page.groups.len()).min(NAMES_MAX)
     }
 
-    /// Begins a folder. Returns whether the page goes on.
+    /// Descends into a folder. Returns `false` if the page is full.
     async fn enter(&mut self, key: String, dir: Attr, is_bucket: bool) -> S3Result<bool> {
-        let Query { prefix, floor, .. } = &self.query;
-        let is_above = key.as_bytes() > floor.as_slice();
-        let within = floor.strip_prefix(key.as_bytes());
+        let Query { prefix, start_after, .. } = &self.query;
+        let is_above = key.as_bytes() > start_after.as_slice();
+        let within = start_after.strip_prefix(key.as_bytes());
         let is_passed = !is_above && within.is_none_or(|rest| rest == [LAST]);
         if is_passed || !(key.starts_with(prefix) || prefix.starts_with(&key)) {
             return Ok(true);
         }
-        if is_above && !is_bucket && self.query.group_of(&key).is_some() {
+        if is_above && !is_bucket && self.query.common_prefix_of(&key).is_some() {
             return Ok(self.add(key, dir));
         }
-        let least = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();
-        let from = within.unwrap_or_default().max(least);
+        let name_prefix = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();
+        let from = within.unwrap_or_default().max(name_prefix);
         let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
-        let mut held = Vec::new();
-        // The client chooses the floor's length, and each end costs a query.
-        let ends = least.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
+        let mut deferred = Vec::new();
+        // Find the folders that an earlier page has deferred. Each candidate costs a query, and the
+        // client chooses the length of `start_after`, so limit them to the length of a name.
+        let ends = name_prefix.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
         for end in ends.filter(|end| first[*end] < b'/') {
             let (found, _) =
-                self.folders.entries((&key, dir.inode), &before(&first[..end]), 1).await?;
+                self.folders.entries(&key, dir.inode, &before(&first[..end]), 1).await?;
             let is_it = |(name, attr): &(String, Attr)| {
                 name.as_bytes() == &first[..end] && attr.kind == FileKind::Directory
             };
-            held.extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
+            deferred.extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
         }
         let taken = before(first);
         let (entries, next) =
-            self.folders.entries((&key, dir.inode), &taken, self.names_wanted()).await?;
+            self.folders.entries(&key, dir.inode, &taken, self.names_wanted()).await?;
         let shows_marker = !is_bucket && is_above && key.starts_with(prefix);
         let marker = if shows_marker { self.folders.marker(&dir).await? } else { None };
         let is_deep = self.levels.len() >= KEEPING_DEPTH;
@@ -156,11 +167,11 @@ impl<F: Folders + Sync> Walk<'_, F> {
             (above.entries, above.next) = (VecDeque::new(), Some(above.taken.clone()));
         }
         let (inode, entries) = (dir.inode, entries.into());
-        self.levels.push(Level { inode, key: key.clone(), taken, entries, next, held });
+        self.levels.push(Level { inode, key: key.clone(), taken, entries, next, deferred });
         Ok(marker.is_none_or(|marker| self.add(key, marker)))
     }
 
-    /// Takes one step. Returns whether the page goes on.
+    /// Processes the next entry. Returns `false` if the page is full or the listing has ended.
     async fn step(&mut self) -> S3Result<bool> {
         let wanted = self.names_wanted();
         let Some(level) = self.levels.last_mut() else { return Ok(false) };
@@ -168,16 +179,17 @@ impl<F: Folders + Sync> Walk<'_, F> {
             && let Some(after) = level.next.take()
         {
             let (entries, next) =
-                self.folders.entries((&level.key, level.inode), &after, wanted).await?;
+                self.folders.entries(&level.key, level.inode, &after, wanted).await?;
             (level.entries, level.next) = (entries.into(), next);
             return Ok(true);
         }
-        let least = self.query.prefix.strip_prefix(&level.key).unwrap_or_default();
-        if level.entries.front().is_some_and(|(name, _)| !name.starts_with(least)) {
+        let name_prefix = self.query.prefix.strip_prefix(&level.key).unwrap_or_default();
+        if level.entries.front().is_some_and(|(name, _)| !name.starts_with(name_prefix)) {
             (level.entries, level.next) = (VecDeque::new(), None);
         }
         let coming = level.entries.front().map(|(name, _)| name);
-        if let Some((name, dir)) = level.held.pop_if(|(held, _)| coming.is_none_or(|c| *held < *c))
+        if let Some((name, dir)) =
+            level.deferred.pop_if(|(deferred, _)| coming.is_none_or(|c| *deferred < *c))
         {
             let key = format!("{}{name}", level.key);
             return self.enter(key, dir, false).await;
@@ -188,7 +200,7 @@ impl<F: Folders + Sync> Walk<'_, F> {
         };
         level.taken = name.clone().into_bytes();
         if attr.kind == FileKind::Directory {
-            level.held.push((name + "/", attr));
+            level.deferred.push((name + "/", attr));
             return Ok(true);
         }
         let key = format!("{}{name}", level.key);
@@ -196,11 +208,14 @@ impl<F: Folders + Sync> Walk<'_, F> {
     }
 }
 
-/// A page of the keys below a folder, whose own key is `key`. If the prefix is longer than that, it
-/// has no further slash. `is_bucket`: the folder's marker is no object.
+/// A page of the keys below the folder `dir`, whose own key is `key`. The part of the query's
+/// prefix beyond `key` must have no slash. `is_bucket`: the folder is the bucket's root, whose
+/// marker is not listed.
 pub(crate) async fn page(
     folders: &(impl Folders + Sync),
-    (key, dir, is_bucket): (String, Attr, bool),
+    key: String,
+    dir: Attr,
+    is_bucket: bool,
     query: Query<'_>,
 ) -> S3Result<Page> {
     let (levels, page, last) = Default::default();

@@ -1,4 +1,5 @@
-//! Compares listings of random trees with the definition: sort the keys, group them, cut pages.
+//! Compares listings of random trees with the definition: sort the keys, group them, split them
+//! into pages.
 
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +38,8 @@ fn attr(inode: u64, kind: FileKind, is_implied: bool) -> Attr {
 impl Folders for Model {
     async fn entries(
         &self,
-        (_, dir): (&str, InodeId),
+        _key: &str,
+        dir: InodeId,
         after: &[u8],
         limit: usize,
     ) -> S3Result<Entries> {
@@ -65,7 +67,7 @@ impl Random {
         (self.0 % n as u64) as usize
     }
 
-    /// Its letters sort before and after the slash.
+    /// A random name, of characters that sort before and after the slash.
     fn name(&mut self) -> String {
         (0..=self.below(3)).map(|_| ["a", "a", "-", "!", "0", "é"][self.below(6)]).collect()
     }
@@ -112,17 +114,18 @@ async fn pages_joined_are_the_sorted_keys() {
         let start = keys.iter().nth(random.below(keys.len() * 2 + 1)).cloned().unwrap_or_default();
         let start = if random.below(3) == 0 { start + &random.name() } else { start };
         let max = 1 + random.below(6);
-        let query = |floor| Query { prefix: &prefix, delimiter, floor, max };
+        let query = |start_after| Query { prefix: &prefix, delimiter, start_after, max };
         let mut wanted: Vec<&str> = Vec::new();
         for key in keys.iter().filter(|key| key.starts_with(&prefix) && **key > start) {
             let end = key[prefix.len()..].find(delimiter).filter(|_| !delimiter.is_empty());
             wanted.push(&key[..end.map_or(key.len(), |at| prefix.len() + at + delimiter.len())]);
         }
         wanted.dedup();
-        let (mut found, mut floor) = (Vec::new(), start.clone().into_bytes());
+        let (mut found, mut start_after) = (Vec::new(), start.clone().into_bytes());
         loop {
-            let place = (top.to_owned(), root.clone(), true);
-            let page = page(&model, place, query(floor)).await.expect("a page");
+            let page = page(&model, top.to_owned(), root.clone(), true, query(start_after))
+                .await
+                .expect("a page");
             assert!(page.objects.is_sorted_by_key(|(key, _)| key) && page.groups.is_sorted());
             let keys = page.objects.into_iter().map(|(key, _)| key);
             let entries: BTreeSet<_> = keys.chain(page.groups).collect();
@@ -130,7 +133,7 @@ async fn pages_joined_are_the_sorted_keys() {
             found.extend(entries);
             assert!(found.len() <= wanted.len(), "seed {seed}: {found:?}, not {wanted:?}");
             let Some(last) = page.more_after else { break };
-            floor = query(Vec::new()).floor_after(&last);
+            start_after = query(Vec::new()).resume_after(&last);
         }
         assert_eq!(found, wanted, "seed {seed}: {prefix:?} {delimiter:?} after {start:?}");
     }

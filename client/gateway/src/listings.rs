@@ -1,7 +1,7 @@
-//! The requests that list: objects in three versions of the API, and buckets.
+//! The handlers of ListObjects, ListObjectsV2, ListObjectVersions and ListBuckets.
 
 use crate::access::Right;
-use crate::error::{is_gone, of_client};
+use crate::error::{from_client_error, is_not_found};
 use crate::get::VERSION;
 use crate::headers::{etag_of, signed, tag, timestamp};
 use crate::keys::is_name;
@@ -24,11 +24,11 @@ pub(crate) fn page_size(asked: Option<i32>) -> S3Result<usize> {
         .map_err(|_| s3_error!(InvalidArgument, "the page size is negative"))
 }
 
-/// Encodes the texts of a listing, if the client asked for that.
+/// URL-encodes the keys and prefixes of a listing, if the client asked for that.
 #[derive(Clone, Copy)]
-pub(crate) struct Texts(bool);
+pub(crate) struct KeyEncoder(bool);
 
-impl Texts {
+impl KeyEncoder {
     pub(crate) fn new(encoding: Option<&EncodingType>) -> Self {
         Self(encoding.is_some_and(|e| e.as_str() == EncodingType::URL))
     }
@@ -54,37 +54,38 @@ impl Texts {
     }
 }
 
-/// The query in the input of any of the three requests.
+/// Makes a [`Query`] from the input of any of the three requests that list objects.
 macro_rules! query {
     ($input:expr) => {
         Query {
             prefix: $input.prefix.as_deref().unwrap_or_default(),
             delimiter: $input.delimiter.as_deref().unwrap_or_default(),
-            floor: Vec::new(),
+            start_after: Vec::new(),
             max: page_size($input.max_keys)?,
         }
     };
 }
 
 /// The folders of a bucket, as a caller sees them.
-struct Seen<'a>(&'a Tree, &'a str);
+struct VisibleFolders<'a>(&'a Tree, &'a str);
 
-impl Folders for Seen<'_> {
+impl Folders for VisibleFolders<'_> {
     async fn entries(
         &self,
-        (key, dir): (&str, InodeId),
+        key: &str,
+        dir: InodeId,
         after: &[u8],
         limit: usize,
     ) -> S3Result<Entries> {
         let (mut names, top) = self.0.gateway.buckets.top(self.1);
         let below = key.strip_prefix(top).unwrap_or_default();
         names.extend(below.split_terminator('/').map(str::to_owned));
-        self.0.entries((&names, dir), after, limit).await
+        self.0.entries(&names, dir, after, limit).await
     }
 
     async fn marker(&self, dir: &Attr) -> S3Result<Option<Attr>> {
         let Self(tree, _) = self;
-        if tree.caller.may(dir, Right::Read).is_err() {
+        if tree.caller.check_right(dir, Right::Read).is_err() {
             return Ok(None);
         }
         if !dir.is_implied {
@@ -92,8 +93,8 @@ impl Folders for Seen<'_> {
         }
         // The first listing of a folder in the bucket may have found its marker.
         match tree.getattr(dir.inode).await {
-            Err(e) if is_gone(&e) => Ok(None),
-            dir => Ok(Some(dir.map_err(of_client)?).filter(|dir| !dir.is_implied)),
+            Err(e) if is_not_found(&e) => Ok(None),
+            dir => Ok(Some(dir.map_err(from_client_error)?).filter(|dir| !dir.is_implied)),
         }
     }
 }
@@ -106,16 +107,17 @@ impl Tree {
         }
     }
 
-    /// The entries after a name, in the folder with this path and inode. Above the caller's volumes
-    /// these are the ways to them.
+    /// The entries after a name, in the folder with this path and inode. In a folder above the
+    /// caller's volumes, only the entries that lead to these volumes.
     async fn entries(
         &self,
-        (names, dir): (&[String], InodeId),
+        names: &[String],
+        dir: InodeId,
         after: &[u8],
         limit: usize,
     ) -> S3Result<Entries> {
-        if let Some(ways) = self.caller.ways_in(names) {
-            let mut rest = ways.into_iter().filter(|name| name.as_bytes() > after);
+        if let Some(allowed) = self.caller.names_towards_volumes(names) {
+            let mut rest = allowed.into_iter().filter(|name| name.as_bytes() > after);
             let (mut entries, mut last) = (Vec::new(), None);
             for name in rest.by_ref().take(limit) {
                 let found = self.lookup(dir, name.as_bytes()).await?;
@@ -124,24 +126,30 @@ impl Tree {
             }
             return Ok((entries, rest.next().and(last)));
         }
-        let (entries, end) = match self.in_turn(self.fs.read_names(dir, after, limit as u32)).await
-        {
-            Err(e) if is_gone(&e) => Default::default(),
-            page => page.map_err(of_client)?,
-        };
+        let (entries, end) =
+            match self.limited_call(self.fs.read_names(dir, after, limit as u32)).await {
+                Err(e) if is_not_found(&e) => Default::default(),
+                page => page.map_err(from_client_error)?,
+            };
         let next = entries.last().filter(|_| !end).map(|entry| entry.name.clone());
-        let seen = entries.into_iter().filter(|e| self.caller.may(&e.attr, Right::Read).is_ok());
+        let seen =
+            entries.into_iter().filter(|e| self.caller.check_right(&e.attr, Right::Read).is_ok());
         let named = seen.filter_map(|e| Some((String::from_utf8(e.name).ok()?, e.attr)));
         Ok((named.collect(), next))
     }
 
-    /// The folder at a path that the caller may list: in a volume, or on the way to one.
-    async fn listed(&self, names: &[String], of_bucket: usize) -> S3Result<Option<Attr>> {
-        if self.caller.ways_in(names).is_none_or(|ways| ways.is_empty() && !names.is_empty()) {
-            let folders = self.folders((names, of_bucket), Right::Read).await?;
+    /// The folder at a path, if it exists. Fails unless the caller may list it: it must be in one
+    /// of the caller's volumes, or above one.
+    async fn listed(&self, names: &[String], bucket_depth: usize) -> S3Result<Option<Attr>> {
+        if self
+            .caller
+            .names_towards_volumes(names)
+            .is_none_or(|allowed| allowed.is_empty() && !names.is_empty())
+        {
+            let folders = self.folders(names, bucket_depth, Right::Read).await?;
             return Ok((folders.above.len() == names.len()).then_some(folders.dir));
         }
-        self.fs.resolve(names.join("/").as_bytes()).await.map(Some).map_err(of_client)
+        self.fs.resolve(names.join("/").as_bytes()).await.map(Some).map_err(from_client_error)
     }
 
     pub(crate) async fn check_bucket(&self, bucket: &str) -> S3Result<()> {
@@ -150,9 +158,9 @@ impl Tree {
     }
 
     async fn page(&self, bucket: &str, query: Query<'_>) -> S3Result<Page> {
-        let _turn = self.caller.listing().await;
+        let _permit = self.caller.listing_permit().await;
         let (mut names, top) = self.gateway.buckets.top(bucket);
-        let of_bucket = names.len();
+        let bucket_depth = names.len();
         let below = query.prefix.strip_prefix(top).unwrap_or_default();
         let dirs = &below[..below.rfind('/').map_or(0, |slash| slash + 1)];
         names.extend(dirs.split_terminator('/').map(str::to_owned));
@@ -161,33 +169,45 @@ impl Tree {
         {
             return self.check_bucket(bucket).await.map(|()| Page::default());
         }
-        let Some(dir) = self.listed(&names, of_bucket).await? else { return Ok(Page::default()) };
-        list::page(&Seen(self, bucket), (format!("{top}{dirs}"), dir, dirs.is_empty()), query).await
+        let Some(dir) = self.listed(&names, bucket_depth).await? else {
+            return Ok(Page::default());
+        };
+        list::page(
+            &VisibleFolders(self, bucket),
+            format!("{top}{dirs}"),
+            dir,
+            dirs.is_empty(),
+            query,
+        )
+        .await
     }
 
     pub(crate) async fn list_v2(&self, input: ListObjectsV2Input) -> S3Result<ListObjectsV2Output> {
         let mut query = query!(input);
-        query.floor = match input.continuation_token.as_deref().filter(|token| !token.is_empty()) {
-            Some(token) => {
-                let last = hex::decode(token).ok().and_then(|last| String::from_utf8(last).ok());
-                let why = || s3_error!(InvalidArgument, "not a continuation token of a gateway");
-                query.floor_after(&last.ok_or_else(why)?)
-            }
-            None => input.start_after.clone().unwrap_or_default().into_bytes(),
-        };
-        let (max, texts) = (query.max as i32, Texts::new(input.encoding_type.as_ref()));
+        query.start_after =
+            match input.continuation_token.as_deref().filter(|token| !token.is_empty()) {
+                Some(token) => {
+                    let last =
+                        hex::decode(token).ok().and_then(|last| String::from_utf8(last).ok());
+                    let why =
+                        || s3_error!(InvalidArgument, "not a continuation token of a gateway");
+                    query.resume_after(&last.ok_or_else(why)?)
+                }
+                None => input.start_after.clone().unwrap_or_default().into_bytes(),
+            };
+        let (max, encoder) = (query.max as i32, KeyEncoder::new(input.encoding_type.as_ref()));
         let page = self.page(&input.bucket, query).await?;
         let owner = (input.fetch_owner == Some(true)).then(|| self.owner());
         Ok(ListObjectsV2Output {
             key_count: Some((page.objects.len() + page.groups.len()) as i32),
-            contents: Some(texts.objects(&page, owner).collect()),
-            common_prefixes: texts.prefixes(&page.groups),
+            contents: Some(encoder.objects(&page, owner).collect()),
+            common_prefixes: encoder.prefixes(&page.groups),
             is_truncated: Some(page.more_after.is_some()),
             next_continuation_token: page.more_after.map(hex::encode),
             max_keys: Some(max),
-            prefix: texts.of(input.prefix.as_deref().or(Some(""))),
-            delimiter: texts.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
-            start_after: texts.of(input.start_after.as_deref()),
+            prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
+            delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            start_after: encoder.of(input.start_after.as_deref()),
             name: Some(input.bucket),
             continuation_token: input.continuation_token,
             encoding_type: input.encoding_type,
@@ -197,18 +217,18 @@ impl Tree {
 
     pub(crate) async fn list_v1(&self, input: ListObjectsInput) -> S3Result<ListObjectsOutput> {
         let (mut query, marker) = (query!(input), input.marker.as_deref().unwrap_or_default());
-        query.floor = query.floor_after(marker);
-        let (max, texts) = (query.max as i32, Texts::new(input.encoding_type.as_ref()));
+        query.start_after = query.resume_after(marker);
+        let (max, encoder) = (query.max as i32, KeyEncoder::new(input.encoding_type.as_ref()));
         let page = self.page(&input.bucket, query).await?;
         Ok(ListObjectsOutput {
-            contents: Some(texts.objects(&page, Some(self.owner())).collect()),
-            common_prefixes: texts.prefixes(&page.groups),
+            contents: Some(encoder.objects(&page, Some(self.owner())).collect()),
+            common_prefixes: encoder.prefixes(&page.groups),
             is_truncated: Some(page.more_after.is_some()),
-            next_marker: texts.of(page.more_after.as_deref()),
+            next_marker: encoder.of(page.more_after.as_deref()),
             max_keys: Some(max),
-            prefix: texts.of(input.prefix.as_deref().or(Some(""))),
-            delimiter: texts.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
-            marker: texts.of(Some(marker)),
+            prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
+            delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            marker: encoder.of(Some(marker)),
             name: Some(input.bucket),
             encoding_type: input.encoding_type,
             ..Default::default()
@@ -221,10 +241,10 @@ impl Tree {
         input: ListObjectVersionsInput,
     ) -> S3Result<ListObjectVersionsOutput> {
         let (mut query, marker) = (query!(input), input.key_marker.as_deref().unwrap_or_default());
-        query.floor = query.floor_after(marker);
-        let (max, texts) = (query.max as i32, Texts::new(input.encoding_type.as_ref()));
+        query.start_after = query.resume_after(marker);
+        let (max, encoder) = (query.max as i32, KeyEncoder::new(input.encoding_type.as_ref()));
         let page = self.page(&input.bucket, query).await?;
-        let versions = texts.objects(&page, Some(self.owner())).map(|object| {
+        let versions = encoder.objects(&page, Some(self.owner())).map(|object| {
             let Object { key, e_tag, size, last_modified, owner, .. } = object;
             let (is_latest, version_id) = (Some(true), Some(VERSION.into()));
             ObjectVersion {
@@ -240,14 +260,14 @@ impl Tree {
         });
         Ok(ListObjectVersionsOutput {
             versions: Some(versions.collect()),
-            common_prefixes: texts.prefixes(&page.groups),
+            common_prefixes: encoder.prefixes(&page.groups),
             is_truncated: Some(page.more_after.is_some()),
-            next_key_marker: texts.of(page.more_after.as_deref()),
+            next_key_marker: encoder.of(page.more_after.as_deref()),
             next_version_id_marker: page.more_after.map(|_| VERSION.into()),
             max_keys: Some(max),
-            prefix: texts.of(input.prefix.as_deref().or(Some(""))),
-            delimiter: texts.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
-            key_marker: texts.of(Some(marker)),
+            prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
+            delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            key_marker: encoder.of(Some(marker)),
             version_id_marker: input.version_id_marker,
             name: Some(input.bucket),
             encoding_type: input.encoding_type,
@@ -265,12 +285,12 @@ impl Tree {
         let (own, prefix) =
             (&self.gateway.buckets.own, input.prefix.as_deref().unwrap_or_default());
         let is_asked = |name: &String| *name > after && name.starts_with(prefix);
-        let root = self.fs.getattr(InodeId::ROOT).await.map_err(of_client)?;
+        let root = self.fs.getattr(InodeId::ROOT).await.map_err(from_client_error)?;
         let mut found = Vec::from_iter(is_asked(own).then(|| (own.clone(), root)));
         let mut next = Some(after.clone().into_bytes());
         while let Some(from) = next.take().filter(|_| found.len() <= max + 1) {
             let entries;
-            (entries, next) = self.entries((&[], InodeId::ROOT), &from, PAGE_MAX as usize).await?;
+            (entries, next) = self.entries(&[], InodeId::ROOT, &from, PAGE_MAX as usize).await?;
             found.extend(entries.into_iter().filter(|(name, attr)| {
                 let is_bucket =
                     attr.kind == FileKind::Directory && s3s::path::check_bucket_name(name);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -57,9 +57,9 @@ async fn ask(url: &str, jwt: &str) -> Result<Bytes, Failure> {
     post(tls.connect(ServerName::try_from(host.to_owned())?, stream).await?, request).await
 }
 
-/// Exchanges a JWT for a token, at the gateway with this URL. The error is for people.
+/// Exchanges a JWT for a token, at the gateway with this URL. The error is a message for the user.
 pub async fn log_in(url: &str, jwt: &str) -> Result<Token, String> {
-    let reply = tokio::time::timeout(PATIENCE, ask(url, jwt)).await.map_err(|_| "no reply")?;
+    let reply = tokio::time::timeout(TIMEOUT, ask(url, jwt)).await.map_err(|_| "no reply")?;
     let reply = String::from_utf8_lossy(&reply.map_err(|e| e.to_string())?).into_owned();
     let field = |name: &str| Some(reply.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
     let bytes = |name: &str| hex::decode(field(name)?).ok()?.try_into().ok();

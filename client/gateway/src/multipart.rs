@@ -1,13 +1,13 @@
-//! The requests of a multipart upload, but for Complete (R129).
+//! The requests of a multipart upload (R129). Complete is in [`crate::complete`].
 
 use crate::access::Right;
-use crate::error::of_client;
+use crate::error::from_client_error;
 use crate::headers::{self, signed, tag, timestamp};
-use crate::listings::{Texts, page_size};
+use crate::listings::{KeyEncoder, page_size};
 use crate::put::Conditions;
 use crate::receive::{Received, Source, source_conditions};
 use crate::sums::{Algorithm, with_sum};
-use crate::tree::{Open, Tree};
+use crate::tree::{OpenFile, Tree};
 use crate::upload_lists::{AllUploads, Listed, PageRequest};
 use crate::uploads::{Part, Target, Upload, no_such_upload};
 use crate::{lock, peers};
@@ -18,8 +18,9 @@ use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// How long a part waits for the length of part 1, which clients send at the same time.
-const FIRST_PATIENCE: Duration = Duration::from_millis(250);
+/// How long a part waits for the length of part 1, which determines its offset. Clients send the
+/// first parts concurrently.
+const FIRST_PART_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) fn part_tag(part: &Received) -> ETag {
     tag(Etag { hash: part.md5, parts: 0 })
@@ -38,8 +39,9 @@ fn copied_range(text: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>>
 }
 
 impl Upload {
-    /// Does something to a file of the upload, unless Complete or Abort has begun. The client
-    /// reports a failed write to only one caller, so a failure spoils the whole upload.
+    /// Runs a write to a file of the upload, unless Complete or Abort has begun. A failure breaks
+    /// the whole upload: the client library reports a failed write to only one caller, which may be
+    /// that of another part.
     async fn while_open(
         &self,
         write: impl Future<Output = ebb_client::Result<()>>,
@@ -50,15 +52,17 @@ impl Upload {
         }
         write.await.map_err(|e| {
             lock(&self.state).is_broken = true;
-            of_client(e)
+            from_client_error(e)
         })
     }
 
-    /// The distance between two parts. If part 1 is late, another part that is no last one says it.
+    /// The distance between the offsets of two parts: the length of part 1. If part 1 is late, the
+    /// length of another part is used, unless that part is small enough to be the last one.
     async fn stride_for(&self, number: u16, length: u64) -> Option<u64> {
         if number > 1 {
             let mut stride = self.stride.subscribe();
-            let _ = tokio::time::timeout(FIRST_PATIENCE, stride.wait_for(Option::is_some)).await;
+            let _ =
+                tokio::time::timeout(FIRST_PART_TIMEOUT, stride.wait_for(Option::is_some)).await;
         }
         if number == 1 || length >= PART_BYTES_MIN {
             self.stride.send_modify(|stride| *stride = stride.or(Some(length)));
@@ -72,10 +76,10 @@ impl Tree {
         Target { user: self.caller.name.clone(), bucket: bucket.into(), key: key.into() }
     }
 
-    /// An upload of the caller, who must still be allowed to write its object.
+    /// Finds an upload of the caller, who must still have the right to write its object.
     pub(crate) async fn upload(&self, id: &str, bucket: &str, key: &str) -> S3Result<Arc<Upload>> {
         let path = self.path(bucket, key)?;
-        self.folders((path.split().0, path.of_bucket), Right::Write).await?;
+        self.folders(path.split().0, path.bucket_depth, Right::Write).await?;
         self.gateway.uploads.get(id, &self.target(bucket, key))
     }
 
@@ -90,11 +94,11 @@ impl Tree {
         }
         let algorithm = input.checksum_algorithm.as_ref().map(|a| Algorithm::of_name(a.as_str()));
         let algorithm = algorithm.transpose()?;
-        let is_of_bytes = match &input.checksum_type {
+        let is_full_object = match &input.checksum_type {
             Some(kind) => kind.as_str() == ChecksumType::FULL_OBJECT,
             None => algorithm == Some(Algorithm::Crc64Nvme),
         };
-        if is_of_bytes && algorithm.and_then(Algorithm::crc).is_none() {
+        if is_full_object && algorithm.and_then(Algorithm::crc).is_none() {
             return Err(s3_error!(InvalidRequest, "FULL_OBJECT needs a CRC"));
         }
         let upload = Upload {
@@ -103,18 +107,18 @@ impl Tree {
             file: self.begin(&path, &Conditions::default()).await?,
             path,
             headers,
-            algorithm: algorithm.map(|algorithm| (algorithm, is_of_bytes)),
+            algorithm: algorithm.map(|algorithm| (algorithm, is_full_object)),
             begun: SystemTime::now(),
-            aside: Default::default(),
+            overflow: Default::default(),
             stride: Default::default(),
             is_open: true.into(),
             state: Default::default(),
-            whole: Default::default(),
+            assembled_file: Default::default(),
         };
         let id =
             peers::upload_id(&self.gateway.key, self.gateway.uploads.owner, &self.caller.name)?;
         self.gateway.uploads.add(id.clone(), upload)?;
-        let kind = if is_of_bytes { ChecksumType::FULL_OBJECT } else { ChecksumType::COMPOSITE };
+        let kind = if is_full_object { ChecksumType::FULL_OBJECT } else { ChecksumType::COMPOSITE };
         Ok(CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
             key: Some(input.key),
@@ -125,10 +129,11 @@ impl Tree {
         })
     }
 
-    /// Writes a part. Of two requests for one number, the one that ends last counts.
+    /// Writes a part. If two requests write the same part number, the one that ends last wins.
     async fn write_part(
         &self,
-        (id, upload): (&str, &Upload),
+        id: &str,
+        upload: &Upload,
         number: i32,
         mut source: Source,
     ) -> S3Result<Received> {
@@ -143,23 +148,24 @@ impl Tree {
         }
         self.gateway.uploads.count_part(id)?;
         let stride = upload.stride_for(number, length).await;
-        let place = lock(&upload.state).layout.place(number, length, stride);
-        let file: &Open = match place.is_aside {
+        let place = lock(&upload.state).allocator.place(number, length, stride);
+        let file: &OpenFile = match place.is_overflow {
             true => {
                 let any = Conditions::default();
-                upload.aside.get_or_try_init(|| self.begin(&upload.path, &any)).await?
+                upload.overflow.get_or_try_init(|| self.begin(&upload.path, &any)).await?
             }
             false => &upload.file,
         };
         while let Some((at, piece)) = source.next().await? {
-            // Not in there: a token that has ended must not spoil the upload for the next one.
-            self.check_again().await.map_err(of_client)?;
+            // Check outside of `while_open`: an expired token must not break the upload, which the
+            // user may continue with a new token.
+            self.recheck_rights().await.map_err(from_client_error)?;
             upload.while_open(self.fs.write(file.handle, place.at + at, &piece)).await?;
         }
         let received = source.finish()?;
         self.upload(id, &upload.target.bucket, &upload.target.key).await?;
         let durable = async {
-            // With a commit, so that the part counts in its volume's quota.
+            // `fsync` also commits the file's size, so that the part counts in its volume's quota.
             self.fs.fsync(file.handle).await?;
             let part = Part { place, received: received.clone(), time: SystemTime::now() };
             lock(&upload.state).parts.insert(number, part);
@@ -175,7 +181,7 @@ impl Tree {
         let body = request.input.body.take();
         let (source, input) = (Source::of_body(&request, body)?, request.input);
         let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
-        let part = self.write_part((&input.upload_id, &upload), input.part_number, source).await?;
+        let part = self.write_part(&input.upload_id, &upload, input.part_number, source).await?;
         let output = UploadPartOutput { e_tag: Some(part_tag(&part)), ..Default::default() };
         Ok(with_sum!(output, part.sum))
     }
@@ -186,10 +192,11 @@ impl Tree {
     ) -> S3Result<UploadPartCopyOutput> {
         let input = &request.input;
         let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
-        let (_, object) = self.copied(&request.headers, source_conditions!(input)).await?;
+        let (_, object) =
+            self.open_copy_source(&request.headers, source_conditions!(input)).await?;
         let range = copied_range(input.copy_source_range.as_deref(), object.size)?;
         let source = Source::of_copy(self.pieces(&object, range.clone()), range.end - range.start)?;
-        let part = self.write_part((&input.upload_id, &upload), input.part_number, source).await?;
+        let part = self.write_part(&input.upload_id, &upload, input.part_number, source).await?;
         let result = CopyPartResult {
             e_tag: Some(part_tag(&part)),
             last_modified: Some(timestamp(object.attr.mtime)),
@@ -201,8 +208,8 @@ impl Tree {
 
     pub(crate) async fn abort(&self, input: AbortMultipartUploadInput) -> S3Result<()> {
         let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
-        // A Complete that runs decides first.
-        let _whole = upload.whole.lock().await;
+        // Wait for a Complete that is running.
+        let _guard = upload.assembled_file.lock().await;
         self.gateway.uploads.get(&input.upload_id, &upload.target)?;
         *upload.is_open.write().await = false;
         self.gateway.uploads.end(&input.upload_id, None);
@@ -244,14 +251,14 @@ impl Tree {
         &self,
         input: ListMultipartUploadsInput,
     ) -> S3Result<ListMultipartUploadsOutput> {
-        let _turn = self.caller.listing().await;
+        let _permit = self.caller.listing_permit().await;
         self.check_bucket(&input.bucket).await?;
-        let (max, texts) =
-            (page_size(input.max_uploads)?, Texts::new(input.encoding_type.as_ref()));
+        let (max, encoder) =
+            (page_size(input.max_uploads)?, KeyEncoder::new(input.encoding_type.as_ref()));
         let query = crate::list::Query {
             prefix: input.prefix.as_deref().unwrap_or_default(),
             delimiter: input.delimiter.as_deref().unwrap_or_default(),
-            floor: Vec::new(),
+            start_after: Vec::new(),
             max,
         };
         let marker = input.key_marker.as_deref().unwrap_or_default();
@@ -266,7 +273,7 @@ impl Tree {
         };
         let mut all = AllUploads::new(&self.gateway, request).await?;
         while let Some(Listed { key, id, begun }) = all.next().await? {
-            let group = query.group_of(&key).map(str::to_owned);
+            let group = query.common_prefix_of(&key).map(str::to_owned);
             let is_later = input.upload_id_marker.as_ref().is_some_and(|after| id > *after);
             let is_new = match &group {
                 Some(group) => group.as_str() > marker && groups.last() != Some(group),
@@ -274,7 +281,7 @@ impl Tree {
             };
             let is_allowed = async {
                 let path = self.path(&input.bucket, &key)?;
-                self.folders((path.split().0, path.of_bucket), Right::Read).await
+                self.folders(path.split().0, path.bucket_depth, Right::Read).await
             };
             if !is_new || is_allowed.await.is_err() {
                 continue;
@@ -287,7 +294,7 @@ impl Tree {
             match group {
                 Some(group) => groups.push(group),
                 None => uploads.push(MultipartUpload {
-                    key: texts.of(Some(&key)),
+                    key: encoder.of(Some(&key)),
                     upload_id: Some(id),
                     initiated: Some(begun.into()),
                     owner: Some(self.owner()),
@@ -298,14 +305,14 @@ impl Tree {
         let (next_key, next_upload_id_marker) = last.filter(|_| is_truncated).unzip();
         Ok(ListMultipartUploadsOutput {
             uploads: Some(uploads),
-            common_prefixes: texts.prefixes(&groups),
+            common_prefixes: encoder.prefixes(&groups),
             is_truncated: Some(is_truncated),
-            next_key_marker: texts.of(next_key.as_deref()),
+            next_key_marker: encoder.of(next_key.as_deref()),
             next_upload_id_marker,
             max_uploads: Some(max as i32),
-            prefix: texts.of(input.prefix.as_deref()),
-            delimiter: texts.of(input.delimiter.as_deref()),
-            key_marker: texts.of(Some(marker)),
+            prefix: encoder.of(input.prefix.as_deref()),
+            delimiter: encoder.of(input.delimiter.as_deref()),
+            key_marker: encoder.of(Some(marker)),
             upload_id_marker: input.upload_id_marker,
             bucket: Some(input.bucket),
             encoding_type: input.encoding_type,

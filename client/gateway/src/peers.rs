@@ -1,10 +1,11 @@
-//! Finds other gateways, and passes the requests of a multipart upload on to the one that began it
-//! (R129).
+//! Finds other gateways, and forwards the requests of a multipart upload to the gateway that began
+//! it, its *owner* (R129).
 //!
-//! The upload's id names that gateway, under a MAC: else a client could have a gateway call any
-//! address. The request goes on unchanged, within the cluster's TLS, and the owner checks it.
+//! The upload's id contains the owner's address, protected by a MAC. Without the MAC a client could
+//! make a gateway connect to any address. The request is forwarded unchanged, over the cluster's
+//! TLS, and the owner authenticates it.
 
-use crate::error::of_client;
+use crate::error::from_client_error;
 use crate::server::Gateway;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -22,10 +23,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// Time to reach another gateway.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for connecting to another gateway.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PURPOSE: &[u8] = b"ebb-gateway-upload";
-/// In the label of a gateway's session, these precede its two addresses.
+/// The fixed parts of a gateway's session label. Each is followed by one of its two addresses.
 const LABEL_START: &str = "gateway at ";
 const LABEL_PEERS: &str = ", for gateways at ";
 
@@ -34,11 +35,12 @@ pub(crate) fn label(for_clients: SocketAddr, for_peers: SocketAddr) -> String {
     format!("{LABEL_START}{for_clients}{LABEL_PEERS}{for_peers}")
 }
 
-/// The other gateways that may have uploads. The files of an upload end with its gateway's session,
-/// so the sessions name them all.
+/// The other gateways that may have uploads. An upload's files are removed when its gateway's
+/// session ends, so only gateways with a session can have uploads.
 pub(crate) async fn others(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> {
     let (cluster, call) = (gateway.fs().await?.cluster(), AdminCall::Labels(LABEL_START.into()));
-    let reply = Box::pin(cluster.admin(call, gateway.patience)).await.map_err(of_client)?;
+    let reply =
+        Box::pin(cluster.admin(call, gateway.cluster_timeout)).await.map_err(from_client_error)?;
     let AdminReply::Labels(labels) = reply else {
         return Err(s3_error!(InternalError, "the leader has not named the gateways"));
     };
@@ -46,8 +48,8 @@ pub(crate) async fn others(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> 
     Ok(all.filter(|address| *address != gateway.uploads.owner).collect())
 }
 
-/// A new id for a user's upload at the gateway `owner`. It begins with a letter, so that no program
-/// takes it for an option.
+/// A new id for a user's upload at the gateway `owner`. It begins with a letter, so that no command
+/// line mistakes it for an option.
 pub(crate) fn upload_id(key: &ClusterKey, owner: SocketAddr, user: &str) -> S3Result<String> {
     let mut random = [0; 12];
     getrandom::fill(&mut random).map_err(|e| s3_error!(InternalError, "no random bytes: {e}"))?;
@@ -63,19 +65,20 @@ fn owner_of(key: &ClusterKey, id: &str) -> Option<(SocketAddr, Arc<str>)> {
     Some((owner.parse().ok()?, user.into()))
 }
 
-/// The other gateway that has the upload of a request, and the user for whom the request counts.
+/// If the request names an upload of another gateway: that gateway's address, and the upload's
+/// user.
 pub(crate) fn owner(gateway: &Gateway, uri: &hyper::Uri) -> Option<(SocketAddr, Arc<str>)> {
     let mut query = form_urlencoded::parse(uri.query()?.as_bytes());
     let (_, id) = query.find(|(name, _)| name == "uploadId")?;
     owner_of(&gateway.key, &id).filter(|(owner, _)| *owner != gateway.uploads.owner)
 }
 
-pub(crate) async fn pass_on(
+pub(crate) async fn forward(
     key: &ClusterKey,
     owner: SocketAddr,
     mut request: hyper::Request<Incoming>,
 ) -> S3Result<HttpResponse> {
-    // This gateway asks the client for the body. The header stays if it is signed.
+    // This gateway answers `Expect` itself, so it drops the header, unless the signature covers it.
     let signed = request.headers().get(hyper::header::AUTHORIZATION);
     if !signed.and_then(|value| value.to_str().ok()).is_some_and(|text| text.contains("expect")) {
         request.headers_mut().remove(EXPECT);
@@ -104,10 +107,10 @@ where
         let stream = TcpStream::connect(peer).await?;
         stream.set_nodelay(true)?;
         let tls = tokio_rustls::TlsConnector::from(client_config(public_key(key))?);
-        // rustls needs a name. An address is not sent.
+        // rustls needs a server name. An IP address serves as one, and is not sent as SNI.
         tls.connect(Ipv4Addr::UNSPECIFIED.into(), stream).await
     };
-    let stream = TokioIo::new(tokio::time::timeout(CONNECT_PATIENCE, connect).await??);
+    let stream = TokioIo::new(tokio::time::timeout(CONNECT_TIMEOUT, connect).await??);
     let mut builder = hyper::client::conn::http1::Builder::new();
     let begun = builder.max_buf_size(128 << 10).handshake(stream).await;
     let (mut sender, connection) = begun.map_err(Error::other)?;

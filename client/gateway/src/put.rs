@@ -1,13 +1,13 @@
-//! PUT and copy: the bytes go into a file without a name, which gets its name when they are checked
-//! and durable (R128). So no client sees a part of an object, and a failed request changes nothing.
+//! PUT and copy. The bytes go into a tmpfile, which is linked into the tree when they are verified
+//! and durable (R128). So no client sees a partial object, and a failed request changes nothing.
 
 use crate::access::Right;
-use crate::error::{clash, contended, is_gone, of_client};
+use crate::error::{contended, from_client_error, is_not_found, key_conflict};
 use crate::headers::{self, etag_of, new_object, signed, sum_of, tag, timestamp};
 use crate::keys::Path;
 use crate::receive::{Source, source_conditions};
-use crate::sums::{Algorithm, Sum, with_sum};
-use crate::tree::{ATTEMPTS, Open, Tree, owner_in, pause};
+use crate::sums::{Algorithm, ObjectChecksum, with_sum};
+use crate::tree::{ATTEMPTS, OpenFile, Tree, owner_in, pause};
 use ebb_client::{Attr, ClientError, FileKind, Replace, SetAttr, TimeChange};
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::object::{Deleted, Etag, Headers, NewObject};
@@ -16,7 +16,7 @@ use s3s::dto::*;
 use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
 
-/// What must be true of the object that a new one replaces.
+/// The preconditions on the object that a new object replaces.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Conditions {
     pub(crate) if_match: Option<ETagCondition>,
@@ -24,7 +24,8 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// Checks them. Returns what the log must find, so that they still hold then.
+    /// Checks the conditions against the object that was found. Returns the version that the link
+    /// operation must find again, so that check and replacement are atomic.
     pub(crate) fn check(&self, found: Option<&Attr>) -> S3Result<Replace> {
         if self.if_match.is_none() && self.if_none_match.is_none() {
             return Ok(Replace::Any);
@@ -36,45 +37,51 @@ impl Conditions {
 }
 
 impl Tree {
-    /// Checks that an object may be put, and makes its file. Its folders need not exist yet.
-    pub(crate) async fn begin(&self, path: &Path, conditions: &Conditions) -> S3Result<Arc<Open>> {
+    /// Checks that an object may be put, and creates its tmpfile. Its folders need not exist yet.
+    pub(crate) async fn begin(
+        &self,
+        path: &Path,
+        conditions: &Conditions,
+    ) -> S3Result<Arc<OpenFile>> {
         for attempt in 0..ATTEMPTS {
             pause(attempt).await;
             let (folders, found) = self.find(path, Right::Write).await?;
             conditions.check(found.as_ref())?;
             if folders.is_blocked {
-                return Err(clash());
+                return Err(key_conflict());
             }
             let name = path.names.get(folders.above.len()).cloned().unwrap_or_default();
-            let file = match self.in_turn(self.fs.begin_file(&folders.dir, name.as_bytes())).await {
-                Err(e) if is_gone(&e) => continue,
-                made => Open::new(&self.fs, &made.map_err(of_client)?),
-            };
+            let file =
+                match self.limited_call(self.fs.begin_file(&folders.dir, name.as_bytes())).await {
+                    Err(e) if is_not_found(&e) => continue,
+                    made => OpenFile::new(&self.fs, &made.map_err(from_client_error)?),
+                };
             if let Some(share) = self.caller.writes() {
-                self.fs.write_within(file.handle, share).map_err(of_client)?;
+                self.fs.write_within(file.handle, share).map_err(from_client_error)?;
             }
             return Ok(file);
         }
         Err(contended())
     }
 
-    /// Gives a file its name. In a write-through folder this waits for the bucket (R109).
+    /// Links a tmpfile at `path`. In a write-through folder this waits for the bucket (R109).
     pub(crate) async fn publish(
         &self,
-        (file, object): (&Open, &NewObject),
+        file: &OpenFile,
+        object: &NewObject,
         path: &Path,
         conditions: &Conditions,
     ) -> S3Result<Attr> {
-        let published = self.name(file, object, path, conditions).await;
+        let published = self.link(file, object, path, conditions).await;
         if published.is_err() {
             self.prune(path).await;
         }
         published
     }
 
-    async fn name(
+    async fn link(
         &self,
-        file: &Open,
+        file: &OpenFile,
         object: &NewObject,
         path: &Path,
         conditions: &Conditions,
@@ -86,47 +93,50 @@ impl Tree {
             let replace = conditions.check(found.as_ref())?;
             let dir = match folders.above.len() + 1 == path.names.len() {
                 true => folders.dir,
-                false => self.make_folders((path.split().0, path.of_bucket)).await?,
+                false => self.make_folders(path.split().0, path.bucket_depth).await?,
             };
             let (place, owner) = ((dir.inode, name), owner_in(&dir, FileKind::File));
             match self
-                .in_turn(self.fs.name_object(file.handle, place, owner, (replace, object)))
+                .limited_call(self.fs.name_object(file.handle, place, owner, (replace, object)))
                 .await
             {
                 // Another request has changed the object, or removed the folder.
                 Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}
-                // A folder that was left without keys is in no one's way.
+                // A folder has this name. If it has neither keys nor a marker, remove it and try
+                // again.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
-                    match self.in_turn(self.fs.delete(dir.inode, name, Deleted::Implied)).await {
-                        Err(e) if !is_gone(&e) => return Err(clash()),
+                    match self.limited_call(self.fs.delete(dir.inode, name, Deleted::Implied)).await
+                    {
+                        Err(e) if !is_not_found(&e) => return Err(key_conflict()),
                         _ => {}
                     }
                 }
-                named => return named.map_err(of_client),
+                named => return named.map_err(from_client_error),
             }
         }
         Err(contended())
     }
 
-    /// Makes a folder with a marker, or gives one its marker.
+    /// Creates a folder with a marker, or adds the marker to an existing folder.
     pub(crate) async fn put_marker(&self, path: &Path, conditions: &Conditions) -> S3Result<Attr> {
         for attempt in 0..ATTEMPTS {
             pause(attempt).await;
             let (folders, found) = self.find(path, Right::Write).await?;
             conditions.check(found.as_ref())?;
             if folders.is_blocked {
-                return Err(clash());
+                return Err(key_conflict());
             }
             if let Some(marker) = found {
                 return Ok(marker);
             }
-            // A mkdir would give the folder above a marker, too.
-            let dir = self.make_folders((&path.names, path.of_bucket)).await?;
+            // Create the folders without markers, and set the last one's mtime, which gives it a
+            // marker. A mkdir would give its parent a marker, too.
+            let dir = self.make_folders(&path.names, path.bucket_depth).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
-            let made = self.in_turn(self.fs.setattr(dir.inode, set)).await;
+            let made = self.limited_call(self.fs.setattr(dir.inode, set)).await;
             match made {
-                Err(e) if is_gone(&e) => {}
-                made => return made.map_err(of_client),
+                Err(e) if is_not_found(&e) => {}
+                made => return made.map_err(from_client_error),
             }
         }
         Err(contended())
@@ -135,9 +145,10 @@ impl Tree {
     async fn store(
         self,
         path: Path,
-        (mut source, headers): (Source, Headers),
+        mut source: Source,
+        headers: Headers,
         conditions: Conditions,
-    ) -> S3Result<(Attr, Etag, Option<Sum>)> {
+    ) -> S3Result<(Attr, Etag, Option<ObjectChecksum>)> {
         if path.is_marker {
             self.find(&path, Right::Write).await?;
             while let Some((_, piece)) = source.next().await? {
@@ -154,12 +165,12 @@ impl Tree {
         }
         let file = self.begin(&path, &conditions).await?;
         while let Some((at, piece)) = source.next().await? {
-            self.write(&file, at, &piece).await.map_err(of_client)?;
+            self.write(&file, at, &piece).await.map_err(from_client_error)?;
         }
         let received = source.finish()?;
         let etag = Etag { hash: received.md5, parts: 0 };
         let object = new_object(headers, etag, received.sum.as_ref(), &[]);
-        Ok((self.publish((&file, &object), &path, &conditions).await?, etag, received.sum))
+        Ok((self.publish(&file, &object, &path, &conditions).await?, etag, received.sum))
     }
 
     pub(crate) async fn put(
@@ -167,11 +178,12 @@ impl Tree {
         mut request: S3Request<PutObjectInput>,
     ) -> S3Result<PutObjectOutput> {
         let body = request.input.body.take();
-        let content = (Source::of_body(&request, body)?, headers::of_request(&request.headers)?);
+        let source = Source::of_body(&request, body)?;
+        let headers = headers::of_request(&request.headers)?;
         let PutObjectInput { bucket, key, if_match, if_none_match, .. } = request.input;
         let (path, conditions) =
             (self.path(&bucket, &key)?, Conditions { if_match, if_none_match });
-        let (attr, etag, sum) = self.store(path, content, conditions).await?;
+        let (attr, etag, sum) = self.store(path, source, headers, conditions).await?;
         let output = PutObjectOutput {
             e_tag: Some(tag(etag)),
             size: Some(signed(crate::read::size_of(&attr))),
@@ -187,7 +199,8 @@ impl Tree {
     ) -> S3Result<CopyObjectOutput> {
         let input = &request.input;
         let path = self.path(&input.bucket, &input.key)?;
-        let (from, object) = self.copied(&request.headers, source_conditions!(input)).await?;
+        let (from, object) =
+            self.open_copy_source(&request.headers, source_conditions!(input)).await?;
         let asked = headers::of_request(&request.headers)?;
         let headers = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
             Some(MetadataDirective::REPLACE) => asked,
@@ -204,7 +217,7 @@ impl Tree {
             Some(name) => Some(Algorithm::of_name(name.as_str())?),
             None => sum_of(&object.headers).map(|sum| sum.algorithm),
         };
-        // The input of s3s lacks these two.
+        // s3s doesn't parse these two headers for a copy.
         let condition = |name: &str| {
             let value = request.headers.get(name).map(|value| value.as_bytes());
             let parsed = value.map(ETagCondition::parse_http_header).transpose();
@@ -214,7 +227,7 @@ impl Tree {
             if_match: condition("if-match")?,
             if_none_match: condition("if-none-match")?,
         };
-        let (attr, etag, sum) = self.store(path, (source, headers), conditions).await?;
+        let (attr, etag, sum) = self.store(path, source, headers, conditions).await?;
         let result = CopyObjectResult {
             e_tag: Some(tag(etag)),
             last_modified: Some(timestamp(attr.mtime)),

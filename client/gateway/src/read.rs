@@ -1,14 +1,14 @@
 //! Reads an object as a stream of pieces, for a GET and for a copy.
 //!
-//! Large pieces, and all that are read ahead, need a share of the gateway's memory until their
-//! bytes are sent. Without one a stream goes on with one small piece at a time. So slow
-//! clients make others slower, but never make them wait.
+//! A large piece, and each piece that is read ahead, needs a share of the gateway's memory until it
+//! is sent. A stream that gets no share continues with one small piece at a time. So slow clients
+//! can slow others down, but never block them.
 
 use crate::access::Right;
-use crate::error::{contended, is_gone, of_client};
+use crate::error::{contended, from_client_error, is_not_found};
 use crate::keys::Path;
 use crate::shares::Shares;
-use crate::tree::{ATTEMPTS, Open, Tree, pause};
+use crate::tree::{ATTEMPTS, OpenFile, Tree, pause};
 use bytes::Bytes;
 use ebb_client::{Advice, Attr, ClientError, FileKind, OpenFlags};
 use ebb_metaplane_protocol::attr::device_text;
@@ -22,20 +22,20 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 const PIECE_BYTES: u64 = 1 << 20;
-/// A piece that needs no share.
+/// The size of a piece that needs no share of memory.
 const SMALL_PIECE_BYTES: u64 = 64 << 10;
 /// Pieces of one stream in flight.
 const PIECES_MAX: usize = 8;
 
-/// An object as it was at one moment.
+/// A snapshot of an object's attributes and headers, with access to its content.
 pub(crate) struct Object {
     pub(crate) attr: Attr,
     pub(crate) headers: Arc<Headers>,
     pub(crate) size: u64,
-    /// Only for a regular file that is read.
-    file: Option<Arc<Open>>,
-    /// The body of anything else, as in the bucket.
-    inline: Bytes,
+    /// The open file. Only for a regular file that was opened for reading.
+    file: Option<Arc<OpenFile>>,
+    /// The content of a symbolic link or a device file, as the bucket stores it.
+    content: Bytes,
 }
 
 /// The size of an object.
@@ -48,7 +48,8 @@ pub(crate) fn size_of(attr: &Attr) -> u64 {
 }
 
 impl Tree {
-    /// The object at a path. `opens`: with its bytes, which then stay if it is replaced.
+    /// The object at a path. With `opens` its file is opened, so its content stays readable even if
+    /// the object is replaced.
     pub(crate) async fn object(&self, path: &Path, opens: bool) -> S3Result<Object> {
         for attempt in 0..ATTEMPTS {
             pause(attempt).await;
@@ -56,11 +57,12 @@ impl Tree {
             let (fs, inode) = (&self.fs, attr.inode);
             let opened = match attr.kind {
                 FileKind::File if opens => {
-                    let opened = self.in_turn(fs.open(inode, OpenFlags::default())).await;
-                    opened.map(|file| (file.attr.clone(), Some(Open::new(fs, &file)), Vec::new()))
+                    let opened = self.limited_call(fs.open(inode, OpenFlags::default())).await;
+                    opened
+                        .map(|file| (file.attr.clone(), Some(OpenFile::new(fs, &file)), Vec::new()))
                 }
                 FileKind::Symlink => {
-                    self.in_turn(fs.readlink(inode)).await.map(|target| (attr, None, target))
+                    self.limited_call(fs.readlink(inode)).await.map(|target| (attr, None, target))
                 }
                 FileKind::CharDevice | FileKind::BlockDevice => {
                     Ok((attr.clone(), None, device_text(attr.size as u32)))
@@ -68,28 +70,28 @@ impl Tree {
                 _ => Ok((attr, None, Vec::new())),
             };
             let found = async {
-                let (attr, file, inline) = opened?;
+                let (attr, file, content) = opened?;
                 let (headers, size) = (self.headers(&attr).await?, size_of(&attr));
-                Ok(Object { attr, headers, size, file, inline: inline.into() })
+                Ok(Object { attr, headers, size, file, content: content.into() })
             };
             match found.await {
-                // Another object has the name now.
-                Err(e) if is_gone(&e) => {}
-                found => return found.map_err(of_client),
+                // The object was replaced or deleted after the lookup: try again.
+                Err(e) if is_not_found(&e) => {}
+                found => return found.map_err(from_client_error),
             }
         }
         Err(contended())
     }
 
-    /// The bytes of a range within an object that was opened.
+    /// A stream of a byte range of an object that was opened.
     pub(crate) fn pieces(&self, object: &Object, range: Range<u64>) -> Pieces {
         match &object.file {
             Some(file) => self.pieces_of(file, range),
             None => {
-                let within = |at: u64| (at as usize).min(object.inline.len());
-                let ready = Some(object.inline.slice(within(range.start)..within(range.end)));
+                let within = |at: u64| (at as usize).min(object.content.len());
+                let ready = Some(object.content.slice(within(range.start)..within(range.end)));
                 let (ahead, reads) = (
-                    (self.gateway.ahead.clone(), Arc::clone(&self.caller.name)),
+                    (self.gateway.readahead.clone(), Arc::clone(&self.caller.name)),
                     FuturesOrdered::new(),
                 );
                 Pieces { ready, file: None, rest: 0..0, ahead, reads }
@@ -97,27 +99,30 @@ impl Tree {
         }
     }
 
-    pub(crate) fn pieces_of(&self, file: &Arc<Open>, range: Range<u64>) -> Pieces {
-        // The reads report a bad handle.
+    pub(crate) fn pieces_of(&self, file: &Arc<OpenFile>, range: Range<u64>) -> Pieces {
+        // Ignore an error: if the handle is bad, the reads report it.
         let _ = self.fs.advise(file.handle, range.clone(), Advice::Exactly);
-        let (ahead, reads) =
-            ((self.gateway.ahead.clone(), Arc::clone(&self.caller.name)), FuturesOrdered::new());
+        let (ahead, reads) = (
+            (self.gateway.readahead.clone(), Arc::clone(&self.caller.name)),
+            FuturesOrdered::new(),
+        );
         Pieces { ready: None, file: Some(Arc::clone(file)), rest: range, ahead, reads }
     }
 }
 
+/// A stream of an object's bytes, which reads ahead.
 pub(crate) struct Pieces {
-    /// A piece that comes first.
+    /// A piece that was already read, and is returned first.
     pub(crate) ready: Option<Bytes>,
-    file: Option<Arc<Open>>,
-    /// The bytes that are not asked for yet.
+    file: Option<Arc<OpenFile>>,
+    /// The range for which no read has been started yet.
     rest: Range<u64>,
     ahead: (Shares, Arc<str>),
     reads: FuturesOrdered<BoxFuture<'static, Result<Bytes, ClientError>>>,
 }
 
 impl Pieces {
-    fn ask(&mut self) {
+    fn start_reads(&mut self) {
         let Some(file) = &self.file else { return };
         while !self.rest.is_empty() && self.reads.len() < PIECES_MAX {
             let Range { start, end } = self.rest;
@@ -133,7 +138,7 @@ impl Pieces {
             self.reads.push_back(Box::pin(async move {
                 let bytes = file.fs.read(file.handle, start, length).await?;
                 match share {
-                    // A mount has cut the file.
+                    // A mount has truncated the file.
                     _ if bytes.len() as u64 != length => Err(ClientError::Stale),
                     Some(share) => Ok(share.until_sent(bytes)),
                     None => Ok(bytes),
@@ -150,7 +155,7 @@ impl Stream for Pieces {
         if let Some(ready) = self.ready.take().filter(|piece| !piece.is_empty()) {
             return Poll::Ready(Some(Ok(ready)));
         }
-        self.ask();
+        self.start_reads();
         self.reads.poll_next_unpin(cx)
     }
 }

@@ -1,12 +1,13 @@
-//! Takes the bytes of a request, or of a copy's source, and checks what the client says of them
-//! (R128). Nothing is held here: each piece goes into the client's buffer, which has a limit.
+//! Receives the bytes of a request, or of a copy's source, and verifies their declared length and
+//! checksums (R128). This module buffers nothing: each piece goes into the client library's write
+//! buffer, which is bounded.
 
-use crate::error::of_client;
-use crate::front::Intake;
+use crate::error::from_client_error;
+use crate::front::RequestContext;
 use crate::get::check_version;
 use crate::headers::etag_of;
 use crate::read::{Object, Pieces};
-use crate::sums::{Algorithm, Hasher, Sum};
+use crate::sums::{Algorithm, Hasher, ObjectChecksum};
 use crate::tree::Tree;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -20,30 +21,30 @@ use s3s::{S3ErrorCode, S3Request, S3Result, TrailingHeaders, s3_error};
 /// S3's own limit for one PUT, part or copy.
 const BODY_BYTES_MAX: u64 = 5 << 30;
 
-/// Bytes that are about to be written, and what must be true of them.
+/// A stream of bytes to write, with their declared length and checksums.
 pub(crate) struct Source {
     pieces: BoxStream<'static, S3Result<Bytes>>,
     pub(crate) length: Option<u64>,
     /// The checksum to compute.
     pub(crate) algorithm: Option<Algorithm>,
     md5: Option<Vec<u8>>,
-    /// The checksum in a header.
+    /// The checksum that the client has sent in a header.
     sum: Option<String>,
-    /// There if the client has announced a trailer.
+    /// `Some` if the client has announced a checksum in a trailer.
     trailers: Option<Option<TrailingHeaders>>,
-    intake: Option<Intake>,
-    /// The state of the checks.
+    context: Option<RequestContext>,
+    /// The size and the hashes of the bytes so far.
     size: u64,
     digest: Md5,
     hasher: Option<Hasher>,
 }
 
-/// The bytes have arrived, and are as the client said.
+/// The size and checksums of bytes that have arrived and were verified.
 #[derive(Clone, Debug)]
 pub(crate) struct Received {
     pub(crate) size: u64,
     pub(crate) md5: [u8; 16],
-    pub(crate) sum: Option<Sum>,
+    pub(crate) sum: Option<ObjectChecksum>,
 }
 
 fn too_large() -> s3s::S3Error {
@@ -55,12 +56,12 @@ impl Source {
         if length.is_some_and(|length| length > BODY_BYTES_MAX) {
             return Err(too_large());
         }
-        let (algorithm, md5, sum, trailers, intake, size, digest, hasher) = Default::default();
-        Ok(Self { pieces, length, algorithm, md5, sum, trailers, intake, size, digest, hasher })
+        let (algorithm, md5, sum, trailers, context, size, digest, hasher) = Default::default();
+        Ok(Self { pieces, length, algorithm, md5, sum, trailers, context, size, digest, hasher })
     }
 
     pub(crate) fn of_copy(pieces: Pieces, length: u64) -> S3Result<Self> {
-        Self::new(pieces.map_err(of_client).boxed(), Some(length))
+        Self::new(pieces.map_err(from_client_error).boxed(), Some(length))
     }
 
     pub(crate) fn of_body<T>(
@@ -78,7 +79,7 @@ impl Source {
         let length = length.map(|text| text.parse().map_err(|_| s3_error!(InvalidArgument)));
         let pieces = futures::stream::iter(body).flatten();
         let pieces = pieces.map_err(|e| match e.to_string() {
-            why if why.contains("Sha256Mismatch") => crate::error::own(
+            why if why.contains("Sha256Mismatch") => crate::error::custom(
                 hyper::StatusCode::BAD_REQUEST,
                 "XAmzContentSHA256Mismatch",
                 "the body does not match its x-amz-content-sha256".into(),
@@ -97,7 +98,7 @@ impl Source {
             md5: md5.transpose()?,
             sum: algorithm.and_then(|algorithm| text(algorithm.header())),
             trailers: has_trailer.then(|| request.trailing_headers.clone()),
-            intake: request.extensions.get().cloned(),
+            context: request.extensions.get().cloned(),
             ..Self::new(pieces.boxed(), length.transpose()?)?
         })
     }
@@ -114,7 +115,7 @@ impl Source {
             None if self.size > BODY_BYTES_MAX => return Err(too_large()),
             _ => {}
         }
-        self.intake.iter().for_each(|intake| intake.taken(piece.len()));
+        self.context.iter().for_each(|context| context.release_buffered(piece.len()));
         self.digest.update(&piece);
         if let Some(algorithm) = self.algorithm {
             self.hasher.get_or_insert_with(|| Hasher::new(algorithm)).update(&piece);
@@ -132,9 +133,9 @@ impl Source {
             return Err(s3_error!(BadDigest, "the body does not match its Content-MD5"));
         }
         let sum = self.hasher.or(self.algorithm.map(Hasher::new)).map(Hasher::finish);
-        if let Some(Sum { algorithm, text }) = &sum {
+        if let Some(ObjectChecksum { algorithm, text }) = &sum {
             let name = algorithm.header();
-            // A trailer that was announced and is missing matches nothing.
+            // If an announced trailer is missing, the empty string makes the comparison fail.
             let in_trailer = self.trailers.map(|trailers| {
                 let trailers = trailers.and_then(|trailers| trailers.take()).unwrap_or_default();
                 trailers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned()
@@ -162,7 +163,7 @@ pub(crate) use source_conditions;
 
 impl Tree {
     /// Opens the source of a copy. The caller must be allowed to read it (R126).
-    pub(crate) async fn copied(
+    pub(crate) async fn open_copy_source(
         &self,
         request: &hyper::HeaderMap,
         conditions: ReadConditions<'_>,

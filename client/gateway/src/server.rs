@@ -3,14 +3,14 @@
 use crate::access::Access;
 use crate::certificate::Certificate;
 use crate::config::GatewayConfig;
-use crate::error::of_client;
+use crate::error::from_client_error;
 use crate::front::Front;
-use crate::headers::KnownHeaders;
+use crate::headers::HeaderCache;
 use crate::keys::Buckets;
 use crate::shares::Shares;
 use crate::sts::Issuers;
 use crate::uploads::Uploads;
-use crate::watched::WatchedGateway;
+use crate::watched::GatewayMetrics;
 use ebb_client::{ClientError, Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_metaplane_protocol::FsError;
@@ -25,20 +25,21 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 
-/// Connections of S3 clients, and also of other gateways. As many requests may be in progress.
+/// Limit of connections on each port (clients, other gateways), and of requests in progress.
 const CONNECTIONS_MAX: usize = 1_536;
-/// Bytes that s3s holds of all requests together, beyond what each one may always have.
+/// Limit of the bytes that s3s buffers for all requests, beyond each request's free allowance.
 const HELD_BYTES_MAX: usize = 192 << 20;
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 4_096;
-/// Bytes that all GETs and copies together read ahead.
+/// Limit of the bytes that all GETs and copies read ahead.
 const AHEAD_BYTES_MAX: usize = 64 << 20;
-/// Bytes that are received, and not acknowledged by a node yet.
+/// Limit of the bytes that are received, but not yet acknowledged by a data node.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
-/// Time for the end of the session, at a stop. After `ebb down` no server may answer.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
-/// Pause between two looks for uploads that nobody continues, or may continue.
-const SWEEP: Duration = Duration::from_secs(10);
+/// Timeout for closing the session at shutdown. It is short, because after `ebb down` no server
+/// answers.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between two scans for uploads that are idle, or whose user has lost the right.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -54,9 +55,9 @@ pub enum StartError {
         "cannot listen on {address}: {source}; choose an address of this machine, and a free port (0 for any)"
     )]
     Listen {
-        /// The wanted address.
+        /// The configured address.
         address: SocketAddr,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
 }
@@ -72,62 +73,65 @@ pub(crate) struct Gateway {
     pub(crate) key: ClusterKey,
     meta: Vec<String>,
     label: String,
-    /// How long a request waits for the cluster.
-    pub(crate) patience: Duration,
+    /// Timeout of calls to the cluster.
+    pub(crate) cluster_timeout: Duration,
     fs: OnceCell<FileSystem>,
     pub(crate) access: Access,
     pub(crate) buckets: Buckets,
-    pub(crate) headers: KnownHeaders,
+    pub(crate) headers: HeaderCache,
     pub(crate) uploads: Uploads,
     pub(crate) issuers: Issuers,
-    /// Requests in progress, bytes that s3s holds, and bytes that are read ahead.
+    /// The limit of requests in progress.
     pub(crate) requests: Shares,
-    pub(crate) held: Shares,
-    pub(crate) ahead: Shares,
+    /// The limit of bytes that s3s buffers, and of large replies that wait to be sent.
+    pub(crate) buffered: Shares,
+    /// The limit of bytes that are read ahead.
+    pub(crate) readahead: Shares,
 }
 
 impl Gateway {
-    /// The addresses are those for clients, and for other gateways.
+    /// `address` is for clients, `for_peers` for other gateways.
     pub(crate) fn new(
         config: &GatewayConfig,
         key: ClusterKey,
-        [address, for_peers]: [SocketAddr; 2],
+        address: SocketAddr,
+        for_peers: SocketAddr,
     ) -> Result<Self, String> {
         let no_bucket = || format!("bucket {:?} is not s3://BUCKET[/PREFIX]", config.bucket);
         Ok(Self {
             meta: config.meta.clone(),
             label: crate::peers::label(address, for_peers),
-            patience: ebb_client::Config::default().patience,
+            cluster_timeout: ebb_client::Config::default().patience,
             fs: OnceCell::new(),
             access: Access::new(&key),
             buckets: Buckets::of_url(&config.bucket).ok_or_else(no_bucket)?,
-            headers: KnownHeaders::default(),
+            headers: HeaderCache::default(),
             uploads: Uploads::new(for_peers),
             issuers: Issuers::load(config.issuers.clone())?,
             requests: Shares::new(CONNECTIONS_MAX),
-            held: Shares::new(HELD_BYTES_MAX),
-            ahead: Shares::new(AHEAD_BYTES_MAX),
+            buffered: Shares::new(HELD_BYTES_MAX),
+            readahead: Shares::new(AHEAD_BYTES_MAX),
             key,
         })
     }
 
-    /// The session begins with the first request, so that an unused gateway costs the cluster
-    /// nothing, and starts while the cluster doesn't answer.
+    /// The client of the cluster. Its session is opened by the first request, so that an unused
+    /// gateway costs the cluster nothing, and a gateway can start while the cluster is unreachable.
     pub(crate) async fn fs(&self) -> S3Result<&FileSystem> {
         let connect = || async {
-            let config = ebb_client::Config { patience: self.patience, ..client_config() };
+            let config = ebb_client::Config { patience: self.cluster_timeout, ..client_config() };
             let cluster =
                 Cluster::connect(self.meta.clone(), self.key.clone(), &self.label, config);
             Ok(FileSystem::new(&cluster.await?))
         };
         match self.fs.get() {
             Some(fs) => Ok(fs),
-            None => Box::pin(self.fs.get_or_try_init(connect)).await.map_err(of_client),
+            None => Box::pin(self.fs.get_or_try_init(connect)).await.map_err(from_client_error),
         }
     }
 
-    /// Aborts old uploads, and those whose user has lost the right. Their parts would stay in the
-    /// volume's quota and bill, and its owner can't abort them.
+    /// Aborts idle uploads, and those whose user has lost the right to write. Otherwise their parts
+    /// would stay in the volume's quota and bill, and the volume's owner can't abort them.
     async fn sweep(&self) {
         let Some(fs) = self.fs.get() else { return };
         for (id, caller) in self.uploads.sweep() {
@@ -217,9 +221,9 @@ impl Server {
         let replies = Arc::<Replies>::default();
         let leader =
             LeaderClient::new(config.meta.clone(), Identity::new(key.clone(), Role::Client));
-        monitor.watch(WatchedGateway { leader, replies: Arc::clone(&replies) });
+        monitor.watch(GatewayMetrics { leader, replies: Arc::clone(&replies) });
         let for_peers = (own, peer_address.port()).into();
-        let gateway = Arc::new(Gateway::new(&config, key, [address, for_peers]).map_err(bad)?);
+        let gateway = Arc::new(Gateway::new(&config, key, address, for_peers).map_err(bad)?);
         let front = Front::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.key);
         let answer = replies.count(front.answer(true));
@@ -235,7 +239,7 @@ impl Server {
         tasks.spawn(port::serve(peers, for_peers, stopped.clone()));
         let swept = Arc::clone(&gateway);
         tasks.spawn(async move {
-            while tokio::time::timeout(SWEEP, stopped.changed()).await.is_err() {
+            while tokio::time::timeout(SWEEP_INTERVAL, stopped.changed()).await.is_err() {
                 tokio::select! { () = swept.sweep() => {}, _ = stopped.changed() => return }
             }
         });
@@ -271,8 +275,9 @@ impl Server {
         let _ = self.stop.send(true);
         while self.tasks.join_next().await.is_some() {}
         if let Some(fs) = self.gateway.fs.get() {
-            // Each PUT that was answered is durable, and a session that stays expires.
-            let _ = tokio::time::timeout(CLOSE_PATIENCE, fs.cluster().close()).await;
+            // A timeout is harmless: each acknowledged PUT is durable, and the session expires by
+            // itself.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, fs.cluster().close()).await;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The operations of S3 that the gateway has. All others return NotImplemented, the default of s3s.
 //!
-//! Each one begins with [`Tree::of`], which finds its caller.
+//! Each operation begins with [`Tree::of`], which gets the request's caller.
 
 use crate::keys::Path;
 use crate::put::Conditions;
@@ -37,7 +37,7 @@ impl S3 for Service {
             if bucket.contains(".-") || bucket.contains("-.") {
                 return Err(s3s::s3_error!(InvalidBucketName, "a hyphen can't be beside a period"));
             }
-            let path = Path { names: vec![bucket], of_bucket: 0, is_marker: true };
+            let path = Path { names: vec![bucket], bucket_depth: 0, is_marker: true };
             tree.put_marker(&path, &Conditions::default()).await?;
         }
         Ok(S3Response::new(CreateBucketOutput { location }))

@@ -1,5 +1,5 @@
-//! A limit that users share (R122). Who has a quarter of it gets nothing of its last quarter, so
-//! one user can't take it from all others. No call waits.
+//! A limit that users share fairly (R122). A user who has a quarter of the limit gets nothing of
+//! its last quarter, so one user can't starve the others. No call blocks.
 
 use crate::access::OPERATOR;
 use crate::lock;
@@ -20,7 +20,7 @@ struct Taken {
     by_user: HashMap<Arc<str>, usize>,
 }
 
-/// What one holder has of a limit. It is given back when this is dropped.
+/// The part of a limit that one request or upload holds. It is released on drop.
 pub(crate) struct Share {
     of: Shares,
     user: Arc<str>,
@@ -32,7 +32,7 @@ impl Shares {
         Self { max, taken: Arc::default() }
     }
 
-    /// A share of nothing yet.
+    /// An empty share, which can grow later.
     pub(crate) fn share(&self, user: &Arc<str>) -> Share {
         Share { of: self.clone(), user: Arc::clone(user), amount: 0 }
     }
@@ -44,7 +44,8 @@ impl Shares {
 }
 
 impl Share {
-    /// Takes or gives back, so that the holder has `amount`. `false`: nothing has changed.
+    /// Resizes the share to `amount`. Returns `false`, and changes nothing, if the limit doesn't
+    /// allow that.
     pub(crate) fn set(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return true;
@@ -68,7 +69,7 @@ impl Share {
         self.set(self.amount + 1)
     }
 
-    /// The same bytes, which keep this share until they are dropped.
+    /// Attaches the share to `bytes`, so that it is released when they are dropped.
     pub(crate) fn until_sent(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Counted { bytes, _share: self })
     }

@@ -1,11 +1,11 @@
 //! `AssumeRoleWithWebIdentity`: exchanges the JWT of an OIDC provider for a token (R121).
 //!
-//! The token is that of the user who has the JWT's issuer and subject as a login, and ends with the
-//! JWT. The role in the request means nothing.
+//! The token belongs to the user whose login matches the JWT's issuer and subject, and expires with
+//! the JWT. The role in the request is ignored.
 
 use crate::access::{S3Key, now_s};
 use crate::config::Issuer;
-use crate::error::{of_client, own};
+use crate::error::{custom, from_client_error};
 use crate::jwt::{Jwt, Keys};
 use crate::server::Gateway;
 use ebb_dataplane_protocol::token::{Caveat, Token};
@@ -20,18 +20,18 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use time::format_description::well_known::Rfc3339;
 
-/// Limit of the request's body, which is read before any proof.
+/// Limit of the request's body, which is read before the sender is authenticated.
 const BODY_BYTES_MAX: usize = 32 << 10;
-/// Time for that body, and for each call to the leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for reading the body, and for each call to the leader.
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The file with an issuer's keys is read again after this time.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// An issuer's keys, and when they were read.
-type Known = Mutex<(Arc<Keys>, Instant)>;
+type CachedKeys = Mutex<(Arc<Keys>, Instant)>;
 
 /// The issuers of the configuration.
-pub(crate) struct Issuers(Vec<(Issuer, Known)>);
+pub(crate) struct Issuers(Vec<(Issuer, CachedKeys)>);
 
 fn read(issuer: &Issuer) -> Result<Arc<Keys>, String> {
     let text = std::fs::read(&issuer.keys_file).map_err(|e| e.to_string());
@@ -48,7 +48,7 @@ impl Issuers {
         issuers.into_iter().map(one).collect::<Result<_, _>>().map(Self)
     }
 
-    /// The login that a JWT proves, and its end.
+    /// Verifies a JWT. Returns its login, and its expiry.
     fn check(&self, text: &str) -> Result<(Login, u64), String> {
         let jwt = Jwt::parse(text)?;
         let found = self.0.iter().find(|(issuer, _)| issuer.issuer == jwt.issuer());
@@ -56,7 +56,8 @@ impl Issuers {
         let keys = {
             let mut known = crate::lock(known);
             if known.1.elapsed() >= KEYS_AGE_MAX {
-                // A key that was taken out of the file must not stay in use.
+                // If the file can't be read, use no keys: a key that was removed from the file must
+                // not stay in use.
                 *known = (
                     read(issuer).inspect_err(|error| tracing::warn!(error)).unwrap_or_default(),
                     Instant::now(),
@@ -69,7 +70,7 @@ impl Issuers {
     }
 }
 
-/// Whether a request is for STS. No request of S3 is a POST without a bucket or a query.
+/// Whether a request is for STS. S3 itself has no POST to `/` without a query or with `Action=`.
 pub(crate) fn is_login(request: &hyper::Request<Incoming>) -> bool {
     let uri = request.uri();
     let is_action = uri.query().is_none_or(|query| query.contains("Action="));
@@ -77,17 +78,18 @@ pub(crate) fn is_login(request: &hyper::Request<Incoming>) -> bool {
 }
 
 fn invalid(why: impl Into<String>) -> S3Error {
-    own(StatusCode::BAD_REQUEST, "InvalidIdentityToken", why.into())
+    custom(StatusCode::BAD_REQUEST, "InvalidIdentityToken", why.into())
 }
 
 async fn token_for(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token> {
     let cluster = gateway.fs().await?.cluster();
-    let reply = cluster.admin(AdminCall::Users, PATIENCE).await.map_err(of_client)?;
+    let reply = cluster.admin(AdminCall::Users, TIMEOUT).await.map_err(from_client_error)?;
     let users = if let AdminReply::Users(users) = reply { users } else { Vec::new() };
     let user = users.into_iter().find(|user| user.logins.contains(login));
     let why = || s3_error!(AccessDenied, "no user has this login: `ebb user add NAME --login`");
     let user = user.ok_or_else(why)?;
-    // Not by `AdminCall::Token`: a flood of logins would rotate the leader's trail of operators.
+    // Make the token here, not by `AdminCall::Token`: a flood of logins would push the operators'
+    // actions out of the leader's audit log.
     let server = ebb_rpc::tls::public_key(&gateway.key);
     let token = Token::new(&gateway.key, server, &user.name, user.epoch);
     token.narrow(Caveat::Until(end)).map_err(S3Error::internal_error)
@@ -99,7 +101,7 @@ async fn credentials(
     proved: &mut Option<Login>,
 ) -> S3Result<(Token, String)> {
     let (head, body) = request.into_parts();
-    let body = tokio::time::timeout(PATIENCE, Limited::new(body, BODY_BYTES_MAX).collect()).await;
+    let body = tokio::time::timeout(TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await;
     let body = body.ok().and_then(Result::ok).ok_or_else(|| s3_error!(IncompleteBody))?.to_bytes();
     let query = head.uri.query().unwrap_or_default().as_bytes();
     let field = |wanted: &str| {
@@ -140,14 +142,15 @@ pub(crate) async fn answer(
         Some(Login { issuer, subject }) => {
             tracing::info!(target: ebb_rpc::AUDIT_ADMIN, user, action = "login", issuer, subject, result, from);
         }
-        // Strangers must not be able to rotate the logins away.
+        // Log this to the ordinary audit log, so that unauthenticated peers can't push real logins
+        // out of the administrators' log.
         None => tracing::info!(target: ebb_rpc::AUDIT, user, action = "login", result, from),
     }
     let (status, text) = match made {
         Ok((token, end)) => {
             let S3Key { access, secret } = S3Key::of_token(&token);
-            // Clients send a session token with each request, so it has no secret: it is the rest
-            // of the token, the servers' public key.
+            // Clients send the session token with each request, so it must contain no secret. It is
+            // the remaining part of our token: the servers' public key.
             let (session, user) = (hex::encode(token.server()), &token.claims().user);
             let text = format!(
                 "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\">\

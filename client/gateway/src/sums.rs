@@ -59,7 +59,8 @@ impl Algorithm {
         Ok(found)
     }
 
-    /// The CRC, and its length in bytes. Only CRCs of parts give that of the whole.
+    /// The CRC algorithm, and its length in bytes; `None` for SHA. Only CRCs of parts can be
+    /// combined into the checksum of the whole object.
     pub(crate) fn crc(self) -> Option<(CrcAlgorithm, usize)> {
         match self {
             Self::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
@@ -70,9 +71,9 @@ impl Algorithm {
     }
 }
 
-pub(crate) struct Hasher(Algorithm, State);
+pub(crate) struct Hasher(Algorithm, HashState);
 
-enum State {
+enum HashState {
     Crc(Box<crc_fast::Digest>, usize),
     Sha1(Box<Sha1>),
     Sha256(Box<Sha256>),
@@ -81,45 +82,50 @@ enum State {
 impl Hasher {
     pub(crate) fn new(algorithm: Algorithm) -> Self {
         let state = match algorithm.crc() {
-            Some((crc, bytes)) => State::Crc(Box::new(crc_fast::Digest::new(crc)), bytes),
-            None if algorithm == Algorithm::Sha1 => State::Sha1(Box::default()),
-            None => State::Sha256(Box::default()),
+            Some((crc, bytes)) => HashState::Crc(Box::new(crc_fast::Digest::new(crc)), bytes),
+            None if algorithm == Algorithm::Sha1 => HashState::Sha1(Box::default()),
+            None => HashState::Sha256(Box::default()),
         };
         Self(algorithm, state)
     }
 
     pub(crate) fn update(&mut self, bytes: &[u8]) {
         match &mut self.1 {
-            State::Crc(crc, _) => crc.update(bytes),
-            State::Sha1(sha) => sha.update(bytes),
-            State::Sha256(sha) => sha.update(bytes),
+            HashState::Crc(crc, _) => crc.update(bytes),
+            HashState::Sha1(sha) => sha.update(bytes),
+            HashState::Sha256(sha) => sha.update(bytes),
         }
     }
 
-    pub(crate) fn finish(self) -> Sum {
+    pub(crate) fn finish(self) -> ObjectChecksum {
         let bytes = match self.1 {
-            State::Crc(crc, bytes) => crc.finalize().to_be_bytes()[8 - bytes..].to_vec(),
-            State::Sha1(sha) => sha.finalize().to_vec(),
-            State::Sha256(sha) => sha.finalize().to_vec(),
+            HashState::Crc(crc, bytes) => crc.finalize().to_be_bytes()[8 - bytes..].to_vec(),
+            HashState::Sha1(sha) => sha.finalize().to_vec(),
+            HashState::Sha256(sha) => sha.finalize().to_vec(),
         };
-        Sum { algorithm: self.0, text: BASE64.encode(bytes) }
+        ObjectChecksum { algorithm: self.0, text: BASE64.encode(bytes) }
     }
 }
 
-/// A checksum in base64. One of the parts' checksums ends in `-` and their number.
+/// A checksum in base64. A composite checksum (of the parts' checksums) ends in `-` and the number
+/// of parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sum {
+pub(crate) struct ObjectChecksum {
     pub(crate) algorithm: Algorithm,
     pub(crate) text: String,
 }
 
-impl Sum {
-    /// The checksum of an object, from the checksums and sizes of its parts. `is_of_bytes`: that of
-    /// its bytes, if the algorithm allows it; else that of the checksums.
-    pub(crate) fn of_parts(algorithm: Algorithm, is_of_bytes: bool, parts: &[(&Sum, u64)]) -> Self {
+impl ObjectChecksum {
+    /// The checksum of an object, from the checksums and sizes of its parts. With `is_full_object`
+    /// and a CRC, the result is the checksum of all bytes. Otherwise it is a composite checksum.
+    pub(crate) fn of_parts(
+        algorithm: Algorithm,
+        is_full_object: bool,
+        parts: &[(&ObjectChecksum, u64)],
+    ) -> Self {
         let parts = parts.iter().map(|(sum, size)| (BASE64.decode(&sum.text), *size));
         let parts: Vec<_> = parts.map(|(bytes, size)| (bytes.unwrap_or_default(), size)).collect();
-        if let Some((crc, bytes)) = algorithm.crc().filter(|_| is_of_bytes) {
+        if let Some((crc, bytes)) = algorithm.crc().filter(|_| is_full_object) {
             let whole = parts.iter().fold(0, |whole, (part, size)| {
                 let part = part.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
                 crc_fast::checksum_combine(crc, whole, part, *size)
@@ -131,12 +137,12 @@ impl Sum {
         Self { algorithm, text: format!("{}-{}", hasher.finish().text, parts.len()) }
     }
 
-    /// S3's name for the way in which it was computed.
+    /// S3's name for the checksum's type.
     pub(crate) fn kind(&self) -> &'static str {
         if self.text.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
     }
 
-    /// Its form among a file's headers.
+    /// The checksum as it is stored in a file's record of headers.
     pub(crate) fn record(&self) -> String {
         format!("{}.{}", self.algorithm.name(), self.text)
     }
@@ -147,7 +153,8 @@ impl Sum {
     }
 }
 
-/// The field for an algorithm, in one of the many types of s3s that have a field for each.
+/// The checksum field for an algorithm, in any of the many types of s3s that have one field per
+/// algorithm.
 macro_rules! field {
     ($of:expr, $algorithm:expr) => {
         match $algorithm {
@@ -160,7 +167,7 @@ macro_rules! field {
     };
 }
 
-/// A value of such a type, with a checksum if there is one.
+/// Sets the checksum field of such a value, if there is a checksum.
 macro_rules! with_sum {
     ($value:expr, $sum:expr) => {{
         let mut value = $value;
@@ -177,7 +184,7 @@ pub(crate) use {field, with_sum};
 mod tests {
     use super::*;
 
-    fn sum(algorithm: Algorithm, bytes: &[u8]) -> Sum {
+    fn sum(algorithm: Algorithm, bytes: &[u8]) -> ObjectChecksum {
         let mut hasher = Hasher::new(algorithm);
         hasher.update(bytes);
         hasher.finish()
@@ -191,7 +198,10 @@ mod tests {
             let whole = sum(algorithm, b"123456789");
             assert_eq!(hex::encode(BASE64.decode(&whole.text).expect("base64")), check);
             let [a, b, none] = [&b"12"[..], b"3456789", b""].map(|part| sum(algorithm, part));
-            assert_eq!(Sum::of_parts(algorithm, true, &[(&a, 2), (&b, 7), (&none, 0)]), whole);
+            assert_eq!(
+                ObjectChecksum::of_parts(algorithm, true, &[(&a, 2), (&b, 7), (&none, 0)]),
+                whole
+            );
         }
     }
 }

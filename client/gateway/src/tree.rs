@@ -1,9 +1,9 @@
-//! The tree as one caller sees it: look-ups by path, and the folders that keys imply (R127).
+//! The file tree on behalf of one caller: lookups by path, and the folders that keys imply (R127).
 //! Symbolic links are never followed.
 
 use crate::access::{Caller, Right};
-use crate::error::{clash, contended, is_gone, of_client};
-use crate::front::Intake;
+use crate::error::{contended, from_client_error, is_not_found, key_conflict};
+use crate::front::RequestContext;
 use crate::keys::Path;
 use crate::server::Gateway;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, FileSystem, InodeId, OpenedFile, Owner};
@@ -13,35 +13,36 @@ use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most attempts of a step that other requests can spoil.
+/// Most attempts of an operation that can conflict with concurrent requests.
 pub(crate) const ATTEMPTS: u32 = 32;
 
-/// Pauses before a further attempt. What spoilt the last one may not have reached the cache yet.
+/// Pauses before a retry, because the conflicting change may not have reached the client's cache
+/// yet.
 pub(crate) async fn pause(attempt: u32) {
     if attempt > 0 {
         tokio::time::sleep(Duration::from_millis(attempt.into())).await;
     }
 }
 
-/// The mode and the owner of a new file, or folder: as in the folder that has it.
+/// The mode and owner of a new file or folder, which it inherits from its parent `dir`.
 pub(crate) fn owner_in(dir: &Attr, kind: FileKind) -> (u32, Owner) {
     let mode = dir.mode & if kind == FileKind::Directory { 0o777 } else { 0o666 };
     (mode, Owner { uid: dir.uid, gid: dir.gid })
 }
 
-/// An open file, which is closed when this is dropped. One without a name is then removed.
-pub(crate) struct Open {
+/// An open file, which is closed on drop. Closing a tmpfile removes it.
+pub(crate) struct OpenFile {
     pub(crate) fs: FileSystem,
     pub(crate) handle: FileHandle,
 }
 
-impl Open {
+impl OpenFile {
     pub(crate) fn new(fs: &FileSystem, file: &OpenedFile) -> Arc<Self> {
         Arc::new(Self { fs: fs.clone(), handle: file.handle })
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenFile {
     fn drop(&mut self) {
         let (fs, handle) = (self.fs.clone(), self.handle);
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
@@ -53,24 +54,25 @@ impl Drop for Open {
     }
 }
 
-/// The folders of a path, as far as they exist.
+/// The result of resolving a path's folders, as far as they exist.
 pub(crate) struct Folders {
-    /// The last one.
+    /// The deepest folder that exists.
     pub(crate) dir: Attr,
-    /// The inodes above it, from the root.
+    /// The inodes of its ancestors, from the root.
     pub(crate) above: Vec<InodeId>,
-    /// The next name exists, and is no folder.
+    /// The next name of the path exists, but is not a folder.
     pub(crate) is_blocked: bool,
 }
 
-/// One request's view of the cluster.
+/// The cluster's file system, with the caller and context of one request. All handlers are methods
+/// of this type.
 #[derive(Clone)]
 pub(crate) struct Tree {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) fs: FileSystem,
     pub(crate) caller: Caller,
-    /// The request counts for its user as long as its work goes on.
-    pub(crate) intake: Intake,
+    /// Keeps the request counted against its user's limits for as long as its work goes on.
+    pub(crate) context: RequestContext,
 }
 
 impl Tree {
@@ -79,8 +81,8 @@ impl Tree {
         request: &S3Request<T>,
     ) -> S3Result<Self> {
         let known = request.extensions.get().cloned().zip(request.extensions.get().cloned());
-        let (caller, intake) = known.ok_or_else(|| s3_error!(AccessDenied))?;
-        Ok(Self { gateway: Arc::clone(gateway), fs: gateway.fs().await?.clone(), caller, intake })
+        let (caller, context) = known.ok_or_else(|| s3_error!(AccessDenied))?;
+        Ok(Self { gateway: Arc::clone(gateway), fs: gateway.fs().await?.clone(), caller, context })
     }
 
     pub(crate) fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
@@ -88,30 +90,36 @@ impl Tree {
     }
 
     pub(crate) async fn lookup(&self, dir: InodeId, name: &[u8]) -> S3Result<Option<Attr>> {
-        match self.in_turn(self.fs.lookup(dir, name)).await {
-            Err(e) if is_gone(&e) => Ok(None),
-            found => found.map(Some).map_err(of_client),
+        match self.limited_call(self.fs.lookup(dir, name)).await {
+            Err(e) if is_not_found(&e) => Ok(None),
+            found => found.map(Some).map_err(from_client_error),
         }
     }
 
     pub(crate) async fn getattr(&self, inode: InodeId) -> ebb_client::Result<Attr> {
-        self.in_turn(self.fs.getattr(inode)).await
+        self.limited_call(self.fs.getattr(inode)).await
     }
 
-    /// Writes a piece of a body or of a copy, if the caller still may.
-    pub(crate) async fn write(&self, file: &Open, at: u64, piece: &[u8]) -> ebb_client::Result<()> {
-        self.check_again().await?;
+    /// Writes a piece of a body or of a copy, if the caller still has the right.
+    pub(crate) async fn write(
+        &self,
+        file: &OpenFile,
+        at: u64,
+        piece: &[u8],
+    ) -> ebb_client::Result<()> {
+        self.recheck_rights().await?;
         self.fs.write(file.handle, at, piece).await
     }
 
-    /// Follows `names` from the root. The caller needs `right` at that path, and in its last folder
-    /// that exists. The first `of_bucket` names must exist.
+    /// Resolves `names` from the root. The caller needs `right` at that path, and in the deepest
+    /// folder that exists. The first `bucket_depth` names must exist.
     pub(crate) async fn folders(
         &self,
-        (names, of_bucket): (&[String], usize),
+        names: &[String],
+        bucket_depth: usize,
         right: Right,
     ) -> S3Result<Folders> {
-        self.caller.may_at(names, right)?;
+        self.caller.check_right_at(names, right)?;
         let (mut at, mut above, mut is_blocked) = (None::<Attr>, Vec::new(), false);
         for name in names {
             let parent = at.as_ref().map_or(InodeId::ROOT, |dir| dir.inode);
@@ -125,10 +133,10 @@ impl Tree {
         }
         let dir = match at {
             Some(dir) => dir,
-            None => self.getattr(InodeId::ROOT).await.map_err(of_client)?,
+            None => self.getattr(InodeId::ROOT).await.map_err(from_client_error)?,
         };
-        self.caller.may(&dir, right)?;
-        if above.len() < of_bucket {
+        self.caller.check_right(&dir, right)?;
+        if above.len() < bucket_depth {
             return Err(s3_error!(NoSuchBucket, "no top-level folder has this name"));
         }
         Ok(Folders { dir, above, is_blocked })
@@ -142,7 +150,7 @@ impl Tree {
     ) -> S3Result<(Folders, Option<Attr>)> {
         let (dirs, name) = path.split();
         let names = if path.is_marker { &path.names } else { dirs };
-        let folders = self.folders((names, path.of_bucket), right).await?;
+        let folders = self.folders(names, path.bucket_depth, right).await?;
         let found = match path.is_marker {
             _ if folders.above.len() < names.len() => None,
             true => Some(folders.dir.clone()).filter(|dir| !dir.is_implied),
@@ -151,30 +159,33 @@ impl Tree {
                 found.filter(|attr| attr.kind != FileKind::Directory)
             }
         };
-        found.as_ref().map_or(Ok(()), |attr| self.caller.may(attr, right))?;
+        found.as_ref().map_or(Ok(()), |attr| self.caller.check_right(attr, right))?;
         Ok((folders, found))
     }
 
-    /// The last of these folders. Those that are missing are made, without markers.
+    /// Creates the missing folders of a path, without markers. Returns the last folder.
     pub(crate) async fn make_folders(
         &self,
-        (dirs, of_bucket): (&[String], usize),
+        dirs: &[String],
+        bucket_depth: usize,
     ) -> S3Result<Attr> {
         'again: for attempt in 0..ATTEMPTS {
             pause(attempt).await;
             let Folders { mut dir, above, is_blocked } =
-                self.folders((dirs, of_bucket), Right::Write).await?;
+                self.folders(dirs, bucket_depth, Right::Write).await?;
             if is_blocked {
-                return Err(clash());
+                return Err(key_conflict());
             }
             for name in &dirs[above.len()..] {
                 let owner = owner_in(&dir, FileKind::Directory);
-                dir = match self.in_turn(self.fs.imply(dir.inode, name.as_bytes(), owner)).await {
-                    Ok(made) => made,
-                    Err(ClientError::Fs(FsError::Exists)) => continue 'again,
-                    Err(e) if is_gone(&e) => continue 'again,
-                    Err(e) => return Err(of_client(e)),
-                };
+                dir =
+                    match self.limited_call(self.fs.imply(dir.inode, name.as_bytes(), owner)).await
+                    {
+                        Ok(made) => made,
+                        Err(ClientError::Fs(FsError::Exists)) => continue 'again,
+                        Err(e) if is_not_found(&e) => continue 'again,
+                        Err(e) => return Err(from_client_error(e)),
+                    };
             }
             return Ok(dir);
         }
@@ -185,20 +196,21 @@ impl Tree {
     /// bucket's own folder stays.
     pub(crate) async fn prune(&self, path: &Path) {
         let (dirs, _) = path.split();
-        let Ok(Folders { dir, mut above, .. }) = self.folders((dirs, 0), Right::Write).await else {
+        let Ok(Folders { dir, mut above, .. }) = self.folders(dirs, 0, Right::Write).await else {
             return;
         };
         let mut inode = dir.inode;
-        while let Some(parent) = above.pop().filter(|_| above.len() >= path.of_bucket) {
+        while let Some(parent) = above.pop().filter(|_| above.len() >= path.bucket_depth) {
             let Ok(dir) = self.getattr(inode).await else { return };
-            if !dir.is_implied || self.caller.may(&dir, Right::Write).is_err() {
+            if !dir.is_implied || self.caller.check_right(&dir, Right::Write).is_err() {
                 return;
             }
-            // This look saves a log entry for each but the last DELETE in a folder.
-            let first = self.in_turn(self.fs.read_names(inode, b"", 1)).await;
+            // Check for entries first: that saves a Raft log entry for each DELETE but a folder's
+            // last.
+            let first = self.limited_call(self.fs.read_names(inode, b"", 1)).await;
             let name = dirs[above.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())
-                || self.in_turn(self.fs.delete(parent, name, Deleted::Implied)).await.is_err()
+                || self.limited_call(self.fs.delete(parent, name, Deleted::Implied)).await.is_err()
             {
                 return;
             }

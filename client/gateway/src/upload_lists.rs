@@ -1,9 +1,9 @@
 //! Lists a user's multipart uploads at all gateways (R129).
 //!
-//! Each gateway knows only the uploads that it has begun. The one that has the client's request
-//! asks the others for a page each, and merges the pages. It signs its requests with the cluster's
-//! key, and checks the client's rights itself. If a gateway doesn't answer, the listing fails: a
-//! client would take a missing upload for one that has ended.
+//! Each gateway knows only the uploads that it has begun. The gateway that has the client's request
+//! asks each other gateway for a page, and merges the pages. It signs these requests with the
+//! cluster's key, and checks the client's rights itself. If a gateway doesn't answer, the listing
+//! fails: otherwise a client would believe that a missing upload has ended.
 
 use crate::peers;
 use crate::server::Gateway;
@@ -69,7 +69,8 @@ impl PageRequest {
     }
 }
 
-/// The reply to another gateway's request for a page. `None`: it is no such request.
+/// Answers another gateway's request for a page. `None` if the request is something else, or its
+/// MAC is invalid.
 pub(crate) fn answer<B>(gateway: &Gateway, request: &hyper::Request<B>) -> Option<HttpResponse> {
     let mac = hex::decode(request.headers().get(MAC_HEADER)?).ok()?;
     let query = request.uri().query()?;
@@ -90,7 +91,7 @@ async fn ask(gateway: &Gateway, peer: SocketAddr, query: &str) -> S3Result<Vec<L
     };
     match tokio::time::timeout(PAGE_TIMEOUT, page).await.unwrap_or_else(|e| Err(e.into())) {
         Ok(page) => Ok(page),
-        // The gateway has ended, and its session has not expired yet.
+        // That gateway has exited, so it has no uploads. Its session has just not expired yet.
         Err(e) if e.kind() == ErrorKind::ConnectionRefused => Ok(Vec::new()),
         Err(e) => Err(s3_error!(ServiceUnavailable, "another gateway doesn't answer: {e}")),
     }
@@ -100,7 +101,7 @@ async fn ask(gateway: &Gateway, peer: SocketAddr, query: &str) -> S3Result<Vec<L
 pub(crate) struct AllUploads<'a> {
     gateway: &'a Gateway,
     peers: Vec<SocketAddr>,
-    /// `None`: `page` is the last one.
+    /// The request for the next page. `None`: `page` is the last page.
     request: Option<PageRequest>,
     page: std::vec::IntoIter<Listed>,
 }
@@ -126,7 +127,8 @@ impl<'a> AllUploads<'a> {
         Ok(self.page.next())
     }
 
-    /// The first uploads of all gateways. Each of them is among the first of its own gateway.
+    /// The next page over all gateways. Each of its uploads is on the next page of its own gateway,
+    /// so one page from each gateway is enough.
     async fn merged_page(&self, request: &PageRequest) -> S3Result<Vec<Listed>> {
         let (mut merged, query) = (self.gateway.uploads.list(request), request.to_query());
         let asks = Vec::from_iter(self.peers.iter().map(|peer| ask(self.gateway, *peer, &query)));
@@ -152,7 +154,7 @@ mod tests {
     fn a_page_is_sent_only_for_a_query_that_the_clusters_key_has_signed() {
         let (key, address) = (ClusterKey::new([1; 32]), ([127, 0, 0, 1], 1).into());
         let config = GatewayConfig::new(address, Vec::new(), "key".into(), "s3://b".into());
-        let gateway = Gateway::new(&config, key.clone(), [address; 2]).expect("a gateway");
+        let gateway = Gateway::new(&config, key.clone(), address, address).expect("a gateway");
         let query = |user| format!("user={user}&bucket=b&prefix=&key=&id=");
         let is_answered = |signer: &ClusterKey, user| {
             let mac = hex::encode(signer.sign(&[PURPOSE, query("ada").as_bytes()]));

@@ -1,16 +1,16 @@
 //! The multipart uploads of this gateway, and where their parts are (R129).
 //!
-//! An upload has one file without a name, in which part n begins at n − 1 times the length of the
-//! first part. A part that doesn't fit there, or whose place was ever given out before, goes to the
-//! end of a second file. So no two requests write the same bytes.
+//! An upload has one tmpfile, in which part n begins at n − 1 times the length of the first part. A
+//! part that doesn't fit there, or whose place was assigned before, is appended to a second
+//! tmpfile, the *overflow file*. So no two requests write the same bytes.
 
 use crate::access::Caller;
 use crate::keys::Path;
 use crate::lock;
 use crate::receive::Received;
 use crate::shares::{Share, Shares};
-use crate::sums::{Algorithm, Sum};
-use crate::tree::Open;
+use crate::sums::{Algorithm, ObjectChecksum};
+use crate::tree::OpenFile;
 use crate::upload_lists::{Listed, PAGE_UPLOADS, PageRequest};
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
 use ebb_metaplane_protocol::object::{Etag, Headers};
@@ -29,13 +29,13 @@ const PARTS_MAX: usize = 400_000;
 const IDLE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Finished uploads that are remembered, for a Complete that is sent again.
 const FINISHED_MAX: usize = 4_096;
-/// Parts in the second file begin at multiples of this, so that no two share a block.
+/// Parts in the overflow file begin at multiples of this, so that no two share a block.
 const ALIGN_BYTES: u64 = 4_096;
 
 /// Where the bytes of a part are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    pub(crate) is_aside: bool,
+    pub(crate) is_overflow: bool,
     pub(crate) at: u64,
 }
 
@@ -46,17 +46,18 @@ pub(crate) struct Part {
     pub(crate) time: SystemTime,
 }
 
-/// Gives out places. No I/O.
+/// Assigns each part its place. No I/O.
 #[derive(Debug, Default)]
-pub(crate) struct Layout {
-    /// The numbers whose places in the first file were given out.
+pub(crate) struct PartAllocator {
+    /// The part numbers whose places in the main file are assigned.
     used: BTreeSet<u16>,
-    /// The ends of what was given out, in the first file and in the second.
+    /// The end of the last assigned place in the main file.
     pub(crate) end: u64,
-    aside_end: u64,
+    /// The same for the overflow file.
+    overflow_end: u64,
 }
 
-impl Layout {
+impl PartAllocator {
     /// A place for a part, if parts are `stride` bytes apart.
     pub(crate) fn place(&mut self, number: u16, length: u64, stride: Option<u64>) -> Place {
         let at = stride.filter(|stride| length <= *stride).map(|s| s * u64::from(number - 1));
@@ -64,30 +65,31 @@ impl Layout {
             && self.used.insert(number)
         {
             self.end = self.end.max(at + length);
-            return Place { is_aside: false, at };
+            return Place { is_overflow: false, at };
         }
-        let at = self.aside_end;
-        self.aside_end = (at + length).next_multiple_of(ALIGN_BYTES);
-        Place { is_aside: true, at }
+        let at = self.overflow_end;
+        self.overflow_end = (at + length).next_multiple_of(ALIGN_BYTES);
+        Place { is_overflow: true, at }
     }
 }
 
-/// What Complete answers.
+/// The result of a Complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub(crate) etag: Etag,
-    pub(crate) sum: Option<Sum>,
+    pub(crate) sum: Option<ObjectChecksum>,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
-    pub(crate) layout: Layout,
+pub(crate) struct UploadState {
+    pub(crate) allocator: PartAllocator,
     pub(crate) parts: BTreeMap<u16, Part>,
-    /// A write has failed, and it is not known of which part.
+    /// A write has failed. It is unknown which part it belonged to, so the upload can't be
+    /// completed.
     pub(crate) is_broken: bool,
 }
 
-/// What identifies an upload besides its id.
+/// The user, bucket and key of an upload. A request must match them, and the upload's id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) user: Arc<str>,
@@ -97,22 +99,24 @@ pub(crate) struct Target {
 
 pub(crate) struct Upload {
     pub(crate) target: Target,
-    /// Who has begun it.
+    /// The caller who began the upload.
     pub(crate) caller: Caller,
     pub(crate) path: Path,
     pub(crate) headers: Headers,
-    /// The checksum of the parts, and whether the object's is that of its bytes.
+    /// The checksum algorithm of the parts, and whether the object's checksum is of all its bytes
+    /// (`FULL_OBJECT`), not composite.
     pub(crate) algorithm: Option<(Algorithm, bool)>,
     pub(crate) begun: SystemTime,
-    pub(crate) file: Arc<Open>,
-    pub(crate) aside: OnceCell<Arc<Open>>,
+    pub(crate) file: Arc<OpenFile>,
+    pub(crate) overflow: OnceCell<Arc<OpenFile>>,
     /// The distance between two parts in `file`.
     pub(crate) stride: watch::Sender<Option<u64>>,
     /// Whether parts may still be written. Each write holds a read lock.
     pub(crate) is_open: RwLock<bool>,
-    pub(crate) state: Mutex<State>,
-    /// Locked by a Complete. The file that has the whole object, once there is one.
-    pub(crate) whole: tokio::sync::Mutex<Option<(Outcome, Arc<Open>)>>,
+    pub(crate) state: Mutex<UploadState>,
+    /// The assembled file, once a Complete has made it. Complete and Abort hold this lock while
+    /// they run.
+    pub(crate) assembled_file: tokio::sync::Mutex<Option<(Outcome, Arc<OpenFile>)>>,
 }
 
 struct Entry {
@@ -125,7 +129,8 @@ struct Entry {
 #[derive(Default)]
 struct Table {
     open: HashMap<String, Entry>,
-    /// The newer ones, and those before them.
+    /// Two generations of finished uploads, the newer first. The older is dropped when the newer is
+    /// full.
     finished: [HashMap<String, (Target, Outcome)>; 2],
 }
 
@@ -207,7 +212,8 @@ impl Uploads {
             .collect()
     }
 
-    /// Aborts the uploads that nobody continues. Returns the others, each with who has begun it.
+    /// Aborts the uploads that have been idle for too long. Returns the ids of the others, each
+    /// with the caller who began it.
     pub(crate) fn sweep(&self) -> Vec<(String, Caller)> {
         let open = &mut lock(&self.table).open;
         open.retain(|_, entry| entry.used.elapsed() < IDLE_MAX);
@@ -221,16 +227,17 @@ mod tests {
 
     #[test]
     fn no_two_writers_get_the_same_bytes() {
-        let (mut layout, mut given) = (Layout::default(), Vec::<(Place, u64)>::new());
+        let (mut allocator, mut given) = (PartAllocator::default(), Vec::<(Place, u64)>::new());
         for n in 0..400u64 {
             let (number, length) = ((n * 7 % 23 + 1) as u16, n * 13 % 11 + 1);
-            let place = layout.place(number, length, Some(8).filter(|_| n > 2));
-            for (other, size) in given.iter().filter(|(other, _)| other.is_aside == place.is_aside)
+            let place = allocator.place(number, length, Some(8).filter(|_| n > 2));
+            for (other, size) in
+                given.iter().filter(|(other, _)| other.is_overflow == place.is_overflow)
             {
                 assert!(place.at + length <= other.at || other.at + size <= place.at, "{n}");
             }
             given.push((place, length));
         }
-        assert_eq!(given.iter().filter(|(place, _)| !place.is_aside).count(), 23);
+        assert_eq!(given.iter().filter(|(place, _)| !place.is_overflow).count(), 23);
     }
 }

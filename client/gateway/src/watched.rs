@@ -5,12 +5,12 @@ use ebb_rpc::LeaderClient;
 use ebb_s3::server::port::Replies;
 use std::sync::Arc;
 
-pub(crate) struct WatchedGateway {
+pub(crate) struct GatewayMetrics {
     pub(crate) leader: LeaderClient,
     pub(crate) replies: Arc<Replies>,
 }
 
-impl Watched for WatchedGateway {
+impl Watched for GatewayMetrics {
     fn write(&self, sheet: &mut Sheet) {
         ebb_metrics::replies(sheet, &self.replies);
     }

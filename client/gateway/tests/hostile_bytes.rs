@@ -1,4 +1,5 @@
-//! Any stranger can send requests to a gateway. `EBB_SEEDS` runs more seeds, `EBB_SEED` one.
+//! Any unauthenticated peer can send requests to a gateway. `EBB_SEEDS` runs more seeds, `EBB_SEED`
+//! one.
 
 use ebb_dataplane_protocol::hostile::{Decoder, attack};
 use ebb_gateway::hostile::{request, seeds, status_if_signed};
