@@ -1,4 +1,4 @@
-//! Calls to the Ebbtide cluster, with errors as gRPC has them.
+//! Calls to the Ebbtide cluster, whose errors are converted to gRPC statuses.
 
 use crate::grpc::Result;
 use ebb_client::{ClientError, Config, Credential, FileSystem};
@@ -10,24 +10,26 @@ use ebb_rpc::{Identity, MetaClient};
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Time limit of a call. The kubelet and the sidecars repeat theirs.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Timeout of a call to the cluster. After a failure the kubelet and the sidecars repeat their own
+/// calls.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(100);
-/// Users that are added for one namespace. They stay, and the roster has room for some thousands.
+/// Limit of the users that are added for one namespace. They are never removed, and the user table
+/// holds only some thousands.
 const ACCOUNTS_MAX: usize = 64;
 
-/// The cluster, as its operator.
+/// A client of the cluster with the operator's key.
 pub(crate) struct Cluster {
-    /// With commas.
+    /// The metadata servers, separated by commas.
     pub(crate) addresses: String,
     key: ClusterKey,
     meta: MetaClient,
 }
 
-/// A session, which ends in the background when this is dropped.
-pub(crate) struct Files(pub(crate) FileSystem);
+/// A session with the cluster. It is closed in the background on drop.
+pub(crate) struct Session(pub(crate) FileSystem);
 
-impl Drop for Files {
+impl Drop for Session {
     fn drop(&mut self) {
         let fs = self.0.clone();
         tokio::spawn(async move { fs.close().await });
@@ -56,8 +58,8 @@ impl Cluster {
     async fn admin(&self, call: AdminCall) -> Result<AdminReply> {
         let (request, began) = (Request::Admin(call), Instant::now());
         loop {
-            match self.meta.call(&request, PATIENCE).await.map_err(failed)? {
-                Response::Admin(Err(FsError::Again { .. })) if began.elapsed() < PATIENCE => {
+            match self.meta.call(&request, CALL_TIMEOUT).await.map_err(failed)? {
+                Response::Admin(Err(FsError::Again { .. })) if began.elapsed() < CALL_TIMEOUT => {
                     tokio::time::sleep(PAUSE).await;
                 }
                 Response::Admin(reply) => return reply.map_err(failed),
@@ -77,7 +79,7 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Adds a user, unless it exists. Fails for a revoked one.
+    /// Adds a user, unless it exists. Fails if the user is revoked.
     pub(crate) async fn add_user(&self, name: &str) -> Result<()> {
         let AdminReply::Users(all) = self.admin(AdminCall::Users).await? else {
             return unexpected();
@@ -115,12 +117,14 @@ impl Cluster {
         Token::of_text(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
     }
 
-    /// A session of the token's user, or of the operator.
-    pub(crate) async fn files(&self, token: Option<Token>) -> Result<Files> {
+    /// Opens a session: with the token, or without one as the operator.
+    pub(crate) async fn session(&self, token: Option<Token>) -> Result<Session> {
         let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
-        let (addresses, config) =
-            (self.meta.addresses().to_vec(), Config { patience: PATIENCE, ..Config::default() });
+        let (addresses, config) = (
+            self.meta.addresses().to_vec(),
+            Config { patience: CALL_TIMEOUT, ..Config::default() },
+        );
         let cluster = ebb_client::Cluster::connect(addresses, credential, "ebb-csi", config).await;
-        Ok(Files(FileSystem::new(&cluster.map_err(failed)?)))
+        Ok(Session(FileSystem::new(&cluster.map_err(failed)?)))
     }
 }

@@ -1,8 +1,8 @@
-//! The service `Controller`: a claim gets a volume of Ebbtide, whose quota is its capacity. The
-//! volume's path is its id, so the driver has no state.
+//! The CSI service `Controller`: creates an Ebbtide volume for each PersistentVolumeClaim, with the
+//! claim's capacity as its quota. The volume's path is its CSI id, so the driver has no state.
 
 use crate::cluster::{Cluster, failed};
-use crate::grpc::{Busy, Result, required};
+use crate::grpc::{InFlight, Result, required};
 use crate::messages::{
     CapacityRange, Confirmed, CreateVolume, Created, DeleteVolume, Expand, Expanded, Validate,
     Validated, Volume,
@@ -15,15 +15,15 @@ use ebb_metaplane_protocol::roster::{Change, Limits, VolumeStatus};
 use ebb_metaplane_protocol::xattr::{DURABILITY, REPLICAS};
 use tonic::Status;
 
-/// A longer name is replaced by its digest: an id should have at most 128 bytes.
+/// A longer name is replaced by its digest, because CSI wants an id of at most 128 bytes.
 const NAME_BYTES_MAX: usize = 48;
 
 pub(crate) struct Controller {
     cluster: Cluster,
-    busy: Busy,
+    in_flight: InFlight,
 }
 
-/// The quota for a range. `u64::MAX`: none.
+/// The quota for a requested capacity. `u64::MAX`: no quota.
 fn quota(range: &CapacityRange) -> Result<u64> {
     match (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) {
         (Ok(0), Ok(0)) => Ok(u64::MAX),
@@ -33,17 +33,17 @@ fn quota(range: &CapacityRange) -> Result<u64> {
     }
 }
 
-/// The capacity for a quota. 0: unknown.
+/// The capacity to report for a quota. 0 means unknown in CSI, and stands for no quota.
 fn capacity(quota: u64) -> i64 {
     i64::try_from(quota).unwrap_or(0)
 }
 
 impl Controller {
     pub(crate) fn new(cluster: Cluster) -> Self {
-        Self { cluster, busy: Busy::default() }
+        Self { cluster, in_flight: InFlight::default() }
     }
 
-    /// The volume of an id, if this driver has made it.
+    /// The volume with this id, if this driver has created it.
     async fn find(&self, id: &str) -> Result<Option<VolumeStatus>> {
         let is_claimed = |v: &VolumeStatus| v.owner.as_ref().is_some_and(|o| o.starts_with('@'));
         Ok(self.cluster.volumes().await?.into_iter().find(|v| v.path == id && is_claimed(v)))
@@ -64,8 +64,8 @@ impl Controller {
         }
         capabilities.iter().try_for_each(|c| Options::of(c).map(drop))?;
         let [folder, replicas, durability] =
-            settings::only("parameter", &parameters, ["path", "replicas", "durability"])?;
-        let namespace = settings::added(&parameters, "pvc/namespace").unwrap_or_default();
+            settings::known_values("parameter", &parameters, ["path", "replicas", "durability"])?;
+        let namespace = settings::from_kubernetes(&parameters, "pvc/namespace").unwrap_or_default();
         required("namespace: start the provisioner with --extra-create-metadata", namespace)?;
         let is_plain = name.len() <= NAME_BYTES_MAX
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
@@ -73,23 +73,26 @@ impl Controller {
         let path = format!("{}/{namespace}/{name}", settings::folder(folder.unwrap_or("volumes"))?);
         let bytes = quota(&range.unwrap_or_default())?;
 
-        let _turn = self.busy.turn(&path)?;
-        let there = self.find(&path).await?;
-        if there.as_ref().is_some_and(|there| there.limits.bytes != bytes) {
+        let _guard = self.in_flight.begin(&path)?;
+        let found = self.find(&path).await?;
+        if found.as_ref().is_some_and(|found| found.limits.bytes != bytes) {
             return Err(Status::already_exists(format!("/{path} exists with another capacity")));
         }
-        if there.is_none() {
+        if found.is_none() {
             let (owner, limits) = (rights::owner(namespace), Limits { bytes, ..Limits::default() });
             self.cluster.add_user(&owner).await?;
             let change = Change::CreateVolume { path: path.clone(), owner: Some(owner), limits };
             self.cluster.change(change).await?;
         }
-        let files = self.cluster.files(None).await?;
-        let made = make(&files.0, &path, [(REPLICAS, replicas), (DURABILITY, durability)]).await;
+        let session = self.cluster.session(None).await?;
+        let made =
+            make_directory(&session.0, &path, [(REPLICAS, replicas), (DURABILITY, durability)])
+                .await;
         if let Err(e) = made.map_err(failed) {
-            // After this code the provisioner forgets the volume.
-            if e.code() == tonic::Code::InvalidArgument && there.is_none() {
-                self.remove(&files.0, &path).await?;
+            // The provisioner doesn't retry after this code, and forgets the volume. So clean up
+            // now.
+            if e.code() == tonic::Code::InvalidArgument && found.is_none() {
+                self.remove(&session.0, &path).await?;
             }
             return Err(e);
         }
@@ -100,14 +103,15 @@ impl Controller {
 
     pub(crate) async fn delete(&self, request: DeleteVolume) -> Result<()> {
         let id = required("volume", &request.volume_id)?;
-        let _turn = self.busy.turn(id)?;
+        let _guard = self.in_flight.begin(id)?;
         match self.find(id).await? {
-            Some(_) => self.remove(&self.cluster.files(None).await?.0, id).await,
+            Some(_) => self.remove(&self.cluster.session(None).await?.0, id).await,
             None => Ok(()),
         }
     }
 
-    /// The files go first, so that a repeated call still finds the volume.
+    /// Deletes a volume. Its files are removed first, so that a call that is repeated after a
+    /// failure still finds the volume.
     async fn remove(&self, fs: &FileSystem, path: &str) -> Result<()> {
         remove_tree(fs, path).await?;
         self.cluster.change(Change::DeleteVolume(path.to_owned())).await?;
@@ -117,7 +121,7 @@ impl Controller {
     pub(crate) async fn expand(&self, request: Expand) -> Result<Expanded> {
         let id = required("volume", &request.volume_id)?;
         let range = request.capacity.ok_or_else(|| Status::invalid_argument("no capacity"))?;
-        let _turn = self.busy.turn(id)?;
+        let _guard = self.in_flight.begin(id)?;
         let bytes = quota(&range)?.max(self.existing(id).await?.limits.bytes);
         let change = Change::Limit { path: id.to_owned(), bytes: Some(bytes), names: None };
         self.cluster.change(change).await?;
@@ -139,8 +143,8 @@ impl Controller {
     }
 }
 
-/// Makes a volume's directory, which each user of a pod may write.
-async fn make(
+/// Creates a volume's directory, writable for any uid of a pod, and sets its extended attributes.
+async fn make_directory(
     fs: &FileSystem,
     path: &str,
     attributes: [(&[u8], Option<&str>); 2],
@@ -161,7 +165,7 @@ async fn make(
     Ok(())
 }
 
-/// Removes a directory. That of a volume stays, empty.
+/// Removes a directory tree. If the directory is still a volume, it is only emptied.
 async fn remove_tree(fs: &FileSystem, path: &str) -> Result<()> {
     let removed = match fs.resolve_parent(path.as_bytes()).await {
         Ok((parent, name)) => fs.remove_tree(parent.inode, &name).await,

@@ -1,4 +1,4 @@
-//! Serves gRPC on a Unix socket, and leads each call to its function.
+//! Serves gRPC on a Unix socket, and routes each call to its handler.
 
 use crate::controller::Controller;
 use crate::messages::{self, Capabilities, Capability, Kind, NodeInfo, PluginInfo};
@@ -16,7 +16,7 @@ use tonic::Status;
 pub(crate) type Result<T> = std::result::Result<T, Status>;
 type Response = hyper::Response<tonic::body::Body>;
 
-/// What a socket serves beside the service `Identity`.
+/// The CSI service that a socket serves in addition to `Identity`.
 pub(crate) enum Service {
     Controller(Box<Controller>),
     Node(Arc<Node>),
@@ -35,7 +35,7 @@ pub(crate) fn serve(socket: &Path, name: String, service: Service) -> std::io::R
             let served = Arc::clone(&served);
             let calls = hyper::service::service_fn(move |request| {
                 let served = Arc::clone(&served);
-                // A call runs to its end, also after its caller's timeout.
+                // Run each call as a task, so that it finishes even if its caller has timed out.
                 let call = tokio::spawn(async move { route(&served.0, &served.1, request).await });
                 let failed =
                     |e: tokio::task::JoinError| Status::internal(e.to_string()).into_http();
@@ -50,7 +50,7 @@ pub(crate) fn serve(socket: &Path, name: String, service: Service) -> std::io::R
 
 async fn route(name: &str, service: &Service, request: hyper::Request<Incoming>) -> Response {
     use Service::{Controller, Node};
-    let able = |numbers: &[i32]| {
+    let capabilities_of = |numbers: &[i32]| {
         let one = |&number| Capability { service: Some(Kind { number }), expansion: None };
         Capabilities { all: numbers.iter().map(one).collect() }
     };
@@ -62,13 +62,13 @@ async fn route(name: &str, service: &Service, request: hyper::Request<Incoming>)
             constant(request, PluginInfo { name: name.to_owned(), vendor_version }).await
         }
         ("Identity/GetPluginCapabilities", _) => {
-            let mut plugin = able(&[messages::CONTROLLER_SERVICE]);
+            let mut plugin = capabilities_of(&[messages::CONTROLLER_SERVICE]);
             let expansion = Some(Kind { number: messages::ONLINE_EXPANSION });
             plugin.all.push(Capability { service: None, expansion });
             constant(request, plugin).await
         }
         ("Controller/ControllerGetCapabilities", Controller(_)) => {
-            let all = able(&[messages::CREATE_DELETE_VOLUME, messages::EXPAND_VOLUME]);
+            let all = capabilities_of(&[messages::CREATE_DELETE_VOLUME, messages::EXPAND_VOLUME]);
             constant(request, all).await
         }
         ("Controller/CreateVolume", Controller(c)) => unary(request, |r| c.create(r)).await,
@@ -80,7 +80,7 @@ async fn route(name: &str, service: &Service, request: hyper::Request<Incoming>)
             unary(request, |r| c.validate(r)).await
         }
         ("Node/NodeGetCapabilities", Node(_)) => {
-            constant(request, able(&[messages::GET_VOLUME_STATS])).await
+            constant(request, capabilities_of(&[messages::GET_VOLUME_STATS])).await
         }
         ("Node/NodeGetInfo", Node(n)) => {
             constant(request, NodeInfo { node_id: n.machine.clone() }).await
@@ -122,7 +122,7 @@ impl<Q, R, F: Future<Output = Result<R>>, C: Fn(Q) -> F> tonic::server::UnarySer
     }
 }
 
-/// A call whose failure is logged.
+/// A call's future, which logs its failure.
 struct Reply<F>(Pin<Box<F>>);
 
 impl<R, F: Future<Output = Result<R>>> Future for Reply<F> {
@@ -137,7 +137,7 @@ impl<R, F: Future<Output = Result<R>>> Future for Reply<F> {
     }
 }
 
-/// Fails for an empty field.
+/// Returns the value of a required field. Fails if it is empty.
 pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
     match value {
         "" => Err(Status::invalid_argument(format!("the request has no {field}"))),
@@ -145,24 +145,24 @@ pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
     }
 }
 
-/// The volumes or targets on which a call works.
+/// The volumes or target paths for which a call is in progress.
 #[derive(Default)]
-pub(crate) struct Busy(Mutex<HashSet<String>>);
+pub(crate) struct InFlight(Mutex<HashSet<String>>);
 
-/// Ends such work when it is dropped.
-pub(crate) struct Turn<'a>(&'a Busy, String);
+/// Marks a volume or target path as in use, until it is dropped.
+pub(crate) struct InFlightGuard<'a>(&'a InFlight, String);
 
-impl Busy {
-    /// Fails if another call works on the same.
-    pub(crate) fn turn(&self, name: &str) -> Result<Turn<'_>> {
+impl InFlight {
+    /// Fails with `Aborted` if another call is in progress for this name.
+    pub(crate) fn begin(&self, name: &str) -> Result<InFlightGuard<'_>> {
         match self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
-            true => Ok(Turn(self, name.to_owned())),
+            true => Ok(InFlightGuard(self, name.to_owned())),
             false => Err(Status::aborted(format!("an earlier call still works on {name}"))),
         }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
     }

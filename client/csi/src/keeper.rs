@@ -1,10 +1,10 @@
-//! The plugin's side of the mounts: holds their descriptors, hands them to the mounter, and serves
-//! them while there is none (R139).
+//! The plugin's supervisor of the mounts: holds their descriptors, hands them to the mounter, and
+//! runs their servers itself while there is no mounter (R139).
 //!
-//! The kubelet may wait minutes before it restarts a container, and never restarts one whose last
-//! thread waits for a request of FUSE. So the plugin doesn't wait for the next mounter.
+//! The plugin can't just wait for the next mounter. The kubelet may wait minutes before it restarts
+//! a container, and never restarts a container whose last thread is blocked in a FUSE request.
 
-use crate::servers::{LOOK_MS, Message, Mount, SOCKET, Servers, VOLUME};
+use crate::servers::{Message, Mount, POLL_MS, SOCKET, Servers, VOLUME};
 use crate::settings::digest;
 use ebb_fuse::driver::Link;
 use rustix::fs::{Mode, OFlags};
@@ -17,66 +17,67 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How long a socket may take to show the secret.
-const HELLO_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for the first message on a candidate socket, which must carry the secret.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two searches for a mounter.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
-struct State {
+struct MountsState {
     servers: Servers,
     mounter: Option<Arc<Link>>,
-    /// A mounter has said which mounts there are.
+    /// A mounter has listed its mounts, so `servers` has all mounts of this machine.
     is_complete: bool,
 }
 
 #[derive(Default)]
-pub(crate) struct Keeper(Mutex<State>);
+pub(crate) struct Supervisor(Mutex<MountsState>);
 
-impl Keeper {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl Supervisor {
+    fn state(&self) -> MutexGuard<'_, MountsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The ids of the mounts that work. `None`: they are not known yet.
+    /// The ids of the mounts that are connected. `None` until a mounter has listed its mounts.
     pub(crate) fn ids(&self) -> Option<Vec<String>> {
         let state = self.state();
         state.is_complete.then(|| state.servers.ids())
     }
 
-    /// Keeps a new mount, and has it served.
+    /// Adds a new mount, and sends it to the mounter if there is one.
     pub(crate) fn add(&self, mount: Mount, device: OwnedFd, journal: OwnedFd) {
         let (mut state, ids) = (self.state(), [mount.id.clone()]);
         state.servers.add(mount, vec![device, journal]);
         state.mounter.iter().for_each(|link| state.servers.send(&ids, link));
     }
 
-    /// Ends the process when it was told to stop, and a mounter that stays has all mounts.
+    /// Supervises the mounts for ever. After a stop signal it exits the process, but only when
+    /// there are no mounts, or when a mounter that is not stopping holds them all.
     pub(crate) fn run(&self, pods: &Path, secret: &str, is_stopping: &AtomicBool) -> ! {
         let mut search = Search { tries: HashMap::new(), digest: digest(secret) };
-        let mut mounter_goes = false;
+        let mut is_mounter_stopping = false;
         loop {
             let mut state = self.state();
             let link = state.mounter.clone();
-            state.servers.tend(link.is_none());
-            let is_free = state.servers.is_empty() || link.is_some() && !mounter_goes;
-            if is_stopping.load(Ordering::Relaxed) && is_free {
-                // Under the lock: no call adds a mount now.
+            state.servers.supervise(link.is_none());
+            let may_exit = state.servers.is_empty() || link.is_some() && !is_mounter_stopping;
+            if is_stopping.load(Ordering::Relaxed) && may_exit {
+                // Exit while holding the lock, so that no call can add a mount in between.
                 std::process::exit(0);
             }
             drop(state);
             let Some(link) = link else {
-                mounter_goes = false;
+                is_mounter_stopping = false;
                 match search.find(pods) {
                     Some(link) => self.hand_over(link),
                     None => std::thread::sleep(SEARCH_PAUSE),
                 }
                 continue;
             };
-            match link.is_ready(LOOK_MS).then(|| link.receive()) {
+            match link.is_ready(POLL_MS).then(|| link.receive()) {
                 Some(Some((Message::Failed(id), _))) => self.state().servers.remove(&id),
                 Some(Some((Message::MayIGo, _))) => {
-                    mounter_goes = true;
+                    is_mounter_stopping = true;
                     let _ = link.send(&Message::Go, &[]);
                 }
                 Some(None) => {
@@ -88,7 +89,7 @@ impl Keeper {
         }
     }
 
-    /// Takes the mounts that a mounter has, and gives it the others.
+    /// Exchanges mounts with a new mounter: receives those that it has, and sends it all others.
     fn hand_over(&self, link: Link) {
         let mut theirs = Vec::new();
         loop {
@@ -111,17 +112,19 @@ impl Keeper {
     }
 }
 
-/// The search for the mounter. It may not use the host's directories, so its socket is in a volume
-/// of its pod. Each pod can have a volume of that name, and can make a call on it hang. So each
-/// volume is tried by a thread of its own.
+/// The search for the mounter's socket. The mounter may not use the host's directories, so its
+/// socket is in a volume of its pod. Any other pod can have a volume of the same name, and can make
+/// a call on it hang. So each candidate is tried by a thread of its own.
 struct Search {
     tries: HashMap<PathBuf, JoinHandle<Option<Link>>>,
-    /// Of the secret. The time that it takes to compare digests says nothing of it.
+    /// The digest of the secret. Digests are compared, so that the timing reveals nothing about the
+    /// secret.
     digest: String,
 }
 
 impl Search {
-    /// A link to a process that has shown the secret.
+    /// Returns a link to a process that has sent the secret, if a thread has found one. Otherwise
+    /// starts threads for new candidates.
     fn find(&mut self, pods: &Path) -> Option<Link> {
         let ended = self.tries.extract_if(|_, thread| thread.is_finished());
         if let Some(link) = ended.into_iter().find_map(|(_, thread)| thread.join().ok()?) {
@@ -142,10 +145,10 @@ impl Search {
 fn connect(socket: &Path, wanted: &str) -> Option<Link> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let socket = rustix::fs::open(socket, flags, Mode::empty()).ok()?;
-    // The whole path would also be too long for a socket's address.
+    // Connect through the descriptor. The socket's full path would also be too long for an address.
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()));
     let link = Link::connect(&address.ok()?).ok()?;
-    link.set_patience(Some(HELLO_PATIENCE)).ok()?;
+    link.set_patience(Some(HELLO_TIMEOUT)).ok()?;
     let (Message::Hello(shown), _) = link.receive()? else { return None };
     link.set_patience(None).ok()?;
     (digest(&shown) == wanted).then_some(link)

@@ -1,9 +1,15 @@
-//! `ebb-csi`: the driver that gives pods their volumes (docs/adr/0020-kubernetes.md).
+//! `ebb-csi`: the driver that gives pods their volumes (docs/adr/0020-kubernetes.md). It runs in
+//! three roles: the controller, and on each machine the privileged *plugin* and the unprivileged
+//! *mounter*.
 //!
-//! * [`controller`] makes, grows and deletes volumes, for the standard sidecars.
-//! * [`node`], the *plugin*, is privileged. It mounts for the kubelet, and [`keeper`] holds the
-//!   descriptors.
-//! * [`mounter`] has no privilege and no key. It runs the [`servers`] of one machine's mounts.
+//! The path of a volume, from its claim to a pod:
+//!
+//! 1. [`grpc`] decodes each call ([`messages`]) and routes it. [`settings`] validates its options.
+//! 2. The provisioner sidecar calls [`controller`], which creates the volume through [`cluster`].
+//! 3. The kubelet calls [`node`], the plugin. [`rights`] checks that the pod may use the volume.
+//! 4. [`node`] makes a FUSE mount, or reuses one, and bind-mounts the volume into the pod.
+//! 5. [`keeper`] holds the mount's descriptors, and sends them to [`mounter`] with a token.
+//! 6. [`mounter`], which doesn't have the cluster's key, runs `ebb mount` for them ([`servers`]).
 
 mod cluster;
 mod controller;
@@ -39,7 +45,7 @@ enum Command {
         /// The kubelet's directory, at the same path as on the host
         #[arg(long, default_value = "/var/lib/kubelet")]
         kubelet: PathBuf,
-        /// File with the secret by which the mounter is known
+        /// File with the secret by which the plugin recognises the mounter
         #[arg(long)]
         secret_file: PathBuf,
         /// A seccomp profile to install for the kubelet, under its own name
@@ -51,7 +57,7 @@ enum Command {
         /// This pod's emptyDir volume, whose name must be `ebb-mounter`
         #[arg(long)]
         directory: PathBuf,
-        /// File with the secret by which the plugin knows this program
+        /// File with the secret by which the plugin recognises this program
         #[arg(long)]
         secret_file: PathBuf,
     },
@@ -88,7 +94,8 @@ fn secret(file: &Path) -> Result<String, String> {
     }
 }
 
-/// A pod that starts meanwhile finds the old profile or the new one.
+/// Installs a seccomp profile atomically: a pod that starts meanwhile finds the old profile or the
+/// new one.
 fn install(profile: &Path, directory: &Path) -> std::io::Result<()> {
     let place = directory.join(profile.file_name().unwrap_or_default());
     std::fs::create_dir_all(directory)?;
@@ -118,12 +125,13 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
             let kubelet =
                 kubelet.canonicalize().map_err(|e| format!("{}: {e}", kubelet.display()))?;
             seccomp.map(|profile| install(&profile, &kubelet.join("seccomp"))).transpose()?;
-            let (runtime, keeper) = (runtime()?, Arc::new(keeper::Keeper::default()));
+            let (runtime, supervisor) = (runtime()?, Arc::new(keeper::Supervisor::default()));
             let _inside = runtime.enter();
             let mounts = kubelet.join("plugins").join(&common.name).join("mounts");
-            let node = node::Node::start(common.cluster()?, Arc::clone(&keeper), machine, mounts)?;
+            let node =
+                node::Node::start(common.cluster()?, Arc::clone(&supervisor), machine, mounts)?;
             grpc::serve(&common.socket, common.name.clone(), grpc::Service::Node(node))?;
-            keeper.run(&kubelet.join("pods"), &secret(&secret_file)?, &is_stopping)
+            supervisor.run(&kubelet.join("pods"), &secret(&secret_file)?, &is_stopping)
         }
     }
 }

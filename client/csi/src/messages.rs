@@ -24,7 +24,7 @@ messages! {
     Capabilities {
         all: Vec<Capability> = (message, repeated, tag = "1"),
     }
-    /// One of both.
+    /// A `oneof`: exactly one field is set.
     Capability {
         service: Option<Kind> = (message, optional, tag = "1"),
         expansion: Option<Kind> = (message, optional, tag = "2"),
@@ -110,13 +110,13 @@ messages! {
 /// Capabilities of the plugin.
 pub(crate) const CONTROLLER_SERVICE: i32 = 1;
 pub(crate) const ONLINE_EXPANSION: i32 = 1;
-/// Of the controller.
+/// Capabilities of the controller service.
 pub(crate) const CREATE_DELETE_VOLUME: i32 = 1;
 pub(crate) const EXPAND_VOLUME: i32 = 9;
-/// Of a node.
+/// A capability of the node service.
 pub(crate) const GET_VOLUME_STATS: i32 = 2;
 /// Access modes: SINGLE_NODE_READER_ONLY and MULTI_NODE_READER_ONLY.
 pub(crate) const READER_ONLY: [i32; 2] = [2, 3];
-/// Units.
+/// Units of a volume's usage.
 pub(crate) const BYTES: i32 = 1;
 pub(crate) const INODES: i32 = 2;

@@ -1,14 +1,16 @@
 //! The mounter: serves the mounts that the plugin sends, and holds their descriptors while there is
-//! no plugin (R139). It never closes a link while it lives: the plugin takes that for its death.
+//! no plugin (R139). The mounter never closes its link while it lives, because the plugin would
+//! conclude that it has died.
 
-use crate::servers::{LOOK_MS, Message, SOCKET, Servers};
+use crate::servers::{Message, POLL_MS, SOCKET, Servers};
 use ebb_fuse::driver::Link;
 use rustix::net::SocketAddrUnix;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Returns when it was told to stop, and the plugin has all mounts.
+/// Serves mounts until a stop signal. Then returns when there are no mounts, or when the plugin has
+/// agreed to take them over.
 pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> io::Result<()> {
     std::env::set_current_dir(directory)?;
     let _ = std::fs::remove_file(SOCKET);
@@ -19,11 +21,11 @@ pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> i
         if is_stopping && servers.is_empty() {
             return Ok(());
         }
-        let failed = servers.tend(true);
+        let failed = servers.supervise(true);
         let Some(link) = &plugin else {
-            plugin = listener.is_ready(LOOK_MS).then(|| listener.accept().ok()).flatten();
+            plugin = listener.is_ready(POLL_MS).then(|| listener.accept().ok()).flatten();
             if let Some(link) = &plugin {
-                // If the plugin has died, the link says so next.
+                // Ignore errors: if the plugin has died, the next `receive` reports it.
                 let _ = link.send(&Message::Hello(secret.to_owned()), &[]);
                 servers.send(&servers.ids(), link);
                 let _ = link.send(&Message::Listed, &[]);
@@ -33,7 +35,7 @@ pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> i
         let said =
             failed.into_iter().map(Message::Failed).chain(is_stopping.then_some(Message::MayIGo));
         said.for_each(|message| drop(link.send(&message, &[])));
-        match link.is_ready(LOOK_MS).then(|| link.receive()) {
+        match link.is_ready(POLL_MS).then(|| link.receive()) {
             Some(Some((Message::Mount(mount), descriptors))) => servers.add(mount, descriptors),
             Some(Some((Message::Go, _))) => {
                 servers.stop();

@@ -1,15 +1,15 @@
-//! The service `Node`: gives a pod its volume, as a bind mount of a directory of a mount.
+//! The CSI service `Node`: gives a pod its volume, as a bind mount of a directory in a FUSE mount.
 //!
-//! Pods of one user share a volume's mount, and so its pages. The kernel's table of mounts is the
-//! only state: it says which pods use a mount, and which jobs they have.
+//! Pods of one user share a volume's FUSE mount, and so its page cache. The kernel's mount table is
+//! the only state: it shows which pods use a mount, and which jobs they have.
 
 use crate::cluster::{Cluster, failed};
-use crate::grpc::{Busy, Result, required};
-use crate::keeper::Keeper;
+use crate::grpc::{InFlight, Result, required};
+use crate::keeper::Supervisor;
 use crate::messages::{self, Publish, Published, Stats, Usage};
 use crate::rights::{self, Access};
 use crate::servers::Mount;
-use crate::settings::{self, Options, added, digest};
+use crate::settings::{self, Options, digest, from_kubernetes};
 use ebb_client::{JobInfo, Journal, SetAttr};
 use ebb_fuse::MountConfig;
 use ebb_fuse::driver::{Mounted, attach, mount_table, raise_read_ahead};
@@ -27,43 +27,46 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tonic::Status;
 
-/// A job outlives the last word of its machine for so long.
+/// A pod's job expires this long after its machine last renewed it.
 const JOB_HOLD: Duration = Duration::from_secs(3_600);
-/// The same until its pod has it.
+/// The expiry of a new job, until it is mounted into its pod and renewed.
 const NEW_JOB_HOLD: Duration = Duration::from_secs(300);
-/// Pause between two renewals of the jobs, and two looks for unused mounts.
+/// Interval for renewing the jobs, and for removing unused mounts.
 const RENEW_EVERY: Duration = Duration::from_secs(60);
-/// The size that a volume without a quota shows.
+/// The size that is reported for a volume without a quota.
 const UNLIMITED: u64 = 1 << 50;
 
 pub(crate) struct Node {
     pub(crate) machine: String,
     cluster: Cluster,
-    keeper: Arc<Keeper>,
+    supervisor: Arc<Supervisor>,
     /// The directory of the mount points.
     mounts: PathBuf,
-    busy: Busy,
-    /// Mount points that calls are about to use. Mounts are made and removed under this lock.
-    wanted: Mutex<Vec<Weak<PathBuf>>>,
+    in_flight: InFlight,
+    /// Mount points that running calls are about to use, and that must not be removed. Mounts are
+    /// made and removed under this lock.
+    reserved: Mutex<Vec<Weak<PathBuf>>>,
 }
 
-fn broken(e: impl std::fmt::Display) -> Status {
+fn internal_error(e: impl std::fmt::Display) -> Status {
     Status::internal(e.to_string())
 }
 
-/// The mount of Ebbtide at a path. A `stat` would wait for a cluster that is away.
+/// The Ebbtide mount at a path, from the mount table. A `stat` would block while the cluster is
+/// unreachable.
 fn mounted_at(path: &Path) -> Option<Mounted> {
     mount_table().into_iter().rfind(|(at, _)| at == path).map(|(_, mounted)| mounted)
 }
 
-/// The number of the job whose directory a mount shows.
+/// The number of the job whose directory is the `root` of a bind mount.
 fn job_of(root: &str) -> Option<u64> {
-    // The kubelet's mount of a `subPath` shows a directory below it, whose name the pod chooses.
+    // For a `subPath` the root is a directory below the job's, whose name the pod chooses. So use
+    // only the first component.
     let below = root.strip_prefix('/')?.strip_prefix(JOBS_PATH)?.strip_prefix('/')?;
     below.split('/').next()?.rsplit_once('-')?.1.parse().ok()
 }
 
-/// A target as the kernel's table has it.
+/// The target path of a request, in the canonical form that the mount table has.
 fn target_of(volume_id: &str, path: &str) -> Result<PathBuf> {
     required("volume", volume_id)?;
     let path = Path::new(required("path", path)?);
@@ -73,19 +76,20 @@ fn target_of(volume_id: &str, path: &str) -> Result<PathBuf> {
 
 fn detach(path: &Path) -> Result<()> {
     while mounted_at(path).is_some() {
-        umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(broken)?;
+        umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(internal_error)?;
     }
     Ok(())
 }
 
-/// Binds a directory of a mount to the target. It waits for the mount's server. A user can make
-/// symbolic links, so none is followed: it could lead to a directory of the host.
+/// Bind-mounts a directory of a FUSE mount at `target`. Blocks until the mount's server answers.
+/// Symbolic links are not followed: a user could make one that leads to a directory of the host.
 fn bind(source: &Path, folder: &str, target: &Path) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(source, flags, Mode::empty())?;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let directory = rustix::fs::openat2(root, folder, flags, Mode::empty(), inside)?;
-    // Only now: the kernel sets the readahead when the server has answered its first request.
+    // Raise the readahead only now: the kernel sets it when the server has answered its first
+    // request.
     mounted_at(source).inspect(|mounted| raise_read_ahead(&mounted.device));
     DirBuilder::new().recursive(true).mode(0o750).create(target)?;
     let directory = format!("/proc/self/fd/{}", directory.as_raw_fd());
@@ -95,13 +99,13 @@ fn bind(source: &Path, folder: &str, target: &Path) -> io::Result<()> {
 impl Node {
     pub(crate) fn start(
         cluster: Cluster,
-        keeper: Arc<Keeper>,
+        supervisor: Arc<Supervisor>,
         machine: String,
         mounts: PathBuf,
     ) -> io::Result<Arc<Self>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&mounts)?;
-        let (busy, wanted) = Default::default();
-        let node = Arc::new(Self { machine, cluster, keeper, mounts, busy, wanted });
+        let (in_flight, reserved) = Default::default();
+        let node = Arc::new(Self { machine, cluster, supervisor, mounts, in_flight, reserved });
         let own = Arc::clone(&node);
         tokio::spawn(async move {
             loop {
@@ -113,20 +117,22 @@ impl Node {
         Ok(node)
     }
 
-    fn wanted(&self) -> MutexGuard<'_, Vec<Weak<PathBuf>>> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reserved(&self) -> MutexGuard<'_, Vec<Weak<PathBuf>>> {
+        self.reserved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The kubelet repeats this call as long as the pod runs.
+    /// `NodePublishVolume`. It is idempotent: the kubelet repeats the call as long as the pod runs.
     pub(crate) async fn publish(&self, request: Publish) -> Result<()> {
         let target = target_of(&request.volume_id, &request.target_path)?;
         let mut options = Options::of(&request.capability.clone().unwrap_or_default())?;
         options.read_only |= request.readonly;
-        let _turn = self.busy.turn(&request.target_path)?;
-        let (there, ids) = (mounted_at(&target), self.keeper.ids());
+        let _guard = self.in_flight.begin(&request.target_path)?;
+        let (existing, ids) = (mounted_at(&target), self.supervisor.ids());
         let device = |id: &String| Some(mounted_at(&self.mounts.join(id))?.device);
-        if let Some(there) = &there
-            && ids.iter().all(|ids| ids.iter().any(|id| device(id).as_ref() == Some(&there.device)))
+        if let Some(existing) = &existing
+            && ids
+                .iter()
+                .all(|ids| ids.iter().any(|id| device(id).as_ref() == Some(&existing.device)))
         {
             return Ok(());
         }
@@ -134,7 +140,7 @@ impl Node {
             let why = format!("no mounter runs on {}: see the pods of Ebbtide", self.machine);
             return Err(Status::unavailable(why));
         }
-        let access = match added(&request.context, "ephemeral") {
+        let access = match from_kubernetes(&request.context, "ephemeral") {
             Some("true") => self.job(&request).await?,
             _ => {
                 let needed = if options.read_only { Right::Read } else { Right::Write };
@@ -143,11 +149,12 @@ impl Node {
         };
         let token = self.cluster.token(&access.user, &access.volume, options.read_only).await?;
         let source = self.source(&access, token.text(), options)?;
-        // If there is a mount, it has lost its descriptors. A container gets the new one when it
-        // restarts.
+        // If the target still has a mount, that mount is dead: its descriptors were lost. A
+        // container sees the new mount when it restarts.
         detach(&target)?;
-        if let Some((dead, pod)) = there.zip(target.ancestors().nth(4)) {
-            // The kubelet makes its mounts of a `subPath` again only if they are gone.
+        if let Some((dead, pod)) = existing.zip(target.ancestors().nth(4)) {
+            // Detach the dead mount's `subPath` mounts, too: the kubelet recreates them only if
+            // they are gone.
             let is_dead = |at: &Path, m: &Mounted| {
                 m.device == dead.device && at.starts_with(pod.join("volume-subpaths"))
             };
@@ -158,41 +165,44 @@ impl Node {
         }
         let folder = access.folder.clone();
         let bound = tokio::task::spawn_blocking(move || bind(&source, &folder, &target)).await;
-        bound.map_err(broken)?.map_err(|e| {
+        bound.map_err(internal_error)?.map_err(|e| {
             self.remove_unused();
-            broken(format!("cannot mount /{}: {e}; see the mounter's log", access.folder))
+            internal_error(format!("cannot mount /{}: {e}; see the mounter's log", access.folder))
         })
     }
 
-    /// Begins the job of an inline volume, unless it has one.
+    /// Begins the job of an ephemeral inline volume, or finds the job that it has already.
     async fn job(&self, request: &Publish) -> Result<Access> {
         let hints = settings::hints(&request.context)?;
         let user = rights::user(&request.context);
         let user = user.ok_or_else(|| Status::invalid_argument("the request names no pod"))?;
         self.cluster.add_user(&user).await?;
         let token = self.cluster.token(&user, JOBS_PATH, false).await?;
-        let files = self.cluster.files(Some(token)).await?;
-        // The volume's id is another for each pod, and the same after a reboot.
-        let (pod, id) =
-            (added(&request.context, "pod.name").unwrap_or_default(), digest(&request.volume_id));
+        let session = self.cluster.session(Some(token)).await?;
+        // The volume's id differs for each pod, and stays the same after a reboot.
+        let (pod, id) = (
+            from_kubernetes(&request.context, "pod.name").unwrap_or_default(),
+            digest(&request.volume_id),
+        );
         let label = format!("{POD_LABEL}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
         let (cluster, is_it) =
-            (files.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
+            (session.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
         let job = match cluster.jobs().await.map_err(failed)?.into_iter().find(is_it) {
             Some(job) => cluster.hold_job(job.number, JOB_HOLD).await,
             None => cluster.begin_job(&label, hints, NEW_JOB_HOLD).await,
         };
         let job = job.map_err(failed)?;
         let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
-        files.0.setattr(job.dir, open).await.map_err(failed)?;
+        session.0.setattr(job.dir, open).await.map_err(failed)?;
         let folder = job.path().trim_start_matches('/').to_owned();
         Ok(Access { user, volume: JOBS_PATH.to_owned(), folder })
     }
 
-    /// The point of a mount with this token and these options. It stays while the value lives.
+    /// Finds or makes a FUSE mount with this token and these options, and returns its mount point.
+    /// The mount is not removed while the returned value lives.
     fn source(&self, access: &Access, token: String, options: Options) -> Result<Arc<PathBuf>> {
-        let (mut wanted, kind) = (self.wanted(), digest(&format!("{token} {options:?}")));
-        let ids = self.keeper.ids().unwrap_or_default().into_iter();
+        let (mut reserved, kind) = (self.reserved(), digest(&format!("{token} {options:?}")));
+        let ids = self.supervisor.ids().unwrap_or_default().into_iter();
         let mut points = ids.filter(|id| id.starts_with(&kind)).map(|id| self.mounts.join(id));
         let point = match points.find(|point| mounted_at(point).is_some()) {
             Some(point) => point,
@@ -200,28 +210,29 @@ impl Node {
                 let id = format!("{kind}-{}", ebb_client::first_number());
                 let point = self.mounts.join(&id);
                 let (journal, config) =
-                    (Journal::new_file().map_err(broken)?, MountConfig::new(&point));
-                std::fs::create_dir(&point).map_err(broken)?;
+                    (Journal::new_file().map_err(internal_error)?, MountConfig::new(&point));
+                std::fs::create_dir(&point).map_err(internal_error)?;
                 let config = MountConfig { read_only: options.read_only, ..config };
-                let device = attach(&config, &point).map_err(broken)?;
+                let device = attach(&config, &point).map_err(internal_error)?;
                 let name = format!("/{}/{}", self.machine, access.volume);
                 let (cluster, options) = (self.cluster.addresses.clone(), options.text());
-                self.keeper.add(Mount { id, name, cluster, token, options }, device, journal);
+                self.supervisor.add(Mount { id, name, cluster, token, options }, device, journal);
                 point
             }
         };
         let point = Arc::new(point);
-        wanted.push(Arc::downgrade(&point));
+        reserved.push(Arc::downgrade(&point));
         Ok(point)
     }
 
-    /// Unmounts the mounts that no pod has. Their servers then end by themselves.
+    /// Unmounts the FUSE mounts that no pod uses. Their servers then exit by themselves.
     fn remove_unused(&self) {
-        let mut wanted = self.wanted();
-        wanted.retain(|point| point.strong_count() > 0);
-        // In this order: a call that ends meanwhile has made its bind mount.
+        let mut reserved = self.reserved();
+        reserved.retain(|point| point.strong_count() > 0);
+        // Read `reserved` before the mount table: a call that ends in between has made its bind
+        // mount by then.
         let (pinned, table) =
-            (Vec::from_iter(wanted.iter().filter_map(Weak::upgrade)), mount_table());
+            (Vec::from_iter(reserved.iter().filter_map(Weak::upgrade)), mount_table());
         for point in
             std::fs::read_dir(&self.mounts).into_iter().flatten().flatten().map(|e| e.path())
         {
@@ -235,24 +246,25 @@ impl Node {
 
     pub(crate) async fn unpublish(&self, request: Published) -> Result<()> {
         let target = target_of(&request.volume_id, &request.target_path)?;
-        let _turn = self.busy.turn(&request.target_path)?;
-        let job = mounted_at(&target).and_then(|there| job_of(&there.root));
+        let _guard = self.in_flight.begin(&request.target_path)?;
+        let job = mounted_at(&target).and_then(|existing| job_of(&existing.root));
         detach(&target)?;
         match std::fs::remove_dir(&target) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(broken(e)),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(internal_error(e)),
             _ => self.remove_unused(),
         }
-        // If the cluster is away, the pod goes anyway, and the job ends with its hold.
+        // If the cluster is unreachable, the pod is removed anyway, and its job expires.
         if let Some(job) = job
-            && let Ok(files) = self.cluster.files(None).await
-            && let Err(error) = files.0.cluster().end_job(job).await
+            && let Ok(session) = self.cluster.session(None).await
+            && let Err(error) = session.0.cluster().end_job(job).await
         {
             tracing::warn!(job, %error, "cannot end a pod's job");
         }
         Ok(())
     }
 
-    /// The jobs that pods of this machine have. Only an operator's session may hold them all.
+    /// Renews the jobs of this machine's pods. It uses the operator's session, because the jobs
+    /// belong to different users.
     async fn renew_jobs(&self) {
         let table = mount_table();
         let own = table.iter().filter(|(at, _)| at.starts_with(&self.mounts));
@@ -263,10 +275,10 @@ impl Node {
             .filter_map(|(_, m)| job_of(&m.root));
         let jobs = Vec::from_iter(jobs);
         if !jobs.is_empty()
-            && let Ok(files) = self.cluster.files(None).await
+            && let Ok(session) = self.cluster.session(None).await
         {
             for job in jobs {
-                if let Err(error) = files.0.cluster().hold_job(job, JOB_HOLD).await {
+                if let Err(error) = session.0.cluster().hold_job(job, JOB_HOLD).await {
                     tracing::warn!(job, %error, "cannot hold a pod's job");
                 }
             }
@@ -276,17 +288,18 @@ impl Node {
     pub(crate) async fn stats(&self, request: Published) -> Result<Stats> {
         let target = target_of(&request.volume_id, &request.target_path)?;
         let missing = || Status::not_found(format!("no volume is at {}", request.target_path));
-        let there = mounted_at(&target).ok_or_else(missing)?;
+        let existing = mounted_at(&target).ok_or_else(missing)?;
         let usage = |unit, used: u64, most: u64| {
             let [used, total] = [used, most].map(|n| n.min(UNLIMITED) as i64);
             Usage { available: (total - used).max(0), total, used, unit }
         };
-        if let Some(number) = job_of(&there.root) {
-            let jobs = self.cluster.files(None).await?.0.cluster().jobs().await.map_err(failed)?;
+        if let Some(number) = job_of(&existing.root) {
+            let jobs =
+                self.cluster.session(None).await?.0.cluster().jobs().await.map_err(failed)?;
             let job = jobs.iter().find(|job| job.number == number).ok_or_else(missing)?;
             return Ok(Stats { usage: vec![usage(messages::BYTES, job.peak_bytes, UNLIMITED)] });
         }
-        let (all, folder) = (self.cluster.volumes().await?, there.root.trim_start_matches('/'));
+        let (all, folder) = (self.cluster.volumes().await?, existing.root.trim_start_matches('/'));
         let volume =
             all.iter().find(|volume| is_within(folder, &volume.path)).ok_or_else(missing)?;
         let bytes = usage(messages::BYTES, volume.bytes, volume.limits.bytes);

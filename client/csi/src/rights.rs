@@ -1,14 +1,14 @@
-//! Who a pod is, and which volumes it may use (docs/PROTOCOL-USERS.md, R140).
+//! Maps a pod to a user, and checks which volumes it may use (docs/PROTOCOL-USERS.md, R140).
 //!
-//! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that
-//! were made for a namespace's claims. A pod may use a volume if its PersistentVolume names the
-//! pod's namespace; or, if it names none, if the volume is shared with its user. Only
-//! administrators write either.
+//! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that were
+//! created for a namespace's claims. If a PersistentVolume lists namespaces, pods of these
+//! namespaces may use it. If it lists none, a pod may use it if the volume is shared with the pod's
+//! user. Only administrators can change the list or the shares.
 
 use crate::cluster::{Cluster, failed};
 use crate::grpc::Result;
 use crate::messages::Texts;
-use crate::settings::{self, added, digest};
+use crate::settings::{self, digest, from_kubernetes};
 use ebb_client::FileKind;
 use ebb_dataplane_protocol::token::USER_BYTES_MAX;
 use ebb_metaplane_protocol::roster::{Change, Limits, Right, is_within};
@@ -22,19 +22,22 @@ pub(crate) fn owner(namespace: &str) -> String {
     format!("@{namespace}")
 }
 
-/// The user of the pod that the kubelet names. Digests stand for the parts of a long name.
+/// The user name for the pod in the kubelet's request. An overlong namespace or account name is
+/// shortened, and ends in its digest.
 pub(crate) fn user(context: &Texts) -> Option<String> {
     let short = |name: &str, most: usize| match name.len() <= most {
         true => Some(name.to_owned()),
         false => Some(format!("{}_{}", name.get(..most - 21)?, &digest(name)[..20])),
     };
-    let namespace = short(added(context, "pod.namespace")?, 40)?;
-    let account =
-        short(added(context, "serviceAccount.name")?, USER_BYTES_MAX - 1 - namespace.len())?;
+    let namespace = short(from_kubernetes(context, "pod.namespace")?, 40)?;
+    let account = short(
+        from_kubernetes(context, "serviceAccount.name")?,
+        USER_BYTES_MAX - 1 - namespace.len(),
+    )?;
     Some(format!("{account}@{namespace}"))
 }
 
-/// What a pod gets.
+/// The access that a pod is granted.
 pub(crate) struct Access {
     pub(crate) user: String,
     /// The volume of Ebbtide, for the token.
@@ -43,8 +46,8 @@ pub(crate) struct Access {
     pub(crate) folder: String,
 }
 
-/// Checks that a pod may use a PersistentVolume, and gives its user the right. A folder that is in
-/// no volume becomes one.
+/// Checks that a pod may use a PersistentVolume, and shares the volume with the pod's user if
+/// necessary. A folder that is not in a volume yet becomes a volume.
 pub(crate) async fn admit(
     cluster: &Cluster,
     id: &str,
@@ -52,18 +55,18 @@ pub(crate) async fn admit(
     needed: Right,
 ) -> Result<Access> {
     let [path, namespaces] =
-        settings::only("attribute of a volume", context, ["path", NAMESPACES])?;
+        settings::known_values("attribute of a volume", context, ["path", NAMESPACES])?;
     let folder = settings::folder(path.unwrap_or(id))?.to_owned();
     let found = cluster.volumes().await?.into_iter().find(|v| is_within(&folder, &v.path));
     let owner = found.as_ref().and_then(|volume| volume.owner.clone());
-    // Only a caller other than the kubelet names no pod, such as csi-sanity.
+    // The kubelet always names a pod. Other callers, such as csi-sanity, act as the volume's owner.
     let user = user(context).or(owner.clone());
     let user =
         user.ok_or_else(|| Status::not_found(format!("/{folder} is no volume with an owner")))?;
     let shared = found.iter().flat_map(|v| &v.shares).find(|(name, _)| *name == user);
     let has = if owner.as_ref() == Some(&user) { Some(Right::Write) } else { shared.map(|s| s.1) };
     let volume = found.as_ref().map_or(&folder, |volume| &volume.path).clone();
-    let namespace = added(context, "pod.namespace");
+    let namespace = from_kubernetes(context, "pod.namespace");
     match (namespaces, namespace) {
         (Some(list), Some(own)) if list.split(',').all(|one| ![own, "*"].contains(&one.trim())) => {
             return Err(Status::permission_denied(format!(
@@ -84,8 +87,8 @@ pub(crate) async fn admit(
             )));
         }
     }
-    let files = cluster.files(None).await?;
-    match files.0.resolve(folder.as_bytes()).await.map_err(failed) {
+    let session = cluster.session(None).await?;
+    match session.0.resolve(folder.as_bytes()).await.map_err(failed) {
         Ok(attr) if attr.kind == FileKind::Directory => {}
         Err(e) if e.code() != tonic::Code::NotFound => return Err(e),
         _ => return Err(Status::not_found(format!("the bucket has no folder /{folder}"))),

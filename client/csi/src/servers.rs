@@ -13,34 +13,35 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Pause between two looks at the link and the servers, in ms.
-pub(crate) const LOOK_MS: u8 = 50;
+/// Interval for polling the link and the servers, in ms.
+pub(crate) const POLL_MS: u8 = 50;
 /// The name of the mounter's emptyDir volume, and that of its socket there.
 pub(crate) const VOLUME: &str = "ebb-mounter";
 pub(crate) const SOCKET: &str = "socket";
-/// The user and group of a server that root starts.
+/// The uid and gid of a server, if root starts it.
 const NOBODY: u32 = 65_534;
-/// The least time between two starts of a server that has ended with an error.
+/// The minimum time between two starts of a server that has exited with an error.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
-/// After so many such errors in a row the mount ends, so that calls fail and don't hang.
+/// After this many consecutive failures the mount is given up, so that system calls fail instead of
+/// hanging.
 const FAILURES_MAX: u32 = 10;
-/// An error after so long isn't in a row with the one before.
+/// A server that ran for this long resets the count of consecutive failures.
 const HEALTHY_AFTER: Duration = Duration::from_secs(90);
 
-/// What a server needs to know.
+/// The parameters of a mount's server.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Mount {
-    /// The name of its mount point. No other mount ever has it.
+    /// The name of the mount point. It is never reused.
     pub(crate) id: String,
-    /// For people, in the label of its session.
+    /// A readable name, for the label of the mount's session.
     pub(crate) name: String,
     pub(crate) cluster: String,
     pub(crate) token: String,
     pub(crate) options: String,
 }
 
-/// Between the plugin and the mounter. An upgrade replaces one after the other, so later versions
-/// must still understand these.
+/// A message between the plugin and the mounter. An upgrade replaces one process after the other,
+/// so later versions must still understand these messages.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Message {
     /// The mounter's first message: the secret.
@@ -51,13 +52,14 @@ pub(crate) enum Message {
     Listed,
     /// The mounter has given this mount up.
     Failed(String),
-    /// The mounter was told to stop.
+    /// The mounter has got a stop signal, and asks whether it may exit.
     MayIGo,
-    /// The plugin stays until it has the next mounter.
+    /// The plugin's reply: it keeps running until it has handed the mounts to the next mounter.
     Go,
 }
 
-struct Held {
+/// A mount, its descriptors, and the process that serves it.
+struct ServedMount {
     mount: Mount,
     device: OwnedFd,
     journal: OwnedFd,
@@ -67,16 +69,16 @@ struct Held {
     failures: u32,
 }
 
-/// By id.
+/// The mounts of this machine, by id.
 #[derive(Default)]
-pub(crate) struct Servers(BTreeMap<String, Held>);
+pub(crate) struct Servers(BTreeMap<String, ServedMount>);
 
 impl Servers {
-    /// Adds a mount, unless it is there.
+    /// Adds a mount, unless the table has it already.
     pub(crate) fn add(&mut self, mount: Mount, descriptors: Vec<OwnedFd>) {
         let Ok([device, journal]) = <[OwnedFd; 2]>::try_from(descriptors) else { return };
         let (id, started) = (mount.id.clone(), Instant::now());
-        self.0.entry(id).or_insert(Held {
+        self.0.entry(id).or_insert(ServedMount {
             mount,
             device,
             journal,
@@ -86,7 +88,8 @@ impl Servers {
         });
     }
 
-    /// When both processes have removed a mount, the kernel ends it.
+    /// Closes a mount's descriptors. When both plugin and mounter have done so, the kernel aborts
+    /// the mount.
     pub(crate) fn remove(&mut self, id: &str) {
         self.0.remove(id);
     }
@@ -95,67 +98,74 @@ impl Servers {
         self.0.is_empty()
     }
 
-    /// The ids of the mounts that work.
+    /// The ids of the mounts that are still connected to the kernel.
     pub(crate) fn ids(&self) -> Vec<String> {
         self.0.values().filter(|h| is_connected(&h.device)).map(|h| h.mount.id.clone()).collect()
     }
 
-    /// Sends these mounts. If the other process has died, the link says so next.
+    /// Sends these mounts, with their descriptors. Errors are ignored: if the other process has
+    /// died, the next `receive` reports it.
     pub(crate) fn send(&self, ids: &[String], link: &Link) {
-        for Held { mount, device, journal, .. } in ids.iter().filter_map(|id| self.0.get(id)) {
+        for ServedMount { mount, device, journal, .. } in ids.iter().filter_map(|id| self.0.get(id))
+        {
             let _ = link.send(&Message::Mount(mount.clone()), &[device.as_fd(), journal.as_fd()]);
         }
     }
 
-    /// Notes which servers have ended, and drops the mounts that have. With `serves`, starts a
-    /// server for each other mount. Returns the ids of those that it gave up.
-    pub(crate) fn tend(&mut self, serves: bool) -> Vec<String> {
-        // This is process 1 of its container, so orphans end here, too.
+    /// Reaps servers that have exited, and drops the mounts that were unmounted. With `serves`,
+    /// starts a server for each mount that has none. Returns the ids of the mounts that were given
+    /// up after too many failures.
+    pub(crate) fn supervise(&mut self, serves: bool) -> Vec<String> {
+        // This is process 1 of its container, so it reaps orphans, too.
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG))
             && let Some(pid) = status.pid()
         {
-            let Some(held) = self.0.values_mut().find(|h| h.server == Some(pid)) else { continue };
-            let before = if held.started.elapsed() < HEALTHY_AFTER { held.failures } else { 0 };
-            held.failures =
+            let Some(served) = self.0.values_mut().find(|h| h.server == Some(pid)) else {
+                continue;
+            };
+            let before = if served.started.elapsed() < HEALTHY_AFTER { served.failures } else { 0 };
+            served.failures =
                 if matches!(status, WaitStatus::Exited(_, 1..)) { before + 1 } else { 0 };
-            held.server = None;
-            tracing::info!(mount = held.mount.name, ?status, "a server has ended");
+            served.server = None;
+            tracing::info!(mount = served.mount.name, ?status, "a server has ended");
         }
-        self.0.retain(|_, held| held.server.is_some() || is_connected(&held.device));
-        let failed = self.0.extract_if(.., |_, held| held.failures >= FAILURES_MAX);
-        let failed = Vec::from_iter(failed.map(|(id, held)| {
-            tracing::error!(mount = held.mount.name, "no server stays alive: calls get ENOTCONN");
+        self.0.retain(|_, served| served.server.is_some() || is_connected(&served.device));
+        let failed = self.0.extract_if(.., |_, served| served.failures >= FAILURES_MAX);
+        let failed = Vec::from_iter(failed.map(|(id, served)| {
+            tracing::error!(mount = served.mount.name, "no server stays alive: calls get ENOTCONN");
             id
         }));
-        let is_due = |h: &&mut Held| {
+        let is_due = |h: &&mut ServedMount| {
             serves
                 && h.server.is_none()
                 && (h.failures == 0 || h.started.elapsed() >= RESTART_PAUSE)
         };
-        for held in self.0.values_mut().filter(is_due) {
-            held.started = Instant::now();
-            match held.start() {
-                Ok(pid) => held.server = Some(pid),
+        for served in self.0.values_mut().filter(is_due) {
+            served.started = Instant::now();
+            match served.start() {
+                Ok(pid) => served.server = Some(pid),
                 Err(error) => {
                     tracing::error!(%error, "cannot start `ebb mount`");
-                    held.failures += 1;
+                    served.failures += 1;
                 }
             }
         }
         failed
     }
 
-    /// Kills all servers: a hand-over is a crash, so there is only one way to hand over.
+    /// Kills all servers. A hand-over is handled like a crash, so that there is only one recovery
+    /// path.
     pub(crate) fn stop(&mut self) {
-        for pid in self.0.values_mut().filter_map(|held| held.server.take()) {
+        for pid in self.0.values_mut().filter_map(|served| served.server.take()) {
             let _ = killpg(pid, Signal::SIGKILL);
         }
     }
 }
 
-impl Held {
+impl ServedMount {
     fn start(&self) -> io::Result<Pid> {
-        // Children inherit these copies. Only one thread starts processes.
+        // Unlike the originals, these duplicates are inherited by children. Only one thread starts
+        // processes, so no other child gets them.
         let (device, journal) = (rustix::io::dup(&self.device)?, rustix::io::dup(&self.journal)?);
         let Mount { name, cluster, token, options, .. } = &self.mount;
         let mut command = Command::new(std::env::current_exe()?.with_file_name("ebb"));

@@ -1,5 +1,5 @@
-//! Checks what people write into a StorageClass, a PersistentVolume or a pod. An unknown name is
-//! refused, and the error lists the known ones.
+//! Validates the settings in a StorageClass, a PersistentVolume or a pod. An unknown name is
+//! refused, and the error lists the known names.
 
 use crate::grpc::Result;
 use crate::messages::{READER_ONLY, Texts, VolumeCapability};
@@ -11,8 +11,9 @@ use tonic::Status;
 /// Kubernetes adds entries with these prefixes itself.
 const ADDED: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 
-/// The values of the known names, in their order. `what` is for the error.
-pub(crate) fn only<'a, const N: usize>(
+/// The values of the `known` names, in that order. Fails if `given` has any other name, except
+/// those that Kubernetes adds. `what` names the kind of setting in the error.
+pub(crate) fn known_values<'a, const N: usize>(
     what: &str,
     given: &'a Texts,
     known: [&str; N],
@@ -28,18 +29,18 @@ pub(crate) fn only<'a, const N: usize>(
 }
 
 /// An entry that Kubernetes has added.
-pub(crate) fn added<'a>(given: &'a Texts, name: &str) -> Option<&'a str> {
+pub(crate) fn from_kubernetes<'a>(given: &'a Texts, name: &str) -> Option<&'a str> {
     given.get(&format!("{}{name}", ADDED[0])).map(String::as_str)
 }
 
-/// A path from the root, without a slash at either end.
+/// Validates a folder's path, and returns it without a slash at either end.
 pub(crate) fn folder(path: &str) -> Result<&str> {
     Some(path.trim_matches('/')).filter(|path| is_volume_path(path)).ok_or_else(|| {
         Status::invalid_argument(format!("{path:?} is no folder below the root, such as /models"))
     })
 }
 
-/// 32 hexadecimal digits that stand for a text.
+/// A hash of a text, as 32 hexadecimal digits.
 pub(crate) fn digest(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..16])
 }
@@ -76,7 +77,7 @@ impl Options {
         Ok(options)
     }
 
-    /// As `ebb mount -o` takes them.
+    /// The options in the format of `ebb mount -o`.
     pub(crate) fn text(self) -> String {
         let mode = if self.read_only { "ro" } else { "rw" };
         format!("{mode}{}", if self.local_locks { ",local_locks" } else { "" })
@@ -87,7 +88,7 @@ impl Options {
 pub(crate) fn hints(given: &Texts) -> Result<JobHints> {
     let known = ["capacity", "peak", "concurrency", "latencySensitive"];
     let [capacity, peak, concurrency, latency] =
-        only("attribute of an inline volume", given, known)?;
+        known_values("attribute of an inline volume", given, known)?;
     let wrong = |name: &str, rule: &str| Status::invalid_argument(format!("{name} must be {rule}"));
     let bytes = |name, text: Option<&str>| {
         text.map_or(Some(0), quantity)
@@ -104,7 +105,7 @@ pub(crate) fn hints(given: &Texts) -> Result<JobHints> {
     })
 }
 
-/// A whole number with a suffix of Kubernetes.
+/// Parses a Kubernetes quantity: a whole number with an optional suffix, such as `500Mi`.
 fn quantity(text: &str) -> Option<u64> {
     let (number, suffix) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
