@@ -21,7 +21,7 @@ pub struct Sample {
     pub iops: f64,
     /// Throughput in 10^6 bytes per second.
     pub mb_per_s: f64,
-    /// Median latency, µs; 0 if the tool doesn't measure it. So are the next two.
+    /// Median latency, µs. This and the next two fields are 0 if the tool doesn't measure them.
     pub p50_us: f64,
     /// 99th percentile, µs.
     pub p99_us: f64,
@@ -210,7 +210,7 @@ impl Baseline {
             .arg(format!("--filename={}", self.file.display()))
             .arg(format!("--size={}", self.file_bytes))
             .arg(format!("--runtime={seconds}"))
-            // Latency from the request to its end, as in our figures: the engine may carry out a
+            // Latency from the request to its end, as in our results: the engine may carry out a
             // synced write while it is submitted.
             .args(["--time_based", "--direct=1", "--numjobs=1", "--lat_percentiles=1"])
             .args(["--randrepeat=0", "--norandommap", "--output-format=json"])
@@ -251,9 +251,9 @@ impl Baseline {
 
 /// Number of keys in the Redis server. All have values.
 const REDIS_KEYS: u64 = 10_000;
-/// About the number of requests per second. The length of a turn follows from it.
+/// A rough rate of Redis, from which the number of requests for a turn is computed.
 const REDIS_REQUESTS_PER_S: u64 = 150_000;
-/// Number of synced writes by many connections: a few seconds.
+/// Number of synced writes with 20 connections or more. They take a few seconds.
 const REDIS_SYNCED_WRITES: u64 = 100_000;
 
 /// Bytes of all values of a server.

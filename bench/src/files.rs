@@ -33,13 +33,13 @@ pub struct Plan {
     pub clients: Vec<u32>,
     /// Seconds of each measurement.
     pub seconds: u64,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// A directory for the log of a Redis server, to measure it in turns. `None`: don't.
     pub redis: Option<PathBuf>,
 }
 
-/// One figure: medians of all runs.
+/// One value: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Record {
     /// "put", "first get" or "get".
@@ -75,16 +75,17 @@ pub struct Outcome {
 
 /// Most bytes that all clients put in one measurement: less than half of a memory node.
 const BYTES_MAX: u64 = 384 << 20;
-/// Files that all clients get again: few enough that each is read again soon.
+/// The number of files that all clients together get repeatedly: few enough that each is read again
+/// soon.
 const KNOWN_MAX: u64 = 1_000;
 const CALLS: [&str; 3] = ["put", "first get", "get"];
 /// How long a measurement waits for a memory node, and for the removal of earlier files.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 type Key = (u64, u32, &'static str, &'static str);
 
-/// Runs the plan. `say` gets a line for each step. The files are removed afterwards.
-pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. The files are removed afterwards.
+pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchError> {
     let mut outcome = Outcome { runs: plan.runs, ..Outcome::default() };
     let redis = match &plan.redis {
         Some(dir) if baseline::has_redis(&mut outcome.notes).await => Some(dir),
@@ -95,7 +96,7 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
         for (&size, &clients) in
             plan.sizes.iter().flat_map(|s| plan.clients.iter().map(move |c| (s, c)))
         {
-            say(&format!("run {run}: {size} bytes, clients: {clients}"));
+            progress(&format!("run {run}: {size} bytes, clients: {clients}"));
             for (by, medium) in [("device", Medium::Device), ("memory", Medium::Memory)] {
                 match ours(plan, medium, size, clients).await? {
                     Some(samples) => all.extend(
@@ -121,9 +122,9 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
 
 fn row(key: Key, all: &[(Key, Sample)]) -> Record {
     let of: Vec<Sample> = all.iter().filter(|(k, _)| *k == key).map(|(_, s)| *s).collect();
-    let figure = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
-    let ((size, clients, call, by), per_s) = (key, figure(|s| s.per_s));
-    let p50_us = figure(|s| s.p50_us);
+    let value = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
+    let ((size, clients, call, by), per_s) = (key, value(|s| s.per_s));
+    let p50_us = value(|s| s.p50_us);
     let is_small = size <= 1024 && clients == 1 && by != "redis" && call != "first get";
     Record {
         call,
@@ -133,7 +134,7 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Record {
         per_s,
         mb_per_s: per_s * size as f64 / 1e6,
         p50_us,
-        p99_us: figure(|s| s.p99_us),
+        p99_us: value(|s| s.p99_us),
         bar: is_small.then(|| Limit::at_most(125.0).goal().judge(p50_us)),
     }
 }
@@ -141,7 +142,7 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Record {
 /// Waits for a state of the cluster. `false`: it didn't come in time.
 async fn wait_for(plan: &Plan, is_it: impl Fn(&ClusterStatus) -> bool) -> bool {
     let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < TIMEOUT {
         if ebb_controller::run::status(&plan.meta).await.is_ok_and(|status| is_it(&status)) {
             return true;
         }
@@ -195,7 +196,7 @@ async fn calls(
     let each = || open.iter().cloned().zip((0..).map(|n| format!("{dir}/{n}")));
     let most = (BYTES_MAX / clients / size.max(1)).max(1);
     let (put, counts) =
-        together(each().map(|(client, dir)| puts(client, dir, (size, most), time))).await?;
+        together(each().map(|(client, dir)| puts(client, dir, size, most, time))).await?;
     futures::future::try_join_all(open.iter().map(Client::sync)).await?;
     let files = || each().zip(counts.iter().map(|count| (*count).max(1)));
     let shuffled = |count: u64| move |n: u64| n * 1_000_003 % count;
@@ -212,7 +213,7 @@ async fn calls(
 /// Latencies in ns.
 pub(crate) type Latencies = hdrhistogram::Histogram<u64>;
 
-/// Runs tasks, and returns their common figures, and the number of each one's calls.
+/// Runs tasks concurrently. Returns their combined results, and the number of calls of each task.
 pub(crate) async fn together<F>(
     tasks: impl Iterator<Item = F>,
 ) -> Result<(Sample, Vec<u64>), BenchError>
@@ -235,7 +236,8 @@ where
 async fn puts(
     client: Client,
     dir: String,
-    (size, most): (u64, u64),
+    size: u64,
+    most: u64,
     time: Duration,
 ) -> Result<Latencies, BenchError> {
     let data = bytes::Bytes::from(vec![0x5a; size as usize]);

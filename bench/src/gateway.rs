@@ -26,7 +26,7 @@ pub struct Plan {
     pub jobs: Vec<(u64, u32)>,
     /// Seconds of each measurement.
     pub seconds: u64,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
 }
 
@@ -43,25 +43,26 @@ pub struct Record {
     pub per_s: f64,
     /// Median latency, µs.
     pub p50_us: f64,
-    /// The gateway's rate by this server's: the median of the runs' ratios.
+    /// The gateway's rate divided by this server's: the median of the runs' ratios.
     pub ratio: f64,
     /// The limit of the ratio, for the first of the other servers.
     pub bar: Option<Bar>,
 }
 
-/// A job reads so many bytes of objects in turn, but at least two objects, and at most 64.
+/// A job cycles through objects of this many bytes in total, but at least 2 objects, and at most
+/// 64.
 const JOB_BYTES: u64 = 64 << 20;
 
 fn failed(why: impl std::fmt::Display) -> BenchError {
     BenchError::Program { program: "an S3 server", why: why.to_string() }
 }
 
-/// Runs the plan. `say` gets a line for each step. The objects are removed afterwards. `settle`
-/// waits until the cluster has stored its own.
+/// Runs the plan. `progress` gets a line for each step. The objects are removed afterwards.
+/// `settle` waits until the cluster has stored its own.
 pub async fn run(
     plan: &Plan,
     settle: impl AsyncFn() -> Result<(), String>,
-    say: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<Vec<Record>, BenchError> {
     let mut buckets = Vec::new();
     for side in &plan.sides {
@@ -70,7 +71,7 @@ pub async fn run(
     }
     let mut rows = Vec::new();
     for &(size, connections) in &plan.jobs {
-        say(&format!("{size} bytes, connections: {connections}"));
+        progress(&format!("{size} bytes, connections: {connections}"));
         // The other server may be the cluster's own, so each side has its own keys.
         let keys = |side: usize| {
             let count = (JOB_BYTES / size.max(1)).clamp(2, 64);
@@ -108,18 +109,13 @@ pub async fn run(
             }
         }
         let samples = samples?;
-        rows.extend((0..buckets.len()).map(|side| row(plan, &samples, side, (size, connections))));
+        rows.extend((0..buckets.len()).map(|side| row(plan, &samples, side, size, connections)));
     }
     Ok(rows)
 }
 
-fn row(
-    plan: &Plan,
-    samples: &[Vec<Sample>],
-    side: usize,
-    (size, connections): (u64, u32),
-) -> Record {
-    let figure = |f: fn(&Sample) -> f64| median(&Vec::from_iter(samples[side].iter().map(f)));
+fn row(plan: &Plan, samples: &[Vec<Sample>], side: usize, size: u64, connections: u32) -> Record {
+    let value = |f: fn(&Sample) -> f64| median(&Vec::from_iter(samples[side].iter().map(f)));
     let ratios = samples[0].iter().zip(&samples[side]).map(|(a, b)| a.per_s / b.per_s);
     let ratio = median(&Vec::from_iter(ratios));
     let limit = if size < 1 << 20 { 1.0 } else { 1.2 };
@@ -128,8 +124,8 @@ fn row(
         by: endpoint.unwrap_or("gateway".into()),
         size,
         connections,
-        per_s: figure(|s| s.per_s),
-        p50_us: figure(|s| s.p50_us),
+        per_s: value(|s| s.per_s),
+        p50_us: value(|s| s.p50_us),
         ratio,
         bar: (side == 1 && connections > 1).then(|| Limit::at_least(limit).goal().judge(ratio)),
     }

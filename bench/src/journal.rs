@@ -15,7 +15,7 @@ use ebb_rpc::{Connection, Identity};
 use serde::Serialize;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counters of journals, as sums over all cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Journals {
                 BenchError::Journal(format!("node {} is not in the map", core.node))
             })?;
             let address = format!("{host}:{port}");
-            let connection = Connection::connect(&address, &identity, PATIENCE).await;
+            let connection = Connection::connect(&address, &identity, TIMEOUT).await;
             connections.push(connection.map_err(|e| BenchError::Journal(e.to_string()))?);
         }
         Ok(Self { cores: connections })
@@ -96,7 +96,7 @@ impl Journals {
     pub(crate) async fn count(&self) -> Result<Counted, BenchError> {
         let mut sum = Counted::default();
         for core in &self.cores {
-            let reply = core.control(&Control::Stats, PATIENCE).await;
+            let reply = core.control(&Control::Stats, TIMEOUT).await;
             match reply.map_err(|e| BenchError::Journal(e.to_string()))? {
                 ControlReply::Stats(stats) => {
                     sum.batches += stats.journal_batches;

@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 const SERVER: &str = include_str!("model_server.py");
-/// The first one only reads the weights.
+/// The ways to load a model. `cat` only reads the weights.
 const LOADERS: [&str; 3] = ["cat", "load_file", "from_pretrained"];
 
 /// The options of a measurement.
@@ -30,7 +30,7 @@ pub struct Plan {
     pub python: PathBuf,
     /// Numbers of servers that start at once.
     pub servers: Vec<u32>,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
 }
 
@@ -49,7 +49,8 @@ pub struct Record {
     pub warm: f64,
     /// The same from the kernel's pages.
     pub cached: f64,
-    /// `cold` and `warm`, each divided by the sum of the time of `cat` and `cached`.
+    /// `cold` and `warm`, each divided by its ideal: the time of `cat` in the same state, plus
+    /// `cached`.
     pub ratios: Option<[(f64, Bar); 2]>,
 }
 
@@ -107,13 +108,13 @@ fn drop_pages(dir: &Path) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Measures. `evict` drops the model from the nodes. `say` gets each step.
+/// Measures. `evict` drops the model from the nodes. `progress` gets each step.
 pub fn run(
     plan: &Plan,
     evict: impl Fn() -> Result<(), BenchError>,
-    say: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<Vec<Record>, BenchError> {
-    let measured = plan.servers.iter().map(|count| run_with(plan, *count, &evict, &say));
+    let measured = plan.servers.iter().map(|count| run_with(plan, *count, &evict, &progress));
     let rows = measured.collect::<Result<Vec<_>, _>>();
     let _ = std::fs::remove_dir_all(&plan.scratch);
     Ok(rows?.concat())
@@ -123,9 +124,9 @@ fn run_with(
     plan: &Plan,
     count: u32,
     evict: impl Fn() -> Result<(), BenchError>,
-    say: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<Vec<Record>, BenchError> {
-    say(&format!("starting servers: {count}"));
+    progress(&format!("starting servers: {count}"));
     let threads =
         std::thread::available_parallelism().map_or(1, usize::from).div_ceil(count as usize);
     let start = |_| {
@@ -142,7 +143,7 @@ fn run_with(
     let mut times =
         [[const { Vec::new() }; 4], [const { Vec::new() }; 4], [const { Vec::new() }; 4]];
     for run in 1..=plan.runs {
-        say(&format!("run {run} of {}", plan.runs));
+        progress(&format!("run {run} of {}", plan.runs));
         for ((loader, right), [copied, cold, warm, cached]) in
             LOADERS.iter().zip(&right).zip(&mut times)
         {

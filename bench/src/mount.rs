@@ -26,7 +26,7 @@ pub struct Plan {
     pub dir: PathBuf,
     /// A directory of another file system, for comparison.
     pub plain: Option<PathBuf>,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// Bytes of the large file.
     pub file_bytes: u64,
@@ -38,12 +38,12 @@ pub struct Plan {
     pub machine_caches: bool,
 }
 
-/// The figures of one job: medians of all runs.
+/// The results of one job: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Record {
     /// The job.
     pub job: String,
-    /// Unit of the figures: "MB/s", "s", "/s", "µs".
+    /// Unit of the results: "MB/s", "s", "/s", "µs".
     pub unit: &'static str,
     /// Through the mount.
     pub ours: f64,
@@ -53,9 +53,9 @@ pub struct Record {
     pub ratio: Option<f64>,
     /// The limit that ours should reach.
     pub bar: Option<Bar>,
-    /// The figure of each run through the mount.
+    /// The value of each run through the mount.
     pub ours_runs: Vec<f64>,
-    /// The figure of each run on the plain directory.
+    /// The value of each run on the plain directory.
     pub plain_runs: Vec<f64>,
 }
 
@@ -70,7 +70,7 @@ pub struct Outcome {
     pub notes: Vec<String>,
 }
 
-/// A figure. Its name contains the sizes of the plan.
+/// One measured value. Its name in the output contains the sizes of the plan.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
     Write,
@@ -131,7 +131,7 @@ impl Job {
         }
     }
 
-    /// The limit of a figure. Some are only for 5,000 small files and more.
+    /// The limit of a value. Some are only for 5,000 small files and more.
     fn limit(self, plan: &Plan) -> Option<Limit> {
         let whole = plan.files >= 5000;
         match self {
@@ -148,13 +148,13 @@ impl Job {
     }
 }
 
-/// The figures of one side.
+/// The results of one side.
 #[derive(Default)]
-struct Figures(Vec<(Job, f64)>);
+struct Results(Vec<(Job, f64)>);
 
-impl Figures {
-    fn add(&mut self, job: Job, figure: f64) {
-        self.0.push((job, figure));
+impl Results {
+    fn add(&mut self, job: Job, value: f64) {
+        self.0.push((job, value));
     }
     fn of(&self, job: Job) -> Vec<f64> {
         self.0.iter().filter(|(j, _)| *j == job).map(|(_, f)| *f).collect()
@@ -181,11 +181,12 @@ impl Drop for Scratch {
     }
 }
 
-/// Runs the plan; blocking. `settle` flushes the mount to S3, and `say` gets a line for each step.
+/// Runs the plan; blocking. `settle` flushes the mount to S3, and `progress` gets a line for each
+/// step.
 pub fn run(
     plan: &Plan,
     settle: impl Fn() -> Result<(), String>,
-    say: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<Outcome, BenchError> {
     const MIB: u64 = 1 << 20;
     if plan.runs == 0 || plan.files == 0 || plan.seconds == 0 {
@@ -214,12 +215,12 @@ pub fn run(
         },
         format!("the {} small files have {:.1} MB in total", plan.files, bytes as f64 / 1e6),
     ];
-    let (mut ours, mut plain) = (Figures::default(), Figures::default());
+    let (mut ours, mut plain) = (Results::default(), Results::default());
     let settle_ours = |_: &Path| settle();
     for run in 1..=plan.runs {
         let told = |side: &'static str| {
-            let say = &say;
-            move |what: &str| say(&format!("run {run}, {side}: {what}"))
+            let progress = &progress;
+            move |what: &str| progress(&format!("run {run}, {side}: {what}"))
         };
         side(plan, &plan.dir, &archive, &settle_ours, &mut ours, &mut notes, told("ours"))?;
         if let Some(dir) = &plan.plain {
@@ -255,15 +256,15 @@ fn side(
     under: &Path,
     archive: &Path,
     settle: &impl Fn(&Path) -> Result<(), String>,
-    figures: &mut Figures,
+    results: &mut Results,
     notes: &mut Vec<String>,
-    say: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<(), BenchError> {
     let scratch = Scratch::new(under)?;
-    let mut settled = |figures: &mut Figures, job: Job| {
+    let mut settled = |results: &mut Results, job: Job| {
         let started = Instant::now();
         match settle(under) {
-            Ok(()) => figures.add(job, started.elapsed().as_secs_f64()),
+            Ok(()) => results.add(job, started.elapsed().as_secs_f64()),
             Err(e) => {
                 let note = format!("the flush failed, so uploads may slow the next job: {e}");
                 if !notes.contains(&note) {
@@ -273,34 +274,34 @@ fn side(
         }
     };
     let big = scratch.path("large");
-    say("write");
-    figures.add(Job::Write, write_large(&big, plan.file_bytes)?);
-    settled(figures, Job::WriteSettle);
-    say("read");
-    figures.add(Job::Read, read_large(&big, plan)?);
-    say("random reads");
+    progress("write");
+    results.add(Job::Write, write_large(&big, plan.file_bytes)?);
+    settled(results, Job::WriteSettle);
+    progress("read");
+    results.add(Job::Read, read_large(&big, plan)?);
+    progress("random reads");
     let one = random_reads(&big, plan, 1)?;
-    figures.add(Job::Random1, one.per_s);
-    figures.add(Job::Random1P50, one.p50_us);
-    figures.add(Job::Random32, random_reads(&big, plan, 32)?.per_s);
+    results.add(Job::Random1, one.per_s);
+    results.add(Job::Random1P50, one.p50_us);
+    results.add(Job::Random32, random_reads(&big, plan, 32)?.per_s);
     std::fs::remove_file(&big).map_err(BenchError::file("remove", &big))?;
 
-    say("untar");
-    let timed = |figures: &mut Figures, job, program: &'static str, args: &[&Path]| {
-        spawn(program, args).map(|s| figures.add(job, s))
+    progress("untar");
+    let timed = |results: &mut Results, job, program: &'static str, args: &[&Path]| {
+        spawn(program, args).map(|s| results.add(job, s))
     };
     let tree = scratch.path("tree");
-    timed(figures, Job::Untar, "tar", &[Path::new("-xf"), archive, Path::new("-C"), &scratch.0])?;
-    settled(figures, Job::UntarSettle);
-    say("ls -lR");
+    timed(results, Job::Untar, "tar", &[Path::new("-xf"), archive, Path::new("-C"), &scratch.0])?;
+    settled(results, Job::UntarSettle);
+    progress("ls -lR");
     drop_caches(plan);
-    timed(figures, Job::List, "ls", &[Path::new("-lR"), &tree])?;
-    say("grep -r");
+    timed(results, Job::List, "ls", &[Path::new("-lR"), &tree])?;
+    progress("grep -r");
     drop_caches(plan);
     let needle = ["-rF", "-e", "no such words anywhere"].map(Path::new);
-    timed(figures, Job::Grep, "grep", &[needle[0], needle[1], needle[2], &tree])?;
-    say("rm -rf");
-    timed(figures, Job::Remove, "rm", &[Path::new("-rf"), &tree])?;
+    timed(results, Job::Grep, "grep", &[needle[0], needle[1], needle[2], &tree])?;
+    progress("rm -rf");
+    timed(results, Job::Remove, "rm", &[Path::new("-rf"), &tree])?;
     drop(scratch);
     // The deleted objects are flushed too, before the other side's turn.
     let _ = settle(under);

@@ -16,20 +16,20 @@ pub fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// A figure compared with its limit.
+/// A measured value, compared with its limit.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Bar {
-    /// The limit, in the figure's unit.
+    /// The limit, in the value's unit.
     pub limit: f64,
-    /// The figure must be at least the limit. Without this flag: at most.
+    /// The value must be at least the limit. Without this flag: at most.
     pub at_least: bool,
     /// The limit is a promise. Without this flag it is a goal.
     pub promised: bool,
-    /// The figure is within the limit.
+    /// The value is within the limit.
     pub met: bool,
 }
 
-/// A limit, before the figure is known.
+/// A limit, before the value is measured.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
     limit: f64,
@@ -50,10 +50,10 @@ impl Limit {
     pub const fn goal(self) -> Self {
         Self { promised: false, ..self }
     }
-    /// Compares a figure with the limit.
-    pub fn judge(self, figure: f64) -> Bar {
+    /// Compares a value with the limit.
+    pub fn judge(self, value: f64) -> Bar {
         let Self { limit, at_least, promised } = self;
-        let met = if at_least { figure >= limit } else { figure <= limit };
+        let met = if at_least { value >= limit } else { value <= limit };
         Bar { limit, at_least, promised, met }
     }
 }

@@ -30,7 +30,7 @@ pub struct Plan {
     pub workers: u64,
     /// Bytes of all numbers.
     pub bytes: u64,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// Also sort through a Redis server that writes nothing to disk.
     pub redis: bool,
@@ -72,14 +72,14 @@ fn part(from: u64, to: u64) -> String {
     format!("{from}/{to}")
 }
 
-/// Runs the plan. `say` gets a line for each step. The parts are removed afterwards.
-pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. The parts are removed afterwards.
+pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchError> {
     let mut notes = Vec::new();
     let with_redis = plan.redis && has_redis(&mut notes).await;
     let client = Client::connect(plan.cluster.clone()).await?;
     let (mut ours, mut redis, mut s3) = (Vec::new(), Vec::new(), Vec::new());
     for run in 1..=plan.runs {
-        say(&format!("run {run}"));
+        progress(&format!("run {run}"));
         let job = client.begin_job("bench-sort", Default::default()).await?;
         ours.push(sort(plan, Place::Job(job.dir().to_owned())).await?);
         job.end().await?;

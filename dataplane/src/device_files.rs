@@ -177,7 +177,7 @@ pub fn check(path: &Path) -> Result<ebb_store::Report, DeviceFileError> {
 
 /// A device file as a blocking device, to open or check a store, but not to run one.
 #[derive(Debug)]
-pub struct BlockingDevice<'a>(pub &'a DeviceFile);
+struct BlockingDevice<'a>(&'a DeviceFile);
 
 fn io_error(e: FileError) -> io::Error {
     match e {

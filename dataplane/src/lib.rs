@@ -18,7 +18,7 @@ mod resolve;
 mod watched;
 
 pub use config::{ConfigError, NodeConfig};
-pub use device_files::{BlockingDevice, DeviceFileError, check};
+pub use device_files::{DeviceFileError, check};
 pub use heartbeat::HeartbeatError;
 pub use node::{NodeError, Ready, run};
 pub use reactor_glue::CoreError;

@@ -3,7 +3,7 @@
 
 use crate::history::{Answer, Failure, Kind, Operation, Part, Seen};
 use crate::search::{Specification, Step, Stuck};
-use crate::tree::{Inode, State, Tree};
+use crate::tree::{Inode, Tree, TreeState};
 use std::fmt::Write;
 
 /// Operations that are printed from the end of the order.
@@ -12,7 +12,7 @@ const BEFORE: usize = 12;
 const AFTER: usize = 24;
 
 /// The explanation, in lines.
-pub fn explain(part: &Part, tree: &Tree, stuck: &Stuck<State>) -> String {
+pub fn explain(part: &Part, tree: &Tree, stuck: &Stuck<TreeState>) -> String {
     let mut text = format!(
         "no order explains its {} operations. The longest one has {}, and none of those that could come next can give its answer.\n",
         part.operations.len(),
@@ -110,7 +110,7 @@ fn described(seen: &Seen) -> String {
     }
 }
 
-fn shown(state: &State) -> String {
+fn shown(state: &TreeState) -> String {
     let called = |i: &Inode| match i {
         Inode::Known(number) => number.to_string(),
         Inode::MadeBy(n) => format!("(made by operation {n})"),

@@ -184,12 +184,12 @@ pub enum Line {
         roots: Vec<u64>,
     },
     /// An operation.
-    Did(Did),
+    Did(OperationRecord),
 }
 
 /// An operation of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Did {
+pub struct OperationRecord {
     /// The tree's number.
     pub tree: u32,
     /// The client's name.
@@ -273,7 +273,7 @@ impl History {
     fn add(&mut self, line: Line) {
         match line {
             Line::Tree { tree, roots } => self.trees.entry(tree).or_default().roots.extend(roots),
-            Line::Did(Did { tree, client, called, operation, returned }) => {
+            Line::Did(OperationRecord { tree, client, called, operation, returned }) => {
                 let part = self.trees.entry(tree).or_default();
                 part.clients.push(client);
                 part.operations.push(Timed { called, operation, returned });
@@ -327,7 +327,7 @@ impl History {
 
 impl Part {
     /// Searches for an order.
-    pub fn check(&self, limit: Limit) -> (Verdict<crate::tree::State>, Tree) {
+    pub fn check(&self, limit: Limit) -> (Verdict<crate::tree::TreeState>, Tree) {
         let answers = self.operations.iter().enumerate();
         let answers = answers.filter_map(|(n, o)| Some((n, &o.operation, &o.returned.as_ref()?.1)));
         let tree = Tree::new(&self.roots, answers);

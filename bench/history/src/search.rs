@@ -5,9 +5,8 @@
 //! order so far, and the object's state after them. An operation can be next if it was called
 //! before any other remaining operation returned. Three things make the search fast:
 //!
-//! - It never enters a configuration twice (Lowe). It remembers 128 bits of each. Two
-//!   configurations with the same bits would cause a false alarm, once in 10^26 searches of a
-//!   million.
+//! - It never enters a configuration twice (Lowe). It remembers a 128-bit hash of each. A collision
+//!   would cause a false alarm, once in 10^26 searches of a million configurations.
 //! - An operation that never changes anything (a read, a refusal) joins the order as soon as its
 //!   answer is right, and the search never takes it back: later operations don't notice it. This
 //!   isn't done for an operation that changes nothing only in this state, because it may have to
@@ -113,14 +112,14 @@ pub struct Stuck<S> {
     pub configurations: usize,
 }
 
-/// The operations that are not in the order, sorted by their calls. This linked list gets them back
-/// in the opposite order.
-struct Left {
+/// The operations that are not in the order yet, sorted by their calls. It is a doubly linked list,
+/// into which removed operations are put back in reverse order (dancing links).
+struct Remaining {
     after: Vec<usize>,
     before: Vec<usize>,
 }
 
-impl Left {
+impl Remaining {
     /// A list of `n` operations. Index `n` is the anchor.
     fn new(n: usize) -> Self {
         let after = (0..=n).map(|i| if i == n { 0 } else { i + 1 }).collect();
@@ -158,12 +157,12 @@ struct Search<'a, P: Specification> {
     spec: &'a P,
     /// Sorted by their calls, with their numbers.
     operations: Vec<(usize, &'a Of<P>)>,
-    left: Left,
+    remaining: Remaining,
     /// Positions in `operations`.
     order: Vec<usize>,
     /// Operations with an answer that are not in the order.
-    answered_left: usize,
-    /// XOR of the marks of all operations in the order.
+    answered_remaining: usize,
+    /// XOR of the hashes of all operations in the order.
     sum: u128,
     seen: HashSet<u128>,
     stuck: Option<(usize, Stuck<P::State>)>,
@@ -175,8 +174,8 @@ pub fn search<P: Specification>(spec: &P, operations: &[Of<P>], limit: Limit) ->
     by_call.sort_by_key(|(_, o)| o.called);
     let mut search = Search {
         spec,
-        left: Left::new(by_call.len()),
-        answered_left: by_call.iter().filter(|(_, o)| o.returned.is_some()).count(),
+        remaining: Remaining::new(by_call.len()),
+        answered_remaining: by_call.iter().filter(|(_, o)| o.returned.is_some()).count(),
         order: Vec::with_capacity(by_call.len()),
         operations: by_call,
         sum: 0,
@@ -195,7 +194,7 @@ impl<P: Specification> Search<'_, P> {
             if let Some(state) = entered.take() {
                 let depth = self.order.len();
                 let candidates = self.settle(&state);
-                if self.answered_left == 0 {
+                if self.answered_remaining == 0 {
                     let order = self.order.iter().map(|i| self.operations[*i].0).collect();
                     return Verdict::Linearizable { order, configurations };
                 }
@@ -219,7 +218,10 @@ impl<P: Specification> Search<'_, P> {
                 Step::Same => choice.state.clone(),
                 Step::To(state) => state,
             };
-            if !self.seen.insert((self.sum ^ mark(next)).wrapping_add(fingerprint(&state))) {
+            if !self
+                .seen
+                .insert((self.sum ^ operation_hash(next)).wrapping_add(fingerprint(&state)))
+            {
                 continue;
             }
             if configurations == limit.configurations_max {
@@ -242,17 +244,17 @@ impl<P: Specification> Search<'_, P> {
     }
 
     fn take(&mut self, i: usize) {
-        self.left.take(i);
+        self.remaining.take(i);
         self.order.push(i);
-        self.sum ^= mark(i);
-        self.answered_left -= usize::from(self.operations[i].1.returned.is_some());
+        self.sum ^= operation_hash(i);
+        self.answered_remaining -= usize::from(self.operations[i].1.returned.is_some());
     }
 
     fn untake(&mut self) {
         let Some(i) = self.order.pop() else { return };
-        self.left.put_back(i);
-        self.sum ^= mark(i);
-        self.answered_left += usize::from(self.operations[i].1.returned.is_some());
+        self.remaining.put_back(i);
+        self.sum ^= operation_hash(i);
+        self.answered_remaining += usize::from(self.operations[i].1.returned.is_some());
     }
 
     /// Takes all reads whose answers are right. Returns the operations that can be next, the best
@@ -261,8 +263,8 @@ impl<P: Specification> Search<'_, P> {
         loop {
             let (mut candidates, mut took) = (Vec::new(), false);
             let mut bound = u64::MAX;
-            let mut i = self.left.after[self.left.anchor()];
-            while i != self.left.anchor() {
+            let mut i = self.remaining.after[self.remaining.anchor()];
+            while i != self.remaining.anchor() {
                 let o = self.operations[i].1;
                 if o.called > bound {
                     break;
@@ -287,7 +289,7 @@ impl<P: Specification> Search<'_, P> {
                     None => {}
                 }
                 // `after` of a taken operation still points to the next one.
-                i = self.left.after[i];
+                i = self.remaining.after[i];
             }
             if !took {
                 let until = |i: &usize| self.operations[*i].1.returned.as_ref().map(|r| r.0);
@@ -300,17 +302,17 @@ impl<P: Specification> Search<'_, P> {
 
     /// Notes the longest order: the one that leaves the fewest answers unexplained.
     fn note_stuck(&mut self, state: &P::State) {
-        if self.stuck.as_ref().is_some_and(|(left, _)| *left <= self.answered_left) {
+        if self.stuck.as_ref().is_some_and(|(remaining, _)| *remaining <= self.answered_remaining) {
             return;
         }
         let mut next = Vec::new();
         let mut bound = u64::MAX;
-        let mut i = self.left.after[self.left.anchor()];
-        while i != self.left.anchor() && self.operations[i].1.called <= bound {
+        let mut i = self.remaining.after[self.remaining.anchor()];
+        while i != self.remaining.anchor() && self.operations[i].1.called <= bound {
             let until = self.operations[i].1.returned.as_ref().map_or(u64::MAX, |r| r.0);
             bound = bound.min(until);
             next.push((until, i));
-            i = self.left.after[i];
+            i = self.remaining.after[i];
         }
         next.sort_unstable();
         let number = |i: usize| self.operations[i].0;
@@ -320,7 +322,7 @@ impl<P: Specification> Search<'_, P> {
             next: next.into_iter().map(|(_, i)| number(i)).collect(),
             configurations: 0,
         };
-        self.stuck = Some((self.answered_left, stuck));
+        self.stuck = Some((self.answered_remaining, stuck));
     }
 }
 
@@ -335,8 +337,8 @@ fn wide(high: u64, low: u64) -> u128 {
     u128::from(high) << 64 | u128::from(low)
 }
 
-/// The mark of an operation, for the sum of those in the order.
-fn mark(i: usize) -> u128 {
+/// The hash of an operation, for `Search::sum`.
+fn operation_hash(i: usize) -> u128 {
     const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
     let i = i as u64 * 2 + 1;
     wide(mix(i.wrapping_mul(GAMMA)), mix((i + 1).wrapping_mul(GAMMA)))

@@ -5,7 +5,7 @@
 //! - An operation on names takes effect at one moment, completely, and once, even if it was sent
 //!   several times. Every client sees a file as soon as its create has returned, even if it is
 //!   closed later (R49).
-//! - Look-ups, attributes and one page of a directory are linearizable reads.
+//! - Lookups, attributes and one page of a directory are linearizable reads.
 //! - Inode numbers are never reused. An unlinked file may live on, because a client has it open.
 //!   Its size isn't checked.
 //! - If a call can be refused for several reasons, any of them is right. Size and links of
@@ -38,12 +38,13 @@ pub struct Node {
 
 /// All names and inodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct State {
+pub struct TreeState {
     /// The inodes that have a name, and the roots.
     pub nodes: BTreeMap<Inode, Node>,
     /// By directory and name.
     pub entries: BTreeMap<(Inode, Name), Inode>,
-    /// Inode numbers that clients saw although the operation that made the inode had no answer.
+    /// Inode numbers that clients have seen of inodes that were made by an operation without an
+    /// answer.
     pub told: BTreeSet<u64>,
 }
 
@@ -66,10 +67,10 @@ enum Effect {
     /// The operation makes a new inode of this kind, under this name.
     Makes(Kind, (Inode, Name)),
     /// The operation leads to this state, and returns this inode.
-    Becomes(State, Option<Inode>),
+    Becomes(TreeState, Option<Inode>),
 }
 
-impl State {
+impl TreeState {
     fn node(&self, i: Inode) -> Option<Node> {
         self.nodes.get(&i).copied()
     }
@@ -312,7 +313,7 @@ impl Tree {
 
     /// Compares `inode` with an answer. The answer may tell the inode number of an inode that had
     /// none.
-    fn shown(&self, state: &State, inode: Inode, seen: &Seen) -> Step<State> {
+    fn shown(&self, state: &TreeState, inode: Inode, seen: &Seen) -> Step<TreeState> {
         if !state.node(inode).is_some_and(|n| is_described(n, seen)) {
             return Step::Impossible;
         }
@@ -325,16 +326,16 @@ impl Tree {
     }
 
     /// Whether an inode without a number can have this one.
-    fn is_free(&self, state: &State, number: u64) -> bool {
+    fn is_free(&self, state: &TreeState, number: u64) -> bool {
         let known = self.makers.contains_key(&number) || self.roots.contains(&number);
         !known && !state.told.contains(&number)
     }
 
-    fn listed(&self, state: &State, dir: Inode, names: &[(Name, Seen)]) -> Step<State> {
+    fn listed(&self, state: &TreeState, dir: Inode, names: &[(Name, Seen)]) -> Step<TreeState> {
         if !state.listed(dir).map(|(name, _)| name).eq(names.iter().map(|(name, _)| *name)) {
             return Step::Impossible;
         }
-        let mut after: Option<State> = None;
+        let mut after: Option<TreeState> = None;
         for (name, seen) in names {
             let now = after.as_ref().unwrap_or(state);
             // The listed directory has a number, so `with_number` doesn't change its name.
@@ -360,13 +361,13 @@ fn is_of_unlinked(operation: &Operation, answer: &Answer) -> bool {
 }
 
 impl Specification for Tree {
-    type State = State;
+    type State = TreeState;
     type Operation = Operation;
     type Answer = Answer;
 
-    fn initial(&self) -> State {
+    fn initial(&self) -> TreeState {
         let root = |r: &u64| (Inode::Known(*r), Node { kind: Kind::Directory, size: 0 });
-        State { nodes: self.roots.iter().map(root).collect(), ..State::default() }
+        TreeState { nodes: self.roots.iter().map(root).collect(), ..TreeState::default() }
     }
 
     fn is_read(&self, operation: &Operation, answer: &Answer) -> bool {
@@ -379,11 +380,11 @@ impl Specification for Tree {
 
     fn step(
         &self,
-        state: &State,
+        state: &TreeState,
         number: usize,
         operation: &Operation,
         answer: Option<&Answer>,
-    ) -> Step<State> {
+    ) -> Step<TreeState> {
         let put = |kind: Kind, place: (Inode, Name), inode: Inode| {
             let mut after = state.clone();
             after.nodes.insert(inode, Node { kind, size: 0 });
@@ -440,8 +441,8 @@ impl Specification for Tree {
 impl Tree {
     /// Carries out an operation. Returns its answer and the new state. `fresh` is the number of an
     /// inode that the operation makes.
-    pub fn carry_out(state: &State, operation: &Operation, fresh: u64) -> (Answer, State) {
-        let seen = |state: &State, inode: Inode| {
+    pub fn carry_out(state: &TreeState, operation: &Operation, fresh: u64) -> (Answer, TreeState) {
+        let seen = |state: &TreeState, inode: Inode| {
             let (Inode::Known(number), Some(node)) = (inode, state.node(inode)) else {
                 return Seen { inode: 0, kind: Kind::File, size: 0, links: 0 };
             };

@@ -4,7 +4,7 @@
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_history::history::{Answer, Failure, Kind, Name, Operation, Part, Seen};
 use ebb_history::search::{Limit, Specification, Step, Timed, Verdict, search};
-use ebb_history::tree::{EXCHANGE, NOREPLACE, State, Tree};
+use ebb_history::tree::{EXCHANGE, NOREPLACE, Tree, TreeState};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -14,7 +14,7 @@ const ROOTS: [u64; 2] = [1, 2];
 fn any_order(
     tree: &Tree,
     operations: &[Timed<Operation, Answer>],
-    state: &State,
+    state: &TreeState,
     left: &mut Vec<usize>,
 ) -> bool {
     let until = |i: &usize| operations[*i].returned.as_ref().map(|r| r.0);

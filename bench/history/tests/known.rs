@@ -1,6 +1,8 @@
 //! Small histories, for which a reader can tell whether they have an order.
 
-use ebb_history::history::{Answer, Did, Failure, History, Kind, Line, Name, Operation, Seen};
+use ebb_history::history::{
+    Answer, Failure, History, Kind, Line, Name, Operation, OperationRecord, Seen,
+};
 use ebb_history::search::Limit;
 use ebb_history::tree::EXCHANGE;
 
@@ -25,7 +27,7 @@ impl Told {
     }
     fn line(mut self, called: u64, operation: Operation, returned: Option<(u64, Answer)>) -> Self {
         let client = format!("c{}", self.0.len());
-        self.0.push(Line::Did(Did { tree: 0, client, called, operation, returned }));
+        self.0.push(Line::Did(OperationRecord { tree: 0, client, called, operation, returned }));
         self
     }
     fn has_an_order(self) {
@@ -129,7 +131,7 @@ fn an_operation_without_an_answer_may_have_happened_or_not_or_later() {
     let told = || Told::new().asked(0, create(N)).did(5, 6, look_up(N), NOT_THERE);
     told().has_an_order();
     told().did(7, 8, look_up(N), NOT_THERE).has_an_order();
-    // Before this look-up no client knew the inode number.
+    // Before this lookup no client knew the inode number.
     told().did(7, 8, look_up(N), seen(file(77, 0))).has_an_order();
     told()
         .did(7, 8, look_up(N), seen(file(77, 0)))
@@ -329,7 +331,13 @@ fn trees_are_checked_each_for_itself_and_written_as_lines() {
     lines.push(Line::Tree { tree: 1, roots: vec![3] });
     let bad = Operation::Lookup { parent: 3, name: N };
     let returned = Some((3, seen(file(10, 0))));
-    lines.push(Line::Did(Did { tree: 1, client: "c".into(), called: 2, operation: bad, returned }));
+    lines.push(Line::Did(OperationRecord {
+        tree: 1,
+        client: "c".into(),
+        called: 2,
+        operation: bad,
+        returned,
+    }));
     let text: Vec<_> = lines.iter().map(|l| serde_json::to_string(l).expect("JSON")).collect();
     let checked = History::parse(&text.join("\n")).expect("lines").check(Limit::default());
     assert_eq!((checked.partitions, checked.operations, checked.longest), (2, 2, 1));

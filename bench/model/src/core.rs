@@ -1,5 +1,5 @@
-//! Grant, Seal, Flush, Cut and Fence of one inode with two chunks, each with a primary of its own
-//! (I1, I2, I3, I5, I7).
+//! Grants, seals, flushes, truncates and session fences of one inode with two chunks, each with a
+//! primary of its own (I1, I2, I3, I5, I7).
 //!
 //! A step that the network can delay, repeat or reorder is an action of its own, so the checker
 //! tries all orders. A write is only an id. Journaled data is simply part of the state, and a
@@ -55,7 +55,7 @@ pub enum Phase {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Cut {
+struct PendingTruncate {
     generation: u8,
     at: u8,
     version: u8,
@@ -64,8 +64,8 @@ struct Cut {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Node {
-    floor: u8,
-    view: u8,
+    min_generation: u8,
+    layout_version: u8,
     /// (tag, write), lowest tag first. A read returns the last one.
     dirty: Vec<(u8, WriteId)>,
     /// The pinned generation and its write (0: no dirty data).
@@ -84,7 +84,7 @@ enum Pending {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Client {
     session: u8,
-    /// (generation, view version).
+    /// (generation, layout version).
     grant: Option<(u8, u8)>,
     next: u8,
     pending: Pending,
@@ -98,7 +98,7 @@ struct Write {
     index: u8,
     session: u8,
     tag: u8,
-    view: u8,
+    layout_version: u8,
 }
 
 impl Write {
@@ -112,23 +112,23 @@ impl Write {
 
 /// A state of the model. The fields after "Observer" are only for the properties.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct State {
+pub struct InodeState {
     phase: Phase,
     /// The generation of the next grant.
     generation: u8,
-    /// The highest generation that was granted or cut.
+    /// The highest generation that was granted or truncated.
     top: u8,
     /// Every primary refuses this tag and lower ones.
     sealed_gen: u8,
     granted: [u8; 2],
     size: u8,
     version: u8,
-    cuts: Vec<Cut>,
+    pending_truncates: Vec<PendingTruncate>,
     limit: u8,
     clean_gen: u8,
-    size_floor: u8,
+    size_min_generation: u8,
     flush_len: u8,
-    flush_cut: u8,
+    flush_clip: u8,
     expired: u8,
     /// The leader's memory, lost in a crash: primaries that are sealed, parts that were read.
     sealed: u8,
@@ -150,8 +150,8 @@ pub struct State {
     expect: [WriteId; 2],
     expect_size: u8,
     snapshot: [WriteId; 2],
-    /// A committed cut whose truncate hasn't returned yet.
-    open_cut: Option<(u8, u8, u8)>,
+    /// A committed truncate whose call hasn't returned yet.
+    open_truncate: Option<(u8, u8, u8)>,
     applied: u32,
     fenced: u8,
     wrong: u8,
@@ -177,7 +177,7 @@ pub enum Action {
     FlushCommit,
     Release(u8),
     Truncate,
-    CutAck(u8),
+    TruncateAck(u8),
     Expire(u8),
     FenceBegin,
     Reopen(u8),
@@ -186,14 +186,14 @@ pub enum Action {
 }
 
 impl Model for Core {
-    type State = State;
+    type InodeState = InodeState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
+    fn init_states(&self) -> Vec<InodeState> {
         let client =
             Client { session: 0, grant: None, next: 0, pending: Pending::Idle, ends: Vec::new() };
-        let node = Node { floor: 1, ..Node::default() };
-        vec![State {
+        let node = Node { min_generation: 1, ..Node::default() };
+        vec![InodeState {
             phase: Phase::Clean,
             generation: 1,
             top: 0,
@@ -201,12 +201,12 @@ impl Model for Core {
             granted: [0; 2],
             size: 2,
             version: 0,
-            cuts: Vec::new(),
+            pending_truncates: Vec::new(),
             limit: 2,
             clean_gen: 0,
-            size_floor: 0,
+            size_min_generation: 0,
             flush_len: 0,
-            flush_cut: u8::MAX,
+            flush_clip: u8::MAX,
             expired: 0,
             sealed: 0,
             parts: [None; 2],
@@ -226,7 +226,7 @@ impl Model for Core {
             expect: BASE,
             expect_size: 2,
             snapshot: [0; 2],
-            open_cut: None,
+            open_truncate: None,
             applied: 0,
             fenced: 0,
             wrong: 0,
@@ -235,7 +235,7 @@ impl Model for Core {
         }]
     }
 
-    fn actions(&self, s: &State, out: &mut Vec<Action>) {
+    fn actions(&self, s: &InodeState, out: &mut Vec<Action>) {
         for c in 0..2u8 {
             out.push(Action::Grant(c));
             out.push(Action::Send(c));
@@ -263,8 +263,8 @@ impl Model for Core {
         }
         for n in 0..2u8 {
             out.extend([Action::Seal(n), Action::ReadPart(n), Action::Release(n)]);
-            if !s.cuts.is_empty() {
-                out.push(Action::CutAck(n));
+            if !s.pending_truncates.is_empty() {
+                out.push(Action::TruncateAck(n));
             }
             if s.node_restarts > 0 {
                 out.push(Action::NodeRestart(n));
@@ -279,7 +279,7 @@ impl Model for Core {
         }
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &InodeState, action: Action) -> Option<InodeState> {
         let mut s = last.clone();
         self.step(&mut s, action)?;
         Some(s)
@@ -326,19 +326,22 @@ impl Model for Core {
             }));
         }
         if !self.truncates.is_empty() {
-            all.push(Property::<Self>::sometimes("cut retired, then clean", |_, s| {
-                s.size_floor > 0 && s.phase == Phase::Clean
+            all.push(Property::<Self>::sometimes("truncate retired, then clean", |_, s| {
+                s.size_min_generation > 0 && s.phase == Phase::Clean
             }));
         }
         if !self.truncates.is_empty() && self.script[0] != self.script[1] {
-            all.push(Property::<Self>::sometimes("written past a cut, old view behind", |_, s| {
-                s.cuts.iter().any(|c| {
-                    s.nodes
-                        .iter()
-                        .any(|n| n.view < c.version && n.dirty.iter().any(|d| d.0 <= c.generation))
-                        && s.nodes.iter().any(|n| n.dirty.iter().any(|d| d.0 > c.generation))
-                })
-            }));
+            all.push(Property::<Self>::sometimes(
+                "written past a truncate, old layout behind",
+                |_, s| {
+                    s.pending_truncates.iter().any(|c| {
+                        s.nodes.iter().any(|n| {
+                            n.layout_version < c.version
+                                && n.dirty.iter().any(|d| d.0 <= c.generation)
+                        }) && s.nodes.iter().any(|n| n.dirty.iter().any(|d| d.0 > c.generation))
+                    })
+                },
+            ));
         }
         if self.expiries > 0 {
             all.push(Property::<Self>::sometimes("a reopened session writes", |_, s| {

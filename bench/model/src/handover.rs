@@ -1,11 +1,11 @@
-//! A placement group moves to another primary: planned hand-over, stand-in, leases, clients with
-//! old maps (I1, I2, I5, I7, I8).
+//! A placement group moves to another primary: planned hand-over, replacement of a lost node,
+//! leases, clients with old maps (I1, I2, I5, I7, I8).
 //!
 //! One inode with one chunk, in one group with two possible primaries, which take turns with each
-//! map version. Floors do **not** move: the new primary refuses grants older than its
-//! `since_map_version`. There is no clock: the step that waits for lease + drift is possible only
-//! after the node's lease has ended. Seal and upload are single steps here ([`crate::core`] splits
-//! them).
+//! map version. Minimum generations do **not** move with the group: the new primary refuses grants
+//! older than its `since_map_version`. There is no clock: the step that waits for lease + drift is
+//! possible only after the node's lease has ended. Seal and upload are single steps here
+//! ([`crate::core`] splits them).
 
 use stateright::{Model, Property};
 
@@ -48,7 +48,7 @@ struct Node {
     map: u8,
     lease: bool,
     frozen: bool,
-    floor: u8,
+    min_generation: u8,
     dirty: Vec<(u8, u8)>,
     pin: Option<(u8, u8)>,
     seen: u16,
@@ -57,7 +57,7 @@ struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Client {
     map: u8,
-    /// (generation, least map version).
+    /// (generation, minimum map version).
     grant: Option<(u8, u8)>,
     next: u8,
     waiting: bool,
@@ -80,7 +80,7 @@ impl Write {
 
 /// A state of the model. The last fields are only for the properties.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct State {
+pub struct HandoverState {
     phase: Phase,
     generation: u8,
     top: u8,
@@ -126,7 +126,7 @@ pub enum Action {
     Drained,
     AckEpoch,
     EpochCommit,
-    StandIn,
+    Replace,
     Partition(u8),
     Heal(u8),
     LeaseLapse(u8),
@@ -148,7 +148,7 @@ impl Handover {
         epoch && (node.lease || !self.on(Rule::LeaseOnServe))
     }
 
-    fn deliver(&self, s: &mut State, i: usize, keep: bool, reply_lost: bool) {
+    fn deliver(&self, s: &mut HandoverState, i: usize, keep: bool, reply_lost: bool) {
         let w = s.net[i];
         if !keep {
             s.net.remove(i);
@@ -159,7 +159,7 @@ impl Handover {
         let node = &mut s.nodes[n];
         let known = node.seen & (1 << w.id()) != 0;
         let client = &mut s.clients[usize::from(w.client)];
-        if refused || (!known && w.tag < node.floor) {
+        if refused || (!known && w.tag < node.min_generation) {
             s.refused_since |= old_grant;
             if !reply_lost && client.next == w.index {
                 client.waiting = false;
@@ -172,7 +172,7 @@ impl Handover {
                 Some(p) => node.dirty.insert(p, (w.tag, w.id())),
                 None => node.dirty.push((w.tag, w.id())),
             }
-            node.floor = node.floor.max(w.tag);
+            node.min_generation = node.min_generation.max(w.tag);
             node.seen |= 1 << w.id();
             if s.applied & (1 << w.id()) != 0 {
                 s.twice = true;
@@ -188,17 +188,17 @@ impl Handover {
         }
     }
 
-    fn dirty(s: &State, n: usize) -> Option<u8> {
+    fn dirty(s: &HandoverState, n: usize) -> Option<u8> {
         s.nodes[n].dirty.iter().rev().find(|d| d.0 > s.clean_gen).map(|d| d.1)
     }
 
     /// The current primary, if it is in reach and has the current map.
-    fn active(s: &State) -> Option<usize> {
+    fn active(s: &HandoverState) -> Option<usize> {
         let n = primary(s.map);
         (!s.cut_off[n] && s.nodes[n].map == s.map).then_some(n)
     }
 
-    fn step(&self, s: &mut State, action: Action) -> Option<()> {
+    fn step(&self, s: &mut HandoverState, action: Action) -> Option<()> {
         match action {
             Action::Grant(c) => {
                 let c = &mut s.clients[usize::from(c)];
@@ -245,7 +245,7 @@ impl Handover {
                 let n = Self::active(s)?;
                 let held = Self::dirty(s, n).unwrap_or(0);
                 let node = &mut s.nodes[n];
-                node.floor = node.floor.max(g + 1);
+                node.min_generation = node.min_generation.max(g + 1);
                 node.pin = Some((g, held));
                 if self.on(Rule::WindowMoves) {
                     s.window |= node.seen;
@@ -322,7 +322,7 @@ impl Handover {
                 s.map += 1;
                 s.moving = Move::None;
             }
-            Action::StandIn => {
+            Action::Replace => {
                 let n = primary(s.map);
                 let waited = !s.nodes[n].lease || !self.on(Rule::EpochWaitsForLease);
                 let clean = s.phase == Phase::Clean || !self.on(Rule::StrandedWaits);
@@ -362,8 +362,10 @@ impl Handover {
                     return None;
                 }
                 if node.map < s.map {
-                    // Floors don't move, and the node drops its data of the group in either case.
-                    *node = Node { map: s.map, floor: 1, seen: s.window, ..Node::default() };
+                    // Minimum generations don't move, and the node drops its data of the group in
+                    // either case.
+                    *node =
+                        Node { map: s.map, min_generation: 1, seen: s.window, ..Node::default() };
                 }
                 node.lease = mine;
             }
@@ -381,13 +383,13 @@ impl Handover {
 }
 
 impl Model for Handover {
-    type State = State;
+    type HandoverState = HandoverState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
+    fn init_states(&self) -> Vec<HandoverState> {
         let client = Client { map: 1, grant: None, next: 0, waiting: false };
-        let node = |lease| Node { map: 1, lease, floor: 1, ..Node::default() };
-        vec![State {
+        let node = |lease| Node { map: 1, lease, min_generation: 1, ..Node::default() };
+        vec![HandoverState {
             phase: Phase::Clean,
             generation: 1,
             top: 0,
@@ -414,7 +416,7 @@ impl Model for Handover {
         }]
     }
 
-    fn actions(&self, s: &State, out: &mut Vec<Action>) {
+    fn actions(&self, s: &HandoverState, out: &mut Vec<Action>) {
         for i in 0..2u8 {
             out.extend([
                 Action::Grant(i),
@@ -454,11 +456,11 @@ impl Model for Handover {
             Action::Drained,
             Action::AckEpoch,
             Action::EpochCommit,
-            Action::StandIn,
+            Action::Replace,
         ]);
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &HandoverState, action: Action) -> Option<HandoverState> {
         let mut s = last.clone();
         self.step(&mut s, action)?;
         Some(s)
@@ -493,7 +495,7 @@ impl Model for Handover {
         ];
         if self.partitions > 0 {
             all.push(Property::<Self>::sometimes(
-                "stand-in while the old primary is alone",
+                "replacement while the old primary is alone",
                 |_, s| s.map == 2 && s.cut_off[0] && s.nodes[0].map == 1 && s.nodes[1].lease,
             ));
             all.push(Property::<Self>::sometimes("dirty and stranded", |_, s| {

@@ -1,4 +1,4 @@
-//! One key in S3: conditional PUT and DELETE, lost and delayed requests, nonces, look-ups (I3, I6,
+//! One key in S3: conditional PUT and DELETE, lost and delayed requests, nonces, lookups (I3, I6,
 //! I7).
 //!
 //! A request that the leader gave up stays in the network and may still land, also after a crash of
@@ -75,12 +75,12 @@ struct Reply {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Stand {
+enum AttemptStatus {
     Settled,
     InFlight,
     /// There was no reply. The request may have landed, or may still land.
     Ambiguous,
-    /// The condition failed. The leader looks at the object before it decides.
+    /// The condition failed. The leader looks the object up before it decides.
     Refused,
     /// There was no reply, and the request can't land any more.
     Void,
@@ -88,7 +88,7 @@ enum Stand {
 
 /// A state of the model. The last fields are only for the properties.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct State {
+pub struct KeyState {
     object: Option<Object>,
     net: Vec<Request>,
     replies: Vec<Reply>,
@@ -101,7 +101,7 @@ pub struct State {
     dangling: Vec<(u8, Condition)>,
     /// The nonce of the object that `expected` names.
     holds: u8,
-    stand: Stand,
+    status: AttemptStatus,
     /// The condition of the attempt in flight.
     sent_under: Condition,
     linked: bool,
@@ -143,7 +143,7 @@ impl Key {
         self.rules.on(rule)
     }
 
-    fn work(s: &State) -> Option<Work> {
+    fn work(s: &KeyState) -> Option<Work> {
         if s.conflict {
             None
         } else if s.linked {
@@ -153,7 +153,7 @@ impl Key {
         }
     }
 
-    fn send(&self, s: &mut State, work: Work) -> Option<()> {
+    fn send(&self, s: &mut KeyState, work: Work) -> Option<()> {
         if s.next_nonce > self.attempts {
             return None;
         }
@@ -169,13 +169,13 @@ impl Key {
         }
         s.attempt = Some((nonce, work));
         s.sent_under = condition;
-        s.stand = Stand::InFlight;
+        s.status = AttemptStatus::InFlight;
         s.net.push(Request { nonce, work, condition });
         s.net.sort_unstable();
         Some(())
     }
 
-    fn done(&self, s: &mut State, work: Work) {
+    fn done(&self, s: &mut KeyState, work: Work) {
         match work {
             Work::Put(g, form) => {
                 s.expected = Condition::Etag(etag_of(g, form));
@@ -190,7 +190,7 @@ impl Key {
         }
     }
 
-    fn execute(&self, s: &mut State, i: usize, reply_lost: bool) {
+    fn execute(&self, s: &mut KeyState, i: usize, reply_lost: bool) {
         let r = s.net.remove(i);
         let holds = match r.condition {
             Condition::None => true,
@@ -220,13 +220,16 @@ impl Key {
         }
     }
 
-    fn look_up(&self, s: &mut State) -> Option<()> {
-        if !matches!(s.stand, Stand::Ambiguous | Stand::Refused | Stand::Void) {
+    fn look_up(&self, s: &mut KeyState) -> Option<()> {
+        if !matches!(
+            s.status,
+            AttemptStatus::Ambiguous | AttemptStatus::Refused | AttemptStatus::Void
+        ) {
             return None;
         }
         let (nonce, work) = s.attempt?;
         let condition = s.sent_under;
-        let over = s.stand != Stand::Ambiguous || !self.on(Rule::WaitValidity);
+        let over = s.status != AttemptStatus::Ambiguous || !self.on(Rule::WaitValidity);
         match s.object {
             Some(o) => match s.logged.iter().find(|l| l.0 == o.nonce).copied() {
                 Some((found, made)) => {
@@ -241,7 +244,7 @@ impl Key {
                     if !(found == nonce || over || differs) {
                         return None;
                     }
-                    if found != nonce && s.stand == Stand::Ambiguous {
+                    if found != nonce && s.status == AttemptStatus::Ambiguous {
                         s.dangling.push((nonce, condition));
                     }
                 }
@@ -250,7 +253,7 @@ impl Key {
             None if work == Work::Delete => {
                 // One of our DELETEs or another writer's has landed. This one may still be in
                 // flight.
-                if s.stand == Stand::Ambiguous {
+                if s.status == AttemptStatus::Ambiguous {
                     s.dangling.push((nonce, condition));
                 }
                 self.done(s, Work::Delete);
@@ -259,11 +262,11 @@ impl Key {
             None => return None,
         }
         s.attempt = None;
-        s.stand = Stand::Settled;
+        s.status = AttemptStatus::Settled;
         Some(())
     }
 
-    fn step(&self, s: &mut State, action: Action) -> Option<()> {
+    fn step(&self, s: &mut KeyState, action: Action) -> Option<()> {
         match action {
             Action::Dirty => {
                 if !s.linked {
@@ -291,7 +294,7 @@ impl Key {
             }
             Action::Start => {
                 let mut work = Self::work(s)?;
-                if s.stand != Stand::Settled && self.on(Rule::OneMutation) {
+                if s.status != AttemptStatus::Settled && self.on(Rule::OneMutation) {
                     return None;
                 }
                 let recurs = |work| {
@@ -317,7 +320,7 @@ impl Key {
             Action::Retry => {
                 // The same work under the same condition: at most one of the two attempts can land.
                 let (nonce, work) = s.attempt?;
-                if s.stand != Stand::Ambiguous {
+                if s.status != AttemptStatus::Ambiguous {
                     return None;
                 }
                 s.dangling.push((nonce, s.sent_under));
@@ -328,7 +331,7 @@ impl Key {
             Action::Reply(i) => {
                 let r = s.replies.remove(usize::from(i));
                 let (nonce, work) = s.attempt?;
-                if r.nonce != nonce || s.stand != Stand::InFlight {
+                if r.nonce != nonce || s.status != AttemptStatus::InFlight {
                     return Some(());
                 }
                 match r.result {
@@ -338,47 +341,47 @@ impl Key {
                         s.holds = nonce;
                         self.done(s, work);
                         s.attempt = None;
-                        s.stand = Stand::Settled;
+                        s.status = AttemptStatus::Settled;
                     }
-                    None if self.on(Rule::LookUpBeforeForeign) => s.stand = Stand::Refused,
+                    None if self.on(Rule::LookUpBeforeForeign) => s.status = AttemptStatus::Refused,
                     None => {
                         s.conflict = true;
                         s.attempt = None;
-                        s.stand = Stand::Settled;
+                        s.status = AttemptStatus::Settled;
                     }
                 }
             }
             Action::TimeOut => {
                 let (_, work) = s.attempt?;
-                if s.stand != Stand::InFlight {
+                if s.status != AttemptStatus::InFlight {
                     return None;
                 }
                 s.replies.clear();
-                s.stand = Stand::Ambiguous;
+                s.status = AttemptStatus::Ambiguous;
                 if !self.on(Rule::LostReplyNotSuccess) {
                     self.done(s, work);
                     s.attempt = None;
-                    s.stand = Stand::Settled;
+                    s.status = AttemptStatus::Settled;
                 }
             }
             Action::LookUp => self.look_up(s)?,
             Action::ValidityPassed => {
                 let mut void: Vec<u8> = s.dangling.drain(..).map(|d| d.0).collect();
-                if let (Stand::Ambiguous, Some((nonce, _))) = (s.stand, s.attempt) {
+                if let (AttemptStatus::Ambiguous, Some((nonce, _))) = (s.status, s.attempt) {
                     void.push(nonce);
-                    s.stand = Stand::Void;
+                    s.status = AttemptStatus::Void;
                 }
                 s.net.retain(|r| !void.contains(&r.nonce));
             }
             Action::LeaderCrash => {
                 s.leader_crashes -= 1;
                 s.replies.clear();
-                if s.stand != Stand::Settled {
-                    s.stand = Stand::Ambiguous;
+                if s.status != AttemptStatus::Settled {
+                    s.status = AttemptStatus::Ambiguous;
                 }
                 if !self.on(Rule::NonceLoggedFirst) {
                     s.attempt = None;
-                    s.stand = Stand::Settled;
+                    s.status = AttemptStatus::Settled;
                 }
             }
             Action::ForeignPut => {
@@ -392,12 +395,12 @@ impl Key {
 }
 
 impl Model for Key {
-    type State = State;
+    type KeyState = KeyState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
+    fn init_states(&self) -> Vec<KeyState> {
         let own = Object { etag: etag_of(0, Form::Whole), nonce: 1, generation: 0 };
-        vec![State {
+        vec![KeyState {
             object: self.exists.then_some(own),
             net: Vec::new(),
             replies: Vec::new(),
@@ -406,7 +409,7 @@ impl Model for Key {
             attempt: None,
             dangling: Vec::new(),
             holds: u8::from(self.exists),
-            stand: Stand::Settled,
+            status: AttemptStatus::Settled,
             sent_under: Condition::None,
             linked: true,
             gone: !self.exists,
@@ -425,7 +428,7 @@ impl Model for Key {
         }]
     }
 
-    fn actions(&self, s: &State, out: &mut Vec<Action>) {
+    fn actions(&self, s: &KeyState, out: &mut Vec<Action>) {
         if s.generations > 0 {
             out.extend([Action::Dirty, Action::Recreate]);
         }
@@ -453,7 +456,7 @@ impl Model for Key {
         }
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &KeyState, action: Action) -> Option<KeyState> {
         let mut s = last.clone();
         self.step(&mut s, action)?;
         (s != *last).then_some(s)
@@ -468,13 +471,13 @@ impl Model for Key {
             Property::<Self>::always("I6 deleted stays deleted", |_, s| {
                 s.linked || !s.gone || s.foreign || s.object.is_none()
             }),
-            Property::<Self>::always("a stranger's object is kept", |_, s| !s.foreign_lost),
+            Property::<Self>::always("another writer's object is kept", |_, s| !s.foreign_lost),
             Property::<Self>::always("ours is never taken for foreign", |_, s| {
                 !s.conflict || s.foreign
             }),
             Property::<Self>::sometimes("a lost reply is adopted", |_, s| s.adopted),
             Property::<Self>::sometimes("clean at the last generation", |m, s| {
-                s.linked && s.clean == m.generations && s.stand == Stand::Settled
+                s.linked && s.clean == m.generations && s.status == AttemptStatus::Settled
             }),
         ];
         if self.foreign_puts > 0 {

@@ -3,16 +3,16 @@
 //!
 //! Three nodes and one chunk. A node's state has the chunk's bytes, and the window entries of the
 //! writes to it; each record of the protocol treats these as one. One chunk is enough, because no
-//! record is about two. Two clients write to the same place, and the second may cut afterwards.
-//! Requests and retries reach any node that believes to be primary, at any time and any number of
-//! times. A node that is cut off from the metadata plane doesn't take the step `Learn`. No step is
-//! forced, so the checker also tries partitions, pauses and late wake-ups. Waiting for a lease
-//! means that it has ended. An ack arrives in the step that causes it, or is lost with a broken
-//! stream.
+//! record is about two. Two clients write to the same place, and the second may truncate
+//! afterwards. Requests and retries reach any node that believes to be primary, at any time and any
+//! number of times. A node that is cut off from the metadata plane doesn't take the step `Learn`.
+//! No step is forced, so the checker also tries partitions, pauses and late wake-ups. Waiting for a
+//! lease means that it has ended. An ack arrives in the step that causes it, or is lost with a
+//! broken stream.
 //!
 //! `possible` is the set of all states that a correct register may have after the replies and reads
 //! so far. A node with another value has lost, undone or repeated a write. Not here: generations,
-//! floors, seals and grants ([`crate::core`], [`crate::handover`]); the objects in S3.
+//! minimum generations, seals and grants ([`crate::core`], [`crate::handover`]); the objects in S3.
 
 use stateright::{Model, Property};
 
@@ -21,7 +21,7 @@ use crate::rules::{Rule, Rules};
 mod step;
 
 const NODES: u8 = 3;
-/// The three mutations: a write, another client's overwrite, and that client's cut.
+/// The three mutations: a write, another client's overwrite, and that client's truncate.
 const OPS: u8 = 3;
 /// The chunk's value after each mutation; 0 is "nothing dirty".
 const LEAVES: [u8; OPS as usize] = [1, 2, 0];
@@ -86,7 +86,7 @@ struct Node {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-enum Body {
+enum Message {
     Mutation(u8),
     /// Bytes, window entries.
     Chunk(u8, u8),
@@ -109,7 +109,7 @@ struct Stream {
     aligned: bool,
     end: End,
     /// (epoch, message), oldest first.
-    queue: Vec<(u8, Body)>,
+    queue: Vec<(u8, Message)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -121,7 +121,7 @@ enum End {
 
 /// A state of the model. The last fields are only for the properties.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct State {
+pub struct GroupState {
     /// The group's entry in each epoch, from 1 on. Entries that no node needs are blank.
     map: Vec<Entry>,
     /// Commands "make in-sync" in flight: (epoch, member).
@@ -231,7 +231,7 @@ fn has(mask: u8, n: u8) -> bool {
     mask & bit(n) != 0
 }
 
-impl State {
+impl GroupState {
     fn epoch(&self) -> u8 {
         self.map.len() as u8
     }
@@ -260,7 +260,7 @@ impl State {
 }
 
 impl Replica {
-    fn primary_actions(&self, s: &State, node: u8, out: &mut Vec<Action>) {
+    fn primary_actions(&self, s: &GroupState, node: u8, out: &mut Vec<Action>) {
         let Some(entry) = s.led(node) else { return };
         if self.serves(s, node) {
             for op in (0..OPS).filter(|op| has(self.ops & !s.answered, *op)) {
@@ -301,10 +301,10 @@ impl Replica {
 }
 
 impl Model for Replica {
-    type State = State;
+    type GroupState = GroupState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
+    fn init_states(&self) -> Vec<GroupState> {
         let entry = Entry { primary: 0, in_sync: self.members, syncing: 0, since: 1 };
         let mut nodes: [Node; NODES as usize] = Default::default();
         let mut streams = Vec::new();
@@ -324,7 +324,7 @@ impl Model for Replica {
         }
         nodes[0].lease = true;
         nodes[0].held = self.members & !1;
-        vec![State {
+        vec![GroupState {
             map: vec![entry],
             asks: Vec::new(),
             nodes,
@@ -345,7 +345,7 @@ impl Model for Replica {
         }]
     }
 
-    fn actions(&self, s: &State, out: &mut Vec<Action>) {
+    fn actions(&self, s: &GroupState, out: &mut Vec<Action>) {
         let entry = s.entry();
         let members = entry.in_sync | entry.syncing;
         for node in (0..NODES).filter(|n| !has(s.lost, *n)) {
@@ -387,7 +387,7 @@ impl Model for Replica {
         out.extend((0..s.asks.len() as u8).map(|ask| Action::InSync { ask }));
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &GroupState, action: Action) -> Option<GroupState> {
         let mut s = last.clone();
         self.step(&mut s, action)?;
         self.tidy(&mut s);

@@ -12,7 +12,7 @@ pub enum Rule {
     /// R3: no grant of g+1 while g is being sealed.
     NoGrantWhileSealing,
     /// R4: a sealed primary refuses tags ≤ g.
-    FloorAtSeal,
+    MinGenerationAtSeal,
     /// R5: a seal goes to every primary below alloc_limit, also to those without data.
     SealEveryPrimary,
     /// R6: parts are read from the pinned blocks, not from the newest ones.
@@ -21,32 +21,34 @@ pub enum Rule {
     MonotoneTags,
     /// R8: FlushCommit makes the inode Clean only if there is no grant above g.
     CleanIffNoGrantAbove,
-    /// R8: a cut also counts as a change above g.
-    CutCountsAsAbove,
+    /// R8: a truncate also counts as a change above g.
+    TruncateCountsAsAbove,
     /// R9: replies to a seal have high-water marks, and the size grows to them.
     SealHighWater,
-    /// R10: floors are journaled before the seal is answered.
-    FloorJournaled,
+    /// R10: minimum generations are journaled before the seal is answered.
+    MinGenerationJournaled,
     /// R10: pins survive a restart.
     PinJournaled,
     /// R10: a write is journaled before it is acked.
     AckAfterJournal,
-    /// R11: a cut begins a new generation.
-    CutBumpsGeneration,
+    /// R11: a truncate begins a new generation.
+    TruncateBumpsGeneration,
     /// R11: a truncate lowers backing.limit.
-    CutLowersLimit,
-    /// R12: requests name their view. A primary with an older view applies the cuts first.
-    ViewNamed,
-    /// R13: a primary that journaled a cut refuses tags ≤ the cut's generation.
-    CutRaisesFloor,
-    /// R14: a truncate returns only when every primary has the cut.
+    TruncateLowersLimit,
+    /// R12: requests name their layout's version. A primary with an older layout applies the
+    /// pending truncates first.
+    LayoutNamed,
+    /// R13: a primary that journaled a truncate refuses tags ≤ the truncate's generation.
+    TruncateRaisesMinGeneration,
+    /// R14: a truncate returns only when every primary has applied it.
     TruncateWaits,
-    /// R15: CommitWrite is clipped by the cuts at or above its generation.
-    CommitClippedByCuts,
-    /// R16: after a cut has retired, a CommitWrite of its generations doesn't change the size.
-    SizeFloorAtRetire,
-    /// R17: a cut during a flush also clips the object that this flush commits.
-    CutClipsFlush,
+    /// R15: CommitWrite is clipped by the pending truncates at or above its generation.
+    CommitClippedByTruncates,
+    /// R16: after a pending truncate has retired, a CommitWrite of its generations doesn't change
+    /// the size.
+    SizeFencedAtRetire,
+    /// R17: a truncate during a flush also clips the object that this flush commits.
+    TruncateClipsFlush,
     /// R18: an expired session has ended only when its generation is sealed.
     ExpirySeals,
     /// R19: a window of (session, sequence) recognises repeated writes.
@@ -81,13 +83,13 @@ pub enum Rule {
     NonceLoggedFirst,
     /// R29: a PUT has the condition that fits the key's expected state.
     PutCondition,
-    /// R29: so has a DELETE.
+    /// R29: a DELETE has such a condition, too.
     DeleteCondition,
     /// R30: each key has at most one mutation in flight.
     OneMutation,
-    /// R31: after a lost reply the leader looks at the object, and doesn't assume success.
+    /// R31: after a lost reply the leader looks the object up, and doesn't assume success.
     LostReplyNotSuccess,
-    /// R31: after a 412 the leader looks at the object before it calls it foreign.
+    /// R31: after a 412 the leader looks the object up before it calls it foreign.
     LookUpBeforeForeign,
     /// R31: an object that is found counts for the attempt with its nonce, not for the current one.
     AdoptByAttempt,
@@ -101,7 +103,7 @@ pub enum Rule {
     /// R41: a newer stream of a primary ends the older one before the member takes anything from
     /// it.
     OneStream,
-    /// R41: a member applies the stream without looking at its own window or floor.
+    /// R41: a member applies the stream without checking its own window or minimum generation.
     MemberTakesBlindly,
     /// R41: a member acks a mutation when it is durable there.
     MemberAcksDurable,
@@ -156,24 +158,24 @@ impl Rule {
     pub const ALL: [Rule; 70] = [
         Rule::GrantBeforeWrite,
         Rule::NoGrantWhileSealing,
-        Rule::FloorAtSeal,
+        Rule::MinGenerationAtSeal,
         Rule::SealEveryPrimary,
         Rule::PinAtSeal,
         Rule::MonotoneTags,
         Rule::CleanIffNoGrantAbove,
-        Rule::CutCountsAsAbove,
+        Rule::TruncateCountsAsAbove,
         Rule::SealHighWater,
-        Rule::FloorJournaled,
+        Rule::MinGenerationJournaled,
         Rule::PinJournaled,
         Rule::AckAfterJournal,
-        Rule::CutBumpsGeneration,
-        Rule::CutLowersLimit,
-        Rule::ViewNamed,
-        Rule::CutRaisesFloor,
+        Rule::TruncateBumpsGeneration,
+        Rule::TruncateLowersLimit,
+        Rule::LayoutNamed,
+        Rule::TruncateRaisesMinGeneration,
         Rule::TruncateWaits,
-        Rule::CommitClippedByCuts,
-        Rule::SizeFloorAtRetire,
-        Rule::CutClipsFlush,
+        Rule::CommitClippedByTruncates,
+        Rule::SizeFencedAtRetire,
+        Rule::TruncateClipsFlush,
         Rule::ExpirySeals,
         Rule::Window,
         Rule::WindowJournaled,

@@ -1,7 +1,7 @@
 //! Checks one configuration and returns the result.
 //!
 //! A full run ends when there is no new state. A negative run stops at its first counterexample.
-//! The checker uses one thread, so the figures are the same in each run.
+//! The checker uses one thread, so its counts are the same in each run.
 
 use std::fmt::Debug;
 use std::hash::Hash;

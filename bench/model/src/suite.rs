@@ -39,21 +39,21 @@ pub enum Config {
     /// Two clients, with two writes and one, while one generation is flushed.
     Writers,
     /// One truncate to half the size, two writers and a flush.
-    Cut,
+    Truncate,
     /// Two truncates and a flush.
-    CutTwice,
+    TruncateTwice,
     /// A truncate with repeated writes, lost replies and an aborted flush.
-    CutRetry,
+    TruncateRetry,
     /// A truncate while a session expires.
-    CutFence,
+    TruncateFence,
     /// A session expires while its client is alive, with a repeated write or a lost reply.
     Fence,
     /// Planned hand-over with late and repeated requests.
     Move,
     /// The group moves to the other node and back.
     MoveBack,
-    /// The old primary is cut off, and another node stands in.
-    StandIn,
+    /// The old primary is cut off, and another node replaces it.
+    Replace,
     /// A primary and a backup, with two takeovers and a broken stream.
     Pair,
     /// A primary and a backup, of which one crashes.
@@ -90,14 +90,14 @@ impl Config {
     pub const ALL: [Config; 21] = [
         Config::Flush,
         Config::Writers,
-        Config::Cut,
-        Config::CutTwice,
-        Config::CutRetry,
-        Config::CutFence,
+        Config::Truncate,
+        Config::TruncateTwice,
+        Config::TruncateRetry,
+        Config::TruncateFence,
         Config::Fence,
         Config::Move,
         Config::MoveBack,
-        Config::StandIn,
+        Config::Replace,
         Config::Pair,
         Config::PairRestart,
         Config::Trio,
@@ -170,16 +170,18 @@ impl Config {
             Config::Writers => {
                 Bounded::Core(Core { script: [&[0, 1], &[1]], flushes: 2, aborts: 1, ..core })
             }
-            Config::Cut => Bounded::Core(Core { truncates: &[1], flushes: 2, ..core }),
-            Config::CutTwice => {
+            Config::Truncate => Bounded::Core(Core { truncates: &[1], flushes: 2, ..core }),
+            Config::TruncateTwice => {
                 Bounded::Core(Core { script: [&[0], &[1]], truncates: &[0, 2], ..core })
             }
-            Config::CutRetry => Bounded::Core(Core { truncates: &[1], dups: 1, aborts: 1, ..core }),
-            Config::CutFence => Bounded::Core(Core { truncates: &[1], expiries: 1, ..core }),
+            Config::TruncateRetry => {
+                Bounded::Core(Core { truncates: &[1], dups: 1, aborts: 1, ..core })
+            }
+            Config::TruncateFence => Bounded::Core(Core { truncates: &[1], expiries: 1, ..core }),
             Config::Fence => Bounded::Core(Core { expiries: 1, dups: 1, ..core }),
             Config::Move => Bounded::Handover(group),
             Config::MoveBack => Bounded::Handover(Handover { moves: 2, dups: 0, ..group }),
-            Config::StandIn => Bounded::Handover(Handover { partitions: 1, dups: 1, ..group }),
+            Config::Replace => Bounded::Handover(Handover { partitions: 1, dups: 1, ..group }),
             Config::Pair => Bounded::Replica(Replica { takeovers: 2, breaks: 1, ..pair }),
             Config::PairRestart => Bounded::Replica(Replica { restarts: 1, ..pair }),
             Config::Trio => Bounded::Replica(Replica { losses: 1, ..trio }),
@@ -234,16 +236,17 @@ macro_rules! removals {
 }
 
 removals! {
-    Flush: [GrantBeforeWrite] [NoGrantWhileSealing] [FloorAtSeal] [SealEveryPrimary]
-        [CleanIffNoGrantAbove] [FloorJournaled] [PinJournaled] [AckAfterJournal];
+    Flush: [GrantBeforeWrite] [NoGrantWhileSealing] [MinGenerationAtSeal] [SealEveryPrimary]
+        [CleanIffNoGrantAbove] [MinGenerationJournaled] [PinJournaled] [AckAfterJournal];
     Writers: [PinAtSeal] [MonotoneTags];
-    Cut: [CutCountsAsAbove] [CutBumpsGeneration] [CutLowersLimit] [ViewNamed] [CutRaisesFloor]
-        [TruncateWaits] [CommitClippedByCuts] [SizeFloorAtRetire] [CutClipsFlush];
-    CutTwice: [SealHighWater];
-    CutRetry: [WindowTellsTag];
+    Truncate: [TruncateCountsAsAbove] [TruncateBumpsGeneration] [TruncateLowersLimit]
+        [LayoutNamed] [TruncateRaisesMinGeneration]
+        [TruncateWaits] [CommitClippedByTruncates] [SizeFencedAtRetire] [TruncateClipsFlush];
+    TruncateTwice: [SealHighWater];
+    TruncateRetry: [WindowTellsTag];
     Fence: [ExpirySeals] [Window] [WindowJournaled] [ResendOnlyRefused];
     Move: [FreezeBeforeDrain] [FreezeJournaled] [DrainedBeforeEpoch] [SinceMapVersion] [WindowMoves];
-    StandIn: [LeaseOnServe] [EpochWaitsForLease] [StrandedWaits] [SinceMapVersion]
+    Replace: [LeaseOnServe] [EpochWaitsForLease] [StrandedWaits] [SinceMapVersion]
         [EpochEqual, LeaseOnServe] [MapNotOlderThanGrant, LeaseOnServe];
     Pair: [OneOrder] [OneStream] [AckWaitsInSync] [ReadWaits] [DropKnownFirst]
         [TakeoverWaitsForLease] [LeaseOnServe] [AlignEachStream] [WindowWithChunk] [WindowReplaced];
@@ -260,8 +263,8 @@ removals! {
     KeyNew: [ConditionMayRecur] [WaitValidity];
 }
 
-/// Rules that no model needs alone, because the lease or the grant's map version prevents the same
-/// runs. Some are in [`REMOVALS`] together with the lease.
+/// Rules that are a second line of defence: no model needs them alone, because the lease or the
+/// grant's map version prevents the same runs. Some are in [`REMOVALS`] together with the lease.
 pub const SECOND_LINES: &[Removal] = &[
     Removal { rules: &[Rule::EpochEqual], config: Config::Move },
     Removal { rules: &[Rule::MapNotOlderThanGrant], config: Config::Move },

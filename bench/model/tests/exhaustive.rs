@@ -26,14 +26,14 @@ macro_rules! each {
 each! {
     flush_with_abort_and_leader_crash_holds: Flush;
     writers_during_a_flush_hold: Writers;
-    cut_against_writers_and_flush_holds: Cut;
-    two_cuts_hold: CutTwice;
-    cut_against_retries_holds: CutRetry;
-    cut_while_a_session_ends_holds: CutFence;
+    truncate_against_writers_and_flush_holds: Truncate;
+    two_truncates_hold: TruncateTwice;
+    truncate_against_retries_holds: TruncateRetry;
+    truncate_while_a_session_ends_holds: TruncateFence;
     session_fence_holds: Fence;
     planned_hand_over_holds: Move;
     hand_over_and_back_holds: MoveBack;
-    stand_in_holds: StandIn;
+    replacement_holds: Replace;
     replicas_and_takeovers_hold: Pair;
     replicas_that_crash_hold: PairRestart;
     three_replicas_less_a_lost_one_hold: Trio;

@@ -36,12 +36,12 @@ macro_rules! each {
 each! {
     flush_rules_are_needed: Flush;
     writer_rules_are_needed: Writers;
-    cut_rules_are_needed: Cut;
-    size_rules_are_needed: CutTwice;
-    retry_rules_are_needed: CutRetry;
+    truncate_rules_are_needed: Truncate;
+    size_rules_are_needed: TruncateTwice;
+    retry_rules_are_needed: TruncateRetry;
     fence_rules_are_needed: Fence;
     hand_over_rules_are_needed: Move;
-    lease_rules_are_needed: StandIn;
+    lease_rules_are_needed: Replace;
     stream_and_ack_rules_are_needed: Pair;
     window_answers_wait: PairRestart;
     fencing_rules_are_needed: Trio;

@@ -1,4 +1,5 @@
-//! Compares two clusters, in turns: shows what a setting costs, or what another version gains.
+//! Compares two clusters, alternating between them: shows what a setting costs, or what another
+//! version gains.
 //!
 //! Each run measures both clusters. Which one is first changes from run to run. A ratio is the
 //! median of all runs' ratios.
@@ -63,16 +64,16 @@ pub async fn beside(
     this: &Side,
     other: &Side,
     plan: &Plan,
-    say: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<Beside, BenchError> {
     let mut outcomes: [Vec<Outcome>; 2] = Default::default();
     for n in 0..plan.runs {
         let order = if n % 2 == 0 { [0, 1] } else { [1, 0] };
         for side in order {
             let (name, cluster) = [("this cluster", this), ("the other", other)][side];
-            say(&format!("run {} of {}: {name}", n + 1, plan.runs));
+            progress(&format!("run {} of {}: {name}", n + 1, plan.runs));
             let one = Plan { runs: 1, baseline: None, key: cluster.key.clone(), ..plan.clone() };
-            outcomes[side].push(run(&cluster.fs, &one, &say).await?);
+            outcomes[side].push(run(&cluster.fs, &one, &progress).await?);
         }
     }
     Ok(paired(&outcomes, [this.replicas, other.replicas]))

@@ -11,15 +11,18 @@
 //! after fdatasync. A `write+fsync` is also committed by the metadata plane (times, the file's
 //! end), which syncs its own log on the same device. `fio` has nothing like it.
 //!
-//! Both we and `fio` make writes durable in batches. Our batch is everything that a core's journal
-//! got since its last batch ([`crate::journal`]); the average number of writes in it is measured
-//! with each row. Data up to 32 KiB is in the journal, and costs one synced write per batch. Larger
-//! data costs an fdatasync more. A batch of `fio` is N writes at the same depth and one fdatasync,
-//! where N is the rounded number of writes in our batches of the same run. So our batch costs as
-//! many syncs as one of `fio`, or one more; and `fio` overwrites in place, without record, checksum
-//! or copy. There is a second comparison, with a single write and fdatasync at a time, multiplied
-//! by the writes per batch: its ratio is our batches per second to the fdatasyncs per second of
-//! `fio`. Rows of `fio` without sync and with O_DSYNC show what the device can do.
+//! Both Ebbtide and `fio` make writes durable in batches. Our batch is everything that a core's
+//! journal got since its last batch ([`crate::journal`]); each row measures the average number of
+//! writes in it. Data up to 32 KiB is in the journal, and costs one synced write per batch. Larger
+//! data costs one more fdatasync.
+//!
+//! A batch of `fio` is N writes at the same depth and one fdatasync, where N is the rounded number
+//! of writes in our batches of the same run. So our batch costs as many syncs as one of `fio`, or
+//! one more; and `fio` overwrites in place, without record, checksum or copy.
+//!
+//! A second comparison is with `fio` doing one write and one fdatasync at a time, multiplied by our
+//! writes per batch. Its ratio is our batches per second to the fdatasyncs per second of `fio`.
+//! Rows of `fio` without sync and with O_DSYNC show what the device can do.
 //!
 //! A `read-dram` reads blocks that the cores have in memory. The chunks are read a few times
 //! before, and the reads from memory are counted. Reads of 1 MiB are compared with `iperf3`.
@@ -37,7 +40,7 @@ mod beside;
 mod outcome;
 
 pub use beside::{Beside, Pair, Side, beside};
-pub use outcome::{Against, Grouped, Outcome, Record, Verdict};
+pub use outcome::{Against, JournalBatches, Outcome, Record, Verdict};
 
 use crate::BenchError;
 use crate::baseline::{Baseline, Durable, FioJob, Sample};
@@ -67,7 +70,7 @@ pub struct Plan {
     pub file_bytes: u64,
     /// The operations to measure.
     pub operations: Vec<Operation>,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// Send requests to all server cores, not to one.
     pub all_cores: bool,
@@ -121,7 +124,7 @@ impl Operation {
 
 const NAME: &[u8] = b".ebb-bench";
 /// Timeout of a flush of the file.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(600);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One row: operation, size and depth.
 #[derive(Clone, Copy, Debug)]
@@ -131,7 +134,7 @@ pub(crate) struct Job {
     pub(crate) depth: u32,
 }
 
-/// The figures of one row in one run.
+/// The results of one *turn*: one timed measurement of one row, in one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Turn {
     pub(crate) sample: Sample,
@@ -142,8 +145,12 @@ pub(crate) struct Turn {
     pub(crate) dram_share: f64,
 }
 
-/// Runs the plan. `say` gets a line for each step. The file is removed afterwards.
-pub async fn run(fs: &FileSystem, plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. The file is removed afterwards.
+pub async fn run(
+    fs: &FileSystem,
+    plan: &Plan,
+    progress: impl Fn(&str),
+) -> Result<Outcome, BenchError> {
     let largest = plan.sizes.iter().copied().max().unwrap_or(0);
     let zero = plan.sizes.contains(&0) || plan.depths.contains(&0) || plan.seconds == 0;
     if largest == 0 || zero || plan.runs == 0 {
@@ -161,8 +168,8 @@ pub async fn run(fs: &FileSystem, plan: &Plan, say: impl Fn(&str)) -> Result<Out
     let owner = Owner { uid: 0, gid: 0 };
     let flags = OpenFlags { write: true, truncate: true, exclusive: false };
     let file = fs.create(root, NAME, 0o600, owner, flags).await?;
-    say(&format!("writing a file of {} MiB", plan.file_bytes >> 20));
-    let result = measure(fs, file.handle, &plan, &say).await;
+    progress(&format!("writing a file of {} MiB", plan.file_bytes >> 20));
+    let result = measure(fs, file.handle, &plan, &progress).await;
     let released = fs.release(file.handle).await;
     let removed = fs.unlink(root, NAME).await;
     let outcome = result?;
@@ -180,7 +187,7 @@ async fn measure(
     fs: &FileSystem,
     handle: FileHandle,
     plan: &Plan,
-    say: &impl Fn(&str),
+    progress: &impl Fn(&str),
 ) -> Result<Outcome, BenchError> {
     let block = pattern();
     let mut at = 0;
@@ -201,7 +208,7 @@ async fn measure(
             Some(tools)
         }
     };
-    say("flushing it to S3, so that no upload slows the measurement");
+    progress("flushing it to S3, so that no upload slows the measurement");
     settle(fs, inode, &mut outcome.notes).await;
     let jobs: Vec<Job> = plan
         .operations
@@ -218,7 +225,7 @@ async fn measure(
     let mut iperf3: Vec<Sample> = Vec::new();
     for run in 1..=plan.runs {
         if let Some(tools) = baseline.as_ref().filter(|b| b.has_iperf3()) {
-            say(&format!("run {run}: iperf3 over loopback"));
+            progress(&format!("run {run}: iperf3 over loopback"));
             iperf3.push(tools.iperf3(plan.seconds).await?);
         }
         let mut fio = baseline.as_ref().filter(|b| b.has_fio()).map(|tools| Fio {
@@ -228,7 +235,7 @@ async fn measure(
         });
         for (job, measured) in jobs.iter().zip(&mut measured) {
             let Job { operation, size, depth } = *job;
-            say(&format!("run {run}: {} {size} bytes, depth {depth}", operation.name()));
+            progress(&format!("run {run}: {} {size} bytes, depth {depth}", operation.name()));
             let map = fs.cluster().map();
             let (slots, cores) = slots(&map, inode, plan, size);
             measured.server_cores = cores.len() as u32;
@@ -246,7 +253,7 @@ async fn measure(
                 if size < outcome::LARGE_BYTES
                     && let Some(tools) = baseline.as_ref().filter(|b| b.has_redis())
                 {
-                    say(&format!("run {run}: redis, GET of {size} bytes, {depth} in flight"));
+                    progress(&format!("run {run}: redis, GET of {size} bytes, {depth} in flight"));
                     let redis = Some(tools.redis(size, depth, plan.seconds).await?);
                     measured.fio.push(FioTurns { redis, ..FioTurns::default() });
                 } else {
@@ -254,7 +261,8 @@ async fn measure(
                 }
             } else if let Some(fio) = &mut fio {
                 measured.fio.push(
-                    fio.turns(*job, ours.group, &|what| say(&format!("run {run}: {what}"))).await?,
+                    fio.turns(*job, ours.group, &|what| progress(&format!("run {run}: {what}")))
+                        .await?,
                 );
             }
         }
@@ -267,7 +275,7 @@ async fn measure(
 /// of `fio`.
 async fn settle(fs: &FileSystem, inode: InodeId, notes: &mut Vec<String>) {
     let flush = AdminCall::Flush { inode, wait: true };
-    if let Err(e) = fs.cluster().admin(flush, FLUSH_PATIENCE).await {
+    if let Err(e) = fs.cluster().admin(flush, FLUSH_TIMEOUT).await {
         let note = format!("the file could not be flushed ({e}): uploads may slow what follows");
         if !notes.contains(&note) {
             notes.push(note);
@@ -292,8 +300,8 @@ fn from_memory(job: Job, turn: Turn, notes: &[String]) -> Option<String> {
     (!notes.contains(&note)).then_some(note)
 }
 
-/// Reads the chunks of a row three times, so that the cores keep them in memory. After the first
-/// read a core only remembers that the block was read.
+/// Reads the chunks of a row three times, so that the cores cache them in memory. The first read
+/// isn't enough: after it a core only remembers that the block was read.
 async fn warm(
     fs: &FileSystem,
     inode: InodeId,
@@ -330,28 +338,28 @@ impl Fio<'_> {
         &mut self,
         Job { operation, size, depth }: Job,
         group: Option<Group>,
-        say: &impl Fn(&str),
+        progress: &impl Fn(&str),
     ) -> Result<FioTurns, BenchError> {
         if operation.reads() {
-            let plain = self.once(FioJob::Read { size, depth }, say).await?;
+            let plain = self.once(FioJob::Read { size, depth }, progress).await?;
             return Ok(FioTurns { plain, ..FioTurns::default() });
         }
         let write = |depth, durable| FioJob::Write { size, depth, durable };
         let batch = group.unwrap_or_default().whole();
         Ok(FioTurns {
-            plain: self.once(write(depth, Durable::Never), say).await?,
-            each: Some(self.once(write(depth, Durable::Each), say).await?),
-            batched: Some(self.once(write(depth, Durable::Every(batch)), say).await?),
-            single: Some(self.once(write(1, Durable::Every(1)), say).await?),
+            plain: self.once(write(depth, Durable::Never), progress).await?,
+            each: Some(self.once(write(depth, Durable::Each), progress).await?),
+            batched: Some(self.once(write(depth, Durable::Every(batch)), progress).await?),
+            single: Some(self.once(write(1, Durable::Every(1)), progress).await?),
             redis: None,
         })
     }
 
-    async fn once(&mut self, job: FioJob, say: &impl Fn(&str)) -> Result<Sample, BenchError> {
+    async fn once(&mut self, job: FioJob, progress: &impl Fn(&str)) -> Result<Sample, BenchError> {
         if let Some(sample) = self.done.get(&job) {
             return Ok(*sample);
         }
-        say(&format!("fio {job}"));
+        progress(&format!("fio {job}"));
         let sample = self.tools.fio(job, self.seconds).await?;
         self.done.insert(job, sample);
         Ok(sample)
@@ -366,7 +374,8 @@ impl std::str::FromStr for Operation {
     }
 }
 
-/// The offsets of requests: whole chunks of the file, cut into slots.
+/// The offsets that requests choose from: whole chunks of the file, divided into slots of the
+/// request size.
 pub(crate) struct Slots {
     starts: Vec<u64>,
     per_start: u64,

@@ -1,6 +1,6 @@
 //! Results of `ebb bench chunk`: rows, ratios, limits.
 //!
-//! A ratio is the median of all runs' ratios. Both figures of a ratio are from the same run.
+//! A ratio is the median of all runs' ratios. Both results of a ratio are from the same run.
 
 use super::{Job, Operation, Turn};
 use crate::baseline::Sample;
@@ -8,7 +8,7 @@ use crate::report::{self, Bar, Limit, Report, Row, ToReport, median};
 use serde::Serialize;
 use std::collections::HashSet;
 
-/// The figures of one row: medians of all runs.
+/// The results of one row: medians of all runs.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Record {
     /// "ours", "fio" or "iperf3"
@@ -29,7 +29,7 @@ pub struct Record {
     pub mb_per_s: f64,
     /// Median latency, µs.
     pub p50_us: f64,
-    /// 99th percentile, µs; 0 if it wasn't measured. So are the next figures.
+    /// 99th percentile, µs. This and the following fields are 0 if they weren't measured.
     pub p99_us: f64,
     /// 99.9th percentile, µs.
     pub p999_us: f64,
@@ -38,14 +38,14 @@ pub struct Record {
     /// Writes that shared a sync: a batch of our journal, or an fdatasync of `fio`.
     pub writes_per_sync: f64,
     /// Journal batches; only for our rows.
-    pub journal: Option<Grouped>,
+    pub journal: Option<JournalBatches>,
     /// MB/s of each run.
     pub mb_per_s_runs: Vec<f64>,
 }
 
 /// Journal batches of the measured cores: medians of all runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Grouped {
+pub struct JournalBatches {
     /// Requests in one batch.
     pub requests_per_batch: f64,
     /// Mutations in one batch, of all kinds.
@@ -60,7 +60,7 @@ pub struct Grouped {
 pub enum Against {
     /// The same reads by `fio`.
     Fio,
-    /// The same reads by `fio`, or a stream of `iperf3`: the smaller figure.
+    /// The same reads by `fio`, or a stream of `iperf3`: the smaller value.
     SmallerOfFioAndIperf3,
     /// The same writes by `fio`, with one fdatasync for as many as are in our batches.
     FioBatched,
@@ -85,11 +85,11 @@ pub struct Verdict {
     pub depth: u32,
     /// The baseline.
     pub against: Against,
-    /// Our figure, as a median.
+    /// Our value, as a median.
     pub ours: f64,
-    /// The baseline's figure, as a median. It may be scaled.
+    /// The baseline's value, as a median. It may be scaled.
     pub theirs: f64,
-    /// Unit of the two figures: "MB/s" or "requests/s".
+    /// Unit of the two results: "MB/s" or "requests/s".
     pub unit: &'static str,
     /// Writes per batch of our journal, as a median.
     pub group: Option<f64>,
@@ -139,14 +139,14 @@ pub(crate) struct Measured {
     pub(crate) fio: Vec<FioTurns>,
 }
 
-/// Limits are for rows with this many requests in flight or more. With fewer, a core waits for the
-/// network and the client, and batches have one write.
+/// Limits apply only to rows with at least this many requests in flight. With fewer, a core waits
+/// for the network and the client, and each batch has only one write.
 pub(super) const JUDGED_DEPTH: u32 = 16;
 
 /// This depth means 8 connections to Redis with 4 requests in flight each.
 const REDIS_DEPTH: u32 = 32;
 
-/// Limits are for requests of this size, and for those of one block.
+/// Limits apply to requests of this size, and to those of one block.
 pub(crate) const LARGE_BYTES: u64 = 1 << 20;
 const BLOCK_BYTES: u64 = 4096;
 
@@ -183,7 +183,7 @@ impl Measured {
         let journal = self.ours.iter().any(|t| t.group.is_some()).then(|| {
             let of =
                 |f: &dyn Fn(&Turn) -> f64| median(&self.ours.iter().map(f).collect::<Vec<_>>());
-            Grouped {
+            JournalBatches {
                 requests_per_batch: of(&|t| group(t).requests_per_batch()),
                 mutations_per_batch: of(&|t| group(t).mutations_per_batch()),
                 batches: of(&|t| group(t).batches as f64),
@@ -198,8 +198,8 @@ impl Measured {
         }
     }
 
-    /// The baseline rows that belong to ours, without those that are in `told`.
-    fn fio_rows(&self, told: &mut HashSet<(&'static str, u64, u32)>) -> Vec<Record> {
+    /// The baseline rows that belong to our row, except those that `reported` has already.
+    fn fio_rows(&self, reported: &mut HashSet<(&'static str, u64, u32)>) -> Vec<Record> {
         let Job { operation, size, depth } = self.job;
         let mut rows = Vec::new();
         let mut add =
@@ -221,7 +221,7 @@ impl Measured {
             }
             return rows;
         }
-        if told.insert(("none", size, depth)) {
+        if reported.insert(("none", size, depth)) {
             add(Some("none"), depth, &|f| Some(f.plain));
             add(Some("each"), depth, &|f| f.each);
         }
@@ -229,7 +229,7 @@ impl Measured {
         if depth > 1 {
             add(Some("batch"), depth, &|f| f.batched);
         }
-        if told.insert(("single", size, 1)) {
+        if reported.insert(("single", size, 1)) {
             add(Some("batch"), 1, &|f| f.single);
         }
         rows
@@ -325,10 +325,10 @@ fn verdict(
 impl Outcome {
     /// Adds the rows and comparisons of all measurements.
     pub(crate) fn add(&mut self, measured: &[Measured], iperf3: &[Sample]) {
-        let mut told = HashSet::new();
+        let mut reported = HashSet::new();
         for m in measured {
             self.rows.push(m.our_row());
-            self.rows.extend(m.fio_rows(&mut told));
+            self.rows.extend(m.fio_rows(&mut reported));
             self.verdicts.extend(m.verdicts(iperf3));
         }
         if !iperf3.is_empty() {

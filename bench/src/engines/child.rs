@@ -1,14 +1,13 @@
 //! A minimal server's process: its start, its port, its CPU time and memory (from /proc), its end.
 //!
-//! Each engine has a new process in each turn. So each engine's memory is measured alone, and no
-//! idle server disturbs. The process ends when its standard input closes, so it never outlives the
+//! Each engine gets a new process in each turn, so that its memory is measured alone, and no idle
+//! server interferes. The process ends when its standard input closes, so it never outlives the
 //! measurement.
 
 use super::job::Request;
 use super::load::Target;
 use super::{Engine, pin, ring};
 use crate::BenchError;
-use crate::memory::field;
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex, Header, Opcode};
 use nix::unistd::Pid;
@@ -131,7 +130,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Reads the figures so far; zeros if the process has ended.
+    /// Reads a process's usage so far; zeros if it has ended.
     pub(crate) fn of(pid: i32) -> Self {
         const TICKS_PER_SECOND: f64 = 100.0; // USER_HZ is 100 on every Linux architecture we build for.
         let read =
@@ -141,7 +140,7 @@ impl Usage {
             let fields: Vec<&str> = rest.split(' ').collect();
             [11, 12].iter().filter_map(|i| fields.get(*i)?.parse::<u64>().ok()).sum()
         });
-        let peak_bytes = field(&read("status"), "VmHWM").unwrap_or(0);
+        let peak_bytes = peak_bytes(&read("status")).unwrap_or(0);
         Self { cpu_s: ticks as f64 / TICKS_PER_SECOND, peak_bytes }
     }
 
@@ -149,6 +148,12 @@ impl Usage {
     pub(crate) fn since(self, before: &Self) -> Self {
         Self { cpu_s: self.cpu_s - before.cpu_s, ..self }
     }
+}
+
+/// The peak of resident memory, from the text of `/proc/PID/status`.
+fn peak_bytes(status: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
 }
 
 /// Resets the peak of a process's memory (proc(5), clear_refs). If that isn't allowed, the peak is

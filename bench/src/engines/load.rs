@@ -20,9 +20,9 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 /// Replies of each connection that are checked before the measurement.
-const LOOKED_AT: usize = 4;
-/// Timeout of a server.
-const PATIENCE: Duration = Duration::from_secs(20);
+const VERIFIED_REPLIES: usize = 4;
+/// Timeout of each send and receive.
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of the receive buffer. Larger payloads are received without it.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
@@ -54,7 +54,7 @@ pub(crate) struct Load {
     pub(crate) slots: Arc<Slots>,
 }
 
-/// The figures of one turn.
+/// The results of one turn.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sample {
     /// Requests per second.
@@ -98,8 +98,8 @@ impl<'a> Lane<'a> {
     ) -> Result<Self, BenchError> {
         let write = target.connect(lane)?;
         write.set_nodelay(true).map_err(failed)?;
-        write.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
-        write.set_write_timeout(Some(PATIENCE)).map_err(failed)?;
+        write.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
+        write.set_write_timeout(Some(TIMEOUT)).map_err(failed)?;
         let read = BufReader::with_capacity(READ_AHEAD_BYTES, write.try_clone().map_err(failed)?);
         let mut this = Self {
             target,
@@ -110,10 +110,10 @@ impl<'a> Lane<'a> {
             sent: vec![(Instant::now(), 0); window as usize],
             payload: vec![0; READ_BYTES_MAX],
         };
-        for _ in 0..LOOKED_AT {
+        for _ in 0..VERIFIED_REPLIES {
             this.ask(0)?;
             let (_, crcs) = this.answer()?;
-            this.look_at(&crcs)?;
+            this.verify(&crcs)?;
         }
         Ok(this)
     }
@@ -156,7 +156,7 @@ impl<'a> Lane<'a> {
     }
 
     /// Checks the last reply to request 0.
-    fn look_at(&self, body: &[u8]) -> Result<(), BenchError> {
+    fn verify(&self, body: &[u8]) -> Result<(), BenchError> {
         let payload = &self.payload[..self.load.size as usize];
         let at = self.sent[0].1;
         if !is_content(at, payload) {
@@ -212,7 +212,7 @@ pub(crate) fn run(target: &dyn Target, load: &Load) -> Result<Sample, BenchError
                 let start = &start;
                 scope.spawn(move || {
                     if let Some(cpu) = load.cpu {
-                        // If pinning isn't allowed, the figures are worse for all servers alike.
+                        // If pinning isn't allowed, the results are worse for all servers alike.
                         let _ = super::pin(Pid::from_raw(0), cpu);
                     }
                     lane.run(start)

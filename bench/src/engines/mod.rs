@@ -127,7 +127,7 @@ pub struct Plan {
     pub connections: u32,
     /// Seconds of each turn.
     pub seconds: u64,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// Bytes of the file, rounded up to whole chunks.
     pub file_bytes: u64,
@@ -150,7 +150,7 @@ pub struct Plan {
 pub(crate) const IN_FLIGHT_MAX: usize = 64;
 const NAME: &[u8] = b".ebb-bench-engines";
 /// Timeout of the flush before the measurement.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(600);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A server that is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,7 +188,7 @@ impl std::fmt::Display for Contender {
     }
 }
 
-/// The figures of one turn.
+/// The results of one turn.
 #[derive(Clone, Debug)]
 struct Turn {
     sample: Sample,
@@ -236,8 +236,12 @@ fn check(plan: &Plan) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Runs the plan. `say` gets a line for each step. The files are removed afterwards.
-pub async fn run(fs: &FileSystem, plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. The files are removed afterwards.
+pub async fn run(
+    fs: &FileSystem,
+    plan: &Plan,
+    progress: impl Fn(&str),
+) -> Result<Outcome, BenchError> {
     available()?;
     check(plan)?;
     let file_bytes = plan.file_bytes.next_multiple_of(u64::from(CHUNK_BYTES));
@@ -245,7 +249,7 @@ pub async fn run(fs: &FileSystem, plan: &Plan, say: impl Fn(&str)) -> Result<Out
     let flags = OpenFlags { write: true, truncate: true, exclusive: false };
     let file = fs.create(root, NAME, 0o600, Owner { uid: 0, gid: 0 }, flags).await?;
     let minimal = plan.dir.join(format!(".ebb-bench-engines-{}", std::process::id()));
-    let result = measure(fs, file.handle, &minimal, file_bytes, plan, &say).await;
+    let result = measure(fs, file.handle, &minimal, file_bytes, plan, &progress).await;
     let _ = std::fs::remove_file(&minimal);
     let released = fs.release(file.handle).await;
     let removed = fs.unlink(root, NAME).await;
@@ -261,12 +265,12 @@ async fn measure(
     minimal: &Path,
     file_bytes: u64,
     plan: &Plan,
-    say: &impl Fn(&str),
+    progress: &impl Fn(&str),
 ) -> Result<Outcome, BenchError> {
     let (server_cpu, client_cpu) = cpus()?;
     let mut outcome = Outcome { runs: plan.runs, ..Outcome::default() };
     outcome.notes = outcome::notes(server_cpu, client_cpu);
-    say(&format!("writing two files of {} MiB", file_bytes >> 20));
+    progress(&format!("writing two files of {} MiB", file_bytes >> 20));
     let mut block = vec![0u8; READ_BYTES_MAX];
     for at in (0..file_bytes).step_by(READ_BYTES_MAX) {
         job::fill(at, &mut block);
@@ -275,9 +279,9 @@ async fn measure(
     fs.fsync(handle).await?;
     job::prepare(minimal, file_bytes)?;
     let inode = fs.inode_of(handle)?;
-    say("flushing ours to S3, so that no upload slows the measurement");
+    progress("flushing ours to S3, so that no upload slows the measurement");
     let flush = AdminCall::Flush { inode, wait: true };
-    if let Err(e) = fs.cluster().admin(flush, FLUSH_PATIENCE).await {
+    if let Err(e) = fs.cluster().admin(flush, FLUSH_TIMEOUT).await {
         outcome
             .notes
             .push(format!("the file could not be flushed ({e}): uploads may slow what follows"));
@@ -302,7 +306,10 @@ async fn measure(
     for run in 1..=plan.runs {
         for (i, job) in plan.jobs.iter().enumerate() {
             for contender in contenders.clone() {
-                say(&format!("run {run}: {contender}, {} bytes, depth {}", job.size, job.depth));
+                progress(&format!(
+                    "run {run}: {contender}, {} bytes, depth {}",
+                    job.size, job.depth
+                ));
                 let load = Load {
                     size: job.size,
                     depth: job.depth,

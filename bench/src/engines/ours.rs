@@ -1,8 +1,9 @@
 //! Our data node as a target of the load generator: a session, a read grant, and authenticated
 //! connections to the core that has most of the file.
 //!
-//! The load generator needs plain sockets, so the connections must go on in the clear (R112). There
-//! are no retries: if the map or a view changes during a turn, the measurement has to be repeated.
+//! The load generator needs plain sockets, so the connections must stay unencrypted (R112). There
+//! are no retries: if the map or the file's layout changes during a turn, the measurement has to be
+//! repeated.
 
 use super::load::Target;
 use super::{core_thread, pin};
@@ -27,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout of each metadata request.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of tries, if a reply asks to try again.
 const AGAIN_MAX: u32 = 100;
 
@@ -35,7 +36,7 @@ fn failed(why: impl std::fmt::Display) -> BenchError {
     BenchError::Program { program: "the chunk server", why: why.to_string() }
 }
 
-fn odd(answer: &Response) -> BenchError {
+fn unexpected_reply(answer: &Response) -> BenchError {
     failed(format!("the metadata plane answered {answer:?}"))
 }
 
@@ -72,11 +73,11 @@ impl Ours {
         let meta = MetaClient::new(addresses.to_vec(), Identity::new(key.clone(), Role::Client));
         let label = format!("ebb bench engines, pid {}", std::process::id());
         let call = SessionCall::Open { client: u128::from_le_bytes(random()?), label };
-        let (session, ttl, pass) = match meta.call(&Request::Session(call), PATIENCE).await {
+        let (session, ttl, pass) = match meta.call(&Request::Session(call), TIMEOUT).await {
             Ok(Response::Session(Ok(SessionReply::Opened { session, ttl_ms, pass, .. }))) => {
                 (session, Duration::from_millis(ttl_ms.max(30)), pass)
             }
-            Ok(other) => return Err(odd(&other)),
+            Ok(other) => return Err(unexpected_reply(&other)),
             Err(e) => return Err(failed(e)),
         };
         let open = OpenMode { write: false, truncate: false };
@@ -90,14 +91,14 @@ impl Ours {
         };
         let mut tries = 0;
         let opened = loop {
-            match meta.call(&request, PATIENCE).await.map_err(failed)? {
+            match meta.call(&request, TIMEOUT).await.map_err(failed)? {
                 Response::Op(Ok(OpReply::Opened(opened))) => break opened,
                 Response::Op(Err(FsError::Again { retry_after_ms, .. })) if tries < AGAIN_MAX => {
                     tries += 1;
                     tokio::time::sleep(Duration::from_millis(u64::from(retry_after_ms.max(5))))
                         .await;
                 }
-                other => return Err(odd(&other)),
+                other => return Err(unexpected_reply(&other)),
             }
         };
         let grant = opened.grant.peek().map_err(failed)?;
@@ -160,7 +161,7 @@ impl Target for Ours {
         let (host, port) = (self.address.0.as_str(), self.address.1);
         let stream = TcpStream::connect((host, port)).map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
-        stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
+        stream.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
         let mut stream = self.prove(stream, lane)?;
         exchange(&mut stream, Opcode::Present, &codec::encode(&self.signed))?;
         Ok(stream)

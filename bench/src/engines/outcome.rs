@@ -4,7 +4,7 @@ use super::{Contender, Job, Turn};
 use crate::report::{Report, Row, ToReport, median};
 use serde::Serialize;
 
-/// The figures of one server with one kind of request: medians of all runs.
+/// The results of one server with one kind of request: medians of all runs.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Record {
     /// "ours", or the engine of a minimal server.
@@ -37,7 +37,7 @@ pub struct Record {
     pub iops_runs: Vec<f64>,
 }
 
-/// Our figures compared with those of another server.
+/// Our results compared with those of another server.
 #[derive(Clone, Debug, Serialize)]
 pub struct Ratio {
     /// The other engine.
@@ -70,7 +70,7 @@ pub struct Outcome {
 /// Notes that apply to every run.
 pub(super) fn notes(server_cpu: usize, client_cpu: usize) -> Vec<String> {
     let mut notes = vec![
-        "ours is a core of the running cluster as it is: it checks lease, epoch, grant and view, finds \
+        "ours is a core of the running cluster as it is: it checks lease, epoch, grant and layout, finds \
          the blocks in its index, and compares their checksums with it; the others find the bytes at \
          their offset in a file and compute the same checksums, unless the row says otherwise"
             .to_owned(),

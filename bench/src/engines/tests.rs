@@ -192,8 +192,14 @@ fn ratios_are_of_the_same_run_and_medians_of_those() {
         .collect();
     let mut outcome = Outcome::default();
     outcome.add(job, &Contender::all(true), &turns);
-    assert_eq!(outcome.rows.len(), 2, "who took no turn has no row");
+    assert_eq!(outcome.rows.len(), 2, "a server without turns has no row");
     assert_eq!(outcome.ratios[0].throughput, 0.5);
     assert_eq!(outcome.ratios[0].cpu, 0.25);
-    assert!(table(&outcome).lines().nth(2).is_some_and(|l| l.contains("0.50")));
+    assert!(
+        crate::report::ToReport::to_report(&outcome)
+            .to_string()
+            .lines()
+            .nth(2)
+            .is_some_and(|l| l.contains("0.50"))
+    );
 }

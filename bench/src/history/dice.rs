@@ -7,9 +7,9 @@ use ebb_history::tree::{EXCHANGE, NOREPLACE};
 
 /// A sequence of random numbers (splitmix64).
 #[derive(Clone, Debug)]
-pub(super) struct Dice(u64);
+pub(super) struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -35,8 +35,8 @@ impl Dice {
         Name((self.next() % u64::from(names.max(1))) as u16)
     }
 
-    /// A directory of a tree: one of its roots, or in one of `made_once_in` cases one that a client
-    /// made.
+    /// A directory of a tree. Usually one of its roots; with a chance of 1 in `made_once_in`, a
+    /// directory that a client has made.
     fn dir(&mut self, recorder: &Recorder, tree: usize, made_once_in: usize) -> u64 {
         let made = match self.once_in(made_once_in) {
             true => recorder.any(self, tree, Kind::Directory),
@@ -54,7 +54,7 @@ impl Dice {
     ) -> (usize, Operation) {
         let tree = self.below(recorder.trees());
         let what = self.below(20);
-        // Make few directories in directories: deep down clients don't collide.
+        // Rarely nest directories, because clients seldom collide in deep ones.
         let made_once_in = if matches!(what, 4..=5 | 10..=12) { 12 } else { 3 };
         let (parent, name) = (self.dir(recorder, tree, made_once_in), self.name(names));
         let roots = recorder.roots(tree);
@@ -89,8 +89,8 @@ impl Dice {
         (tree, operation)
     }
 
-    /// A read that the client probably made before.
-    pub(super) fn look(&mut self, recorder: &Recorder, names: u16) -> (usize, Operation) {
+    /// A stat or lookup that the client has probably made before, and may answer from its cache.
+    pub(super) fn repeated_read(&mut self, recorder: &Recorder, names: u16) -> (usize, Operation) {
         let tree = self.below(recorder.trees());
         if self.once_in(3) {
             let known = recorder.any(self, tree, Kind::File);

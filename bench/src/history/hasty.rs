@@ -1,11 +1,12 @@
-//! A client that speaks the protocol itself and doesn't wait. After a short time it sends the same
-//! request, with the same sequence number, to the next voter. The first voter may still work on it.
-//! Every other client is eager: it sends the request to all voters at once, again and again, so it
-//! reaches a new leader at once. Some requests are given up without an answer.
+//! A client that speaks the protocol itself, and hedges its requests: after a short time it sends
+//! the same request, with the same sequence number, to the next voter, while the first voter may
+//! still work on it. Every second client is *eager*: it sends the request to all voters at once,
+//! again and again, so it reaches a new leader at once. Some requests are given up without an
+//! answer.
 
-use super::dice::Dice;
-use super::record::{Recorder, listed, opened, refused, shows};
-use super::{Came, Plan, worker};
+use super::dice::Rng;
+use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
+use super::{CallResult, Plan, worker};
 use crate::BenchError;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence, SessionId, Status};
@@ -22,20 +23,21 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const KIND: &str = "by hasty clients";
+const KIND: &str = "by hedging clients";
 /// Without a reply for this long, the request goes to another voter.
-const MOMENT: Duration = Duration::from_millis(250);
+const HEDGE_AFTER: Duration = Duration::from_millis(250);
 /// Pause before the next try.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Timeout of most operations, and of some.
-const PATIENCE: Duration = Duration::from_secs(20);
-const IMPATIENCE: Duration = Duration::from_millis(1_500);
+/// Timeout of three operations in four.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of the others, so that some operations are given up.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Number of open files after which all are released.
 const RELEASE_AT: usize = 16;
 
 pub(super) struct Client {
     label: String,
-    dice: Dice,
+    rng: Rng,
     voters: Vec<String>,
     identity: Identity,
     /// For each metadata shard, the connections to all voters.
@@ -104,11 +106,11 @@ pub(super) fn query(operation: Operation) -> Query {
 }
 
 /// The result of a read.
-pub(super) fn result_of(reply: FsResult<QueryReply>) -> Came {
+pub(super) fn result_of(reply: FsResult<QueryReply>) -> CallResult {
     match reply {
-        Ok(QueryReply::Attr(attr)) => Came::Answer(shows(&attr)),
-        Ok(QueryReply::Page { entries, end }) => Came::Answer(listed(&entries, end)),
-        Ok(other) => Came::Unclear(format!("unexpected reply {other:?}")),
+        Ok(QueryReply::Attr(attr)) => CallResult::Answer(attr_answer(&attr)),
+        Ok(QueryReply::Page { entries, end }) => CallResult::Answer(listed(&entries, end)),
+        Ok(other) => CallResult::Unclear(format!("unexpected reply {other:?}")),
         Err(e) => refused(&e),
     }
 }
@@ -118,15 +120,15 @@ impl Client {
         plan: &Plan,
         n: u32,
         shards: u8,
-        dice: Dice,
+        rng: Rng,
     ) -> Result<Self, BenchError> {
         let identity = Identity::new(plan.key.clone(), Role::Client);
         let meta = MetaClient::new(plan.addresses.clone(), identity.clone());
         let mut client = [0u8; 16];
         getrandom::fill(&mut client).map_err(worker)?;
-        let label = format!("ebb bench history, hasty client {n}");
+        let label = format!("ebb bench history, hedging client {n}");
         let call = SessionCall::Open { client: u128::from_le_bytes(client), label };
-        let opened = meta.call(&Request::Session(call), super::PATIENCE).await.map_err(worker)?;
+        let opened = meta.call(&Request::Session(call), super::TIMEOUT).await.map_err(worker)?;
         let Response::Session(Ok(SessionReply::Opened { session, ttl_ms, .. })) = opened else {
             return Err(worker("no session"));
         };
@@ -138,8 +140,8 @@ impl Client {
             }
         });
         Ok(Self {
-            label: format!("hasty {n}"),
-            dice,
+            label: format!("hedging {n}"),
+            rng,
             connections: (0..shards).map(|_| plan.voters.iter().map(|_| None).collect()).collect(),
             voters: plan.voters.clone(),
             identity,
@@ -155,54 +157,60 @@ impl Client {
     /// Works until the time is over.
     pub(super) async fn work(mut self, recorder: Arc<Recorder>, names: u16) {
         while !recorder.is_over() {
-            let (tree, operation) = self.dice.operation(&recorder, names, false);
+            let (tree, operation) = self.rng.operation(&recorder, names, false);
             let called = recorder.now();
-            let came = self.does(&recorder, operation).await;
-            recorder.did((KIND, &self.label), tree, called, operation, came);
+            let result = self.execute(&recorder, operation).await;
+            recorder.record(
+                ClientName { kind: KIND, label: &self.label },
+                tree,
+                called,
+                operation,
+                result,
+            );
             if self.handles.len() >= RELEASE_AT {
                 let op = Op::Release { handles: std::mem::take(&mut self.handles) };
-                let _ = self.mutate(&recorder, op, PATIENCE).await;
+                let _ = self.mutate(&recorder, op, TIMEOUT).await;
             }
         }
         self.renewing.abort();
         let _ = self
-            .call(&recorder, &Request::Session(SessionCall::Close(self.session)), PATIENCE)
+            .call(&recorder, &Request::Session(SessionCall::Close(self.session)), TIMEOUT)
             .await;
     }
 
-    async fn does(&mut self, recorder: &Recorder, operation: Operation) -> Came {
-        let patience = if self.dice.once_in(4) { IMPATIENCE } else { PATIENCE };
+    async fn execute(&mut self, recorder: &Recorder, operation: Operation) -> CallResult {
+        let timeout = if self.rng.once_in(4) { SHORT_TIMEOUT } else { TIMEOUT };
         let op = match request(operation) {
             Ok(op) => op,
             Err(query) => {
                 let request = Request::Query { session: self.session, query };
-                return match self.call(recorder, &request, patience).await {
+                return match self.call(recorder, &request, timeout).await {
                     Ok(Response::Query(reply)) => result_of(reply),
-                    Ok(_) => Came::Unclear("unexpected reply".into()),
-                    Err(why) => Came::Unclear(why),
+                    Ok(_) => CallResult::Unclear("unexpected reply".into()),
+                    Err(why) => CallResult::Unclear(why),
                 };
             }
         };
-        match self.mutate(recorder, op, patience).await {
-            Ok(Ok(OpReply::Done)) => Came::Answer(Answer::Done),
-            Ok(Ok(OpReply::Attr(attr))) => Came::Answer(shows(&attr)),
+        match self.mutate(recorder, op, timeout).await {
+            Ok(Ok(OpReply::Done)) => CallResult::Answer(Answer::Done),
+            Ok(Ok(OpReply::Attr(attr))) => CallResult::Answer(attr_answer(&attr)),
             Ok(Ok(OpReply::Opened(file))) => {
                 self.handles.push(file.handle);
-                Came::Answer(opened(&file.attr, file.created))
+                CallResult::Answer(opened(&file.attr, file.created))
             }
-            Ok(Ok(_)) => Came::Unclear("unexpected reply".into()),
+            Ok(Ok(_)) => CallResult::Unclear("unexpected reply".into()),
             Ok(Err(e)) => refused(&e),
-            Err(why) => Came::Unclear(why),
+            Err(why) => CallResult::Unclear(why),
         }
     }
 
-    /// Sends a mutation under the next sequence number. If shards sent it in a circle, because its
-    /// inode moves between them, the mutation is sent again under a new one.
+    /// Sends a mutation under the next sequence number. If the shards redirect it in a circle,
+    /// because its inode is moving between them, it is sent again under a new number.
     async fn mutate(
         &mut self,
         recorder: &Recorder,
         op: Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<FsResult<OpReply>, String> {
         loop {
             self.sequence += 1;
@@ -215,7 +223,7 @@ impl Client {
                 dropped: Vec::new(),
                 kept: Vec::new(),
             };
-            match self.call(recorder, &request, patience).await? {
+            match self.call(recorder, &request, timeout).await? {
                 Response::Op(Err(FsError::Elsewhere { .. })) => {}
                 Response::Op(reply) => return Ok(reply),
                 _ => return Err("unexpected reply".into()),
@@ -227,9 +235,9 @@ impl Client {
         &mut self,
         recorder: &Recorder,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Response, String> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut shard = of_request(request, self.connections.len() as u8);
         let mut path = vec![shard];
         loop {
@@ -251,7 +259,7 @@ impl Client {
                 Some(response) => return Ok(response),
             }
             if Instant::now() + PAUSE >= deadline {
-                return Err("a hasty client gave up".into());
+                return Err("a hedging client gave up".into());
             }
             recorder.count(|c| c.asked_again += 1);
             tokio::time::sleep(PAUSE).await;
@@ -309,7 +317,7 @@ async fn attempt(
 ) -> Result<Response, RpcError> {
     let connection = match slot.as_ref().filter(|c| !c.is_closed()) {
         Some(c) => c.clone(),
-        None => slot.insert(Connection::connect(voter, identity, MOMENT).await?).clone(),
+        None => slot.insert(Connection::connect(voter, identity, HEDGE_AFTER).await?).clone(),
     };
-    connection.meta(request, MOMENT).await
+    connection.meta(request, HEDGE_AFTER).await
 }

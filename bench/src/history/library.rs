@@ -1,8 +1,8 @@
 //! A client that uses the client library.
 
-use super::dice::Dice;
-use super::record::{Recorder, listed, opened, refused, shows};
-use super::{Came, Plan};
+use super::dice::Rng;
+use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
+use super::{CallResult, Plan};
 use crate::BenchError;
 use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
 use ebb_history::history::{Answer, Name, Operation};
@@ -11,14 +11,14 @@ use std::sync::Arc;
 
 const KIND: &str = "by the library";
 /// Number of reads after each operation of a client with leases.
-const LOOKS: usize = 6;
+const REPEATED_READS: usize = 6;
 
 pub(super) struct Client {
     fs: FileSystem,
     label: String,
-    dice: Dice,
+    rng: Rng,
     /// The client reads after each operation. It has leases, so it answers most reads from memory.
-    looks: bool,
+    repeats_reads: bool,
     /// Files that the client made, and closes before its next operation. Others see them already.
     open: Vec<(FileHandle, usize, Operation)>,
 }
@@ -27,11 +27,11 @@ fn bytes(name: Name) -> Vec<u8> {
     name.to_string().into_bytes()
 }
 
-fn failed(error: &ClientError) -> Came {
+fn failed(error: &ClientError) -> CallResult {
     match error {
         ClientError::Fs(e) => refused(e),
         ClientError::Stale => refused(&ebb_metaplane_protocol::FsError::Stale),
-        e => Came::Unclear(kind_of(e)),
+        e => CallResult::Unclear(kind_of(e)),
     }
 }
 
@@ -45,28 +45,28 @@ fn kind_of(error: &ClientError) -> String {
 }
 
 impl Client {
-    pub(super) async fn connect(plan: &Plan, n: u32, dice: Dice) -> Result<Self, BenchError> {
+    pub(super) async fn connect(plan: &Plan, n: u32, rng: Rng) -> Result<Self, BenchError> {
         // Every other client queues its changes, as a mount does.
         let label = format!("ebb bench history, client {n}");
         let (_, fs) = super::connect(plan, &label, n % 2 == 1).await?;
-        Ok(Self { looks: n % 2 == 1, ..Self::of(fs, &format!("client {n}"), dice) })
+        Ok(Self { repeats_reads: n % 2 == 1, ..Self::of(fs, &format!("client {n}"), rng) })
     }
 
-    pub(super) fn of(fs: FileSystem, label: &str, dice: Dice) -> Self {
-        Self { fs, label: label.to_owned(), dice, looks: false, open: Vec::new() }
+    pub(super) fn of(fs: FileSystem, label: &str, rng: Rng) -> Self {
+        Self { fs, label: label.to_owned(), rng, repeats_reads: false, open: Vec::new() }
     }
 
     /// Works until the time is over.
     pub(super) async fn work(mut self, recorder: Arc<Recorder>, names: u16) {
         while !recorder.is_over() {
-            let (tree, operation) = self.dice.operation(&recorder, names, true);
-            let made = self.does(&recorder, tree, operation).await;
+            let (tree, operation) = self.rng.operation(&recorder, names, true);
+            let made = self.execute(&recorder, tree, operation).await;
             if let (Operation::Mkdir { .. }, Some(Answer::Seen(dir))) = (operation, made) {
                 self.fill(&recorder, tree, dir.inode, names).await;
             }
             self.close_all(&recorder).await;
-            for _ in 0..if self.looks { LOOKS } else { 0 } {
-                let (tree, operation) = self.dice.look(&recorder, names);
+            for _ in 0..if self.repeats_reads { REPEATED_READS } else { 0 } {
+                let (tree, operation) = self.rng.repeated_read(&recorder, names);
                 self.reads(&recorder, tree, operation).await;
             }
         }
@@ -83,11 +83,11 @@ impl Client {
     /// client, which then answers creates itself, while others read the directory.
     async fn fill(&mut self, recorder: &Recorder, tree: usize, parent: u64, names: u16) {
         recorder.fills(tree, parent);
-        for _ in 0..self.dice.below(12) {
-            let name = self.dice.name(names);
+        for _ in 0..self.rng.below(12) {
+            let name = self.rng.name(names);
             let operation = Operation::Create { parent, name, exclusive: true };
-            self.does(recorder, tree, operation).await;
-            if self.dice.once_in(3) {
+            self.execute(recorder, tree, operation).await;
+            if self.rng.once_in(3) {
                 self.close_all(recorder).await;
             }
         }
@@ -103,50 +103,65 @@ impl Client {
             if let Operation::Create { parent, name, .. } = made {
                 let why = format!("a close: {}", kind_of(&e));
                 let lost = Operation::Unlink { parent, name };
-                let who = (KIND, self.label.as_str());
-                recorder.did(who, tree, recorder.now(), lost, Came::Unclear(why));
+                let who = ClientName { kind: KIND, label: &self.label };
+                recorder.record(who, tree, recorder.now(), lost, CallResult::Unclear(why));
             }
         }
     }
 
     /// Carries out an operation and records it. Returns its answer.
-    async fn does(
+    async fn execute(
         &mut self,
         recorder: &Recorder,
         tree: usize,
         operation: Operation,
     ) -> Option<Answer> {
         let called = recorder.now();
-        let came = match operation {
+        let result = match operation {
             Operation::Create { parent, name, exclusive } => {
-                self.create(recorder, tree, (parent, name, exclusive)).await
+                self.create(recorder, tree, parent, name, exclusive).await
             }
             Operation::Write { inode, end } => self.write(inode, end).await,
-            other => self.asks(other).await,
+            other => self.call(other).await,
         };
-        let answer = match &came {
-            Came::Answer(answer) => Some(answer.clone()),
-            Came::Refused | Came::Unclear(_) => None,
+        let answer = match &result {
+            CallResult::Answer(answer) => Some(answer.clone()),
+            CallResult::Refused | CallResult::Unclear(_) => None,
         };
-        let is_alone =
+        let is_private =
             self.fs.delegated_directories() > 0 || matches!(operation, Operation::Mkdir { .. });
-        recorder.did_maybe_alone((KIND, &self.label), tree, called, operation, came, is_alone);
+        recorder.record_maybe_private(
+            ClientName { kind: KIND, label: &self.label },
+            tree,
+            called,
+            operation,
+            result,
+            is_private,
+        );
         answer
     }
 
     /// Carries out a read and records it.
     pub(super) async fn reads(&self, recorder: &Recorder, tree: usize, operation: Operation) {
         let called = recorder.now();
-        let came = self.asks(operation).await;
-        recorder.did((KIND, &self.label), tree, called, operation, came);
+        let result = self.call(operation).await;
+        recorder.record(
+            ClientName { kind: KIND, label: &self.label },
+            tree,
+            called,
+            operation,
+            result,
+        );
     }
 
     async fn create(
         &mut self,
         recorder: &Recorder,
         tree: usize,
-        (parent, name, exclusive): (u64, Name, bool),
-    ) -> Came {
+        parent: u64,
+        name: Name,
+        exclusive: bool,
+    ) -> CallResult {
         let flags = OpenFlags { write: true, truncate: false, exclusive };
         let sent = || self.fs.figures().leader_changes.count;
         let before = sent();
@@ -160,42 +175,42 @@ impl Client {
         if sent() == before {
             recorder.count(|c| c.answered_alone += 1);
         }
-        if file.created && self.dice.once_in(2) {
+        if file.created && self.rng.once_in(2) {
             let made = Operation::Create { parent, name, exclusive };
             self.open.push((file.handle, tree, made));
-            return Came::Answer(answer);
+            return CallResult::Answer(answer);
         }
         match self.fs.release(file.handle).await {
-            Ok(()) => Came::Answer(answer),
+            Ok(()) => CallResult::Answer(answer),
             // The open has succeeded. The close decides only whether a new file exists.
-            Err(_) if !file.created => Came::Answer(answer),
-            Err(e) => Came::Unclear(format!("a close: {}", kind_of(&e))),
+            Err(_) if !file.created => CallResult::Answer(answer),
+            Err(e) => CallResult::Unclear(format!("a close: {}", kind_of(&e))),
         }
     }
 
-    async fn write(&mut self, inode: u64, end: u64) -> Came {
+    async fn write(&mut self, inode: u64, end: u64) -> CallResult {
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         let file = match self.fs.open(InodeId(inode), flags).await {
             Ok(file) => file,
             Err(e) => return failed(&e),
         };
-        let from = end.saturating_sub(1 + self.dice.next() % 5_000);
-        let data = vec![self.dice.next() as u8; (end - from) as usize];
+        let from = end.saturating_sub(1 + self.rng.next() % 5_000);
+        let data = vec![self.rng.next() as u8; (end - from) as usize];
         let written = self.fs.write(file.handle, from, &data).await;
         let closed = self.fs.release(file.handle).await;
         match written.and(closed) {
-            Ok(()) => Came::Answer(Answer::Done),
-            Err(e) => Came::Unclear(format!("a write: {}", kind_of(&e))),
+            Ok(()) => CallResult::Answer(Answer::Done),
+            Err(e) => CallResult::Unclear(format!("a write: {}", kind_of(&e))),
         }
     }
 
-    async fn asks(&self, operation: Operation) -> Came {
+    async fn call(&self, operation: Operation) -> CallResult {
         let fs = &self.fs;
         let done = |()| Answer::Done;
         let result = match operation {
             Operation::Mkdir { parent, name } => {
                 let made = fs.mkdir(InodeId(parent), &bytes(name), 0o755, Owner::default()).await;
-                made.map(|attr| shows(&attr))
+                made.map(|attr| attr_answer(&attr))
             }
             Operation::Unlink { parent, name } => {
                 fs.unlink(InodeId(parent), &bytes(name)).await.map(done)
@@ -209,20 +224,22 @@ impl Client {
             }
             Operation::Truncate { inode, size } => {
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };
-                fs.setattr(InodeId(inode), set).await.map(|attr| shows(&attr))
+                fs.setattr(InodeId(inode), set).await.map(|attr| attr_answer(&attr))
             }
             Operation::Lookup { parent, name } => {
-                fs.lookup(InodeId(parent), &bytes(name)).await.map(|attr| shows(&attr))
+                fs.lookup(InodeId(parent), &bytes(name)).await.map(|attr| attr_answer(&attr))
             }
-            Operation::Stat { inode } => fs.getattr(InodeId(inode)).await.map(|attr| shows(&attr)),
+            Operation::Stat { inode } => {
+                fs.getattr(InodeId(inode)).await.map(|attr| attr_answer(&attr))
+            }
             Operation::List { inode } => {
                 let page = fs.readdir(InodeId(inode), b"", PAGE_ENTRIES_MAX).await;
                 page.map(|(entries, end)| listed(&entries, end))
             }
             Operation::Create { .. } | Operation::Write { .. } => {
-                return Came::Unclear("not sent".into());
+                return CallResult::Unclear("not sent".into());
             }
         };
-        result.map_or_else(|e| failed(&e), Came::Answer)
+        result.map_or_else(|e| failed(&e), CallResult::Answer)
     }
 }

@@ -5,9 +5,9 @@
 //!
 //! - [`library`]: the client library. Each client has a session of its own. This tests delegations
 //!   of names, and the library's retries.
-//! - [`hasty`]: the plain protocol. After a short time a client sends the same request, with the
-//!   same sequence number, to the next voter. So several voters get the same operation, and some
-//!   operations are given up without an answer.
+//! - [`hasty`]: the plain protocol, with hedged requests. After a short time a client sends the
+//!   same request, with the same sequence number, to the next voter. So several voters get the same
+//!   operation, and some operations are given up without an answer.
 //! - [`reader`]: reads at one voter, whether it leads or not. There is a new read every few
 //!   milliseconds, even if many have no reply. So an old leader that doesn't know the new one has
 //!   reads to answer that were sent after the change.
@@ -23,7 +23,7 @@ mod record;
 
 use crate::BenchError;
 use crate::report::{Report, Row, ToReport};
-use dice::Dice;
+use dice::Rng;
 use ebb_client::{Cluster, Config, FileSystem, InodeId, Owner};
 use ebb_history::history::{Answer, Line, Operation};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Timeout of the client library.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options of a recording.
 #[derive(Clone, Debug)]
@@ -44,8 +44,8 @@ pub struct Plan {
     pub seconds: u64,
     /// Number of clients that use the library.
     pub clients: u32,
-    /// Number of hasty clients.
-    pub hasty: u32,
+    /// Number of hedging clients.
+    pub hedging: u32,
     /// Number of readers at each voter.
     pub readers: u32,
     /// Number of trees.
@@ -54,7 +54,7 @@ pub struct Plan {
     pub names: u16,
     /// Seed of the clients' random choices.
     pub seed: u64,
-    /// host:port of the metadata servers for hasty clients and readers.
+    /// host:port of the metadata servers for hedging clients and readers.
     pub voters: Vec<String>,
     /// host:port of the metadata servers for the library.
     pub addresses: Vec<String>,
@@ -73,9 +73,9 @@ pub struct Counts {
     pub refused: u64,
     /// Reads that were answered half a second after the call, or later.
     pub answered_late: u64,
-    /// Reads that were refused as late.
+    /// Reads that were refused half a second after the call, or later.
     pub refused_late: u64,
-    /// Requests that hasty clients sent again, to the same or another voter.
+    /// Requests that hedging clients sent again, to the same or another voter.
     pub asked_again: u64,
     /// Creates that a client answered itself, in a directory whose names are delegated to it.
     pub answered_alone: u64,
@@ -98,7 +98,7 @@ async fn connect(
     label: &str,
     queues_changes: bool,
 ) -> Result<(Cluster, FileSystem), BenchError> {
-    let config = Config { patience: PATIENCE, queues_changes, ..Config::default() };
+    let config = Config { patience: TIMEOUT, queues_changes, ..Config::default() };
     let cluster = Cluster::connect(plan.addresses.clone(), plan.key.clone(), label, config).await?;
     let fs = FileSystem::new(&cluster);
     Ok((cluster, fs))
@@ -106,7 +106,7 @@ async fn connect(
 
 /// The number of metadata shards.
 async fn shards(cluster: &Cluster) -> Result<u8, BenchError> {
-    match cluster.admin(AdminCall::Shards, PATIENCE).await? {
+    match cluster.admin(AdminCall::Shards, TIMEOUT).await? {
         AdminReply::Shards { count, .. } => Ok(count),
         other => Err(worker(format!("unexpected reply {other:?}"))),
     }
@@ -140,19 +140,19 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
     let ends = Instant::now() + Duration::from_secs(plan.seconds);
     let recorder = Arc::new(Recorder::new(trees.clone(), ends));
     let mut tasks = tokio::task::JoinSet::new();
-    let dice = |kind: u64, n: u32| Dice::new(plan.seed ^ kind << 56 ^ u64::from(n) << 40);
+    let rng = |kind: u64, n: u32| Rng::new(plan.seed ^ kind << 56 ^ u64::from(n) << 40);
     for n in 0..plan.clients {
-        let client = library::Client::connect(plan, n, dice(1, n)).await?;
+        let client = library::Client::connect(plan, n, rng(1, n)).await?;
         tasks.spawn(client.work(Arc::clone(&recorder), plan.names));
     }
-    for n in 0..plan.hasty {
-        let client = hasty::Client::connect(plan, n, count, dice(2, n)).await?;
+    for n in 0..plan.hedging {
+        let client = hasty::Client::connect(plan, n, count, rng(2, n)).await?;
         tasks.spawn(client.work(Arc::clone(&recorder), plan.names));
     }
     for n in 0..plan.readers {
         for (at, address) in plan.voters.iter().enumerate() {
-            let dice = dice(3 + at as u64, n);
-            let reader = reader::Reader::new(address, n, plan, count, dice);
+            let rng = rng(3 + at as u64, n);
+            let reader = reader::Reader::new(address, n, plan, count, rng);
             tasks.spawn(reader.work(Arc::clone(&recorder), plan.names));
         }
     }
@@ -164,7 +164,7 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
     let (_, fresh) = connect(plan, "ebb bench history, afterwards", false).await?;
     for (tree, roots) in trees.iter().enumerate() {
         for inode in roots {
-            let client = library::Client::of(fresh.clone(), "afterwards", Dice::new(plan.seed));
+            let client = library::Client::of(fresh.clone(), "afterwards", Rng::new(plan.seed));
             client.reads(&recorder, tree, Operation::List { inode: *inode }).await;
         }
     }
@@ -174,7 +174,7 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
 }
 
 /// The result of an operation.
-enum Came {
+enum CallResult {
     /// The operation has an answer.
     Answer(Answer),
     /// The operation did nothing, for a reason that the tree's specification doesn't have (EXDEV).

@@ -1,15 +1,14 @@
 //! Sends reads to one voter, whether it leads or not, and whether it replies or not.
 //!
-//! The aim is to catch an old leader that was paused, and replies before it knows of the new
+//! The aim is to catch an old leader that was paused, and replies before it learns of the new
 //! leader. When it continues, it reads the requests of each socket in order, and soon learns of the
 //! new leader from another socket. So only the first request of a socket is a good test. Therefore
-//! a reader has several connections, and takes the next one when the last one hasn't replied for a
-//! moment.
+//! a reader has several connections, and switches to the next one when the current one stalls.
 
-use super::dice::Dice;
+use super::dice::Rng;
 use super::hasty::{query, result_of};
-use super::record::Recorder;
-use super::{Came, Plan};
+use super::record::{ClientName, Recorder};
+use super::{CallResult, Plan};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{SessionId, Status};
 use ebb_history::history::Operation;
@@ -26,18 +25,18 @@ pub(super) const KIND: &str = "at one voter";
 const EVERY: Duration = Duration::from_millis(25);
 const CONNECTIONS: usize = 10;
 /// If a connection hasn't replied for this long, the next one is used.
-const MOMENT: Duration = Duration::from_millis(250);
+const STALL_AFTER: Duration = Duration::from_millis(250);
 /// Number of random reads to choose from, to find one for the reader's metadata shard.
 const TRIES: u32 = 20;
 /// Limit of reads without a reply.
 const UNANSWERED_MAX: usize = 400;
 /// Timeout of a read.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A reply after more than this time counts as late: the voter was paused, or had no majority.
-const LONG: Duration = Duration::from_millis(500);
+const LATE_AFTER: Duration = Duration::from_millis(500);
 
-/// Reads of a connection without a reply: time of the call, and number.
+/// A connection's unanswered reads: the time of each call, and its number.
 type Unanswered = Arc<Mutex<BTreeSet<(u64, u64)>>>;
 
 fn request(read: Operation) -> Request {
@@ -58,7 +57,7 @@ impl Lane {
     /// Whether the connection replies, as far as is known.
     fn answers(&self, now: u64) -> bool {
         let oldest = lock(&self.unanswered).first().map_or(now, |(called, _)| *called);
-        now - oldest < MOMENT.as_nanos() as u64
+        now - oldest < STALL_AFTER.as_nanos() as u64
     }
 
     async fn connect(&mut self, address: &str, identity: &Identity) -> Option<Connection> {
@@ -76,22 +75,22 @@ pub(super) struct Reader {
     identity: Identity,
     /// The metadata shard to read from, and the number of shards.
     shard: Shard,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Reader {
-    pub(super) fn new(address: &str, n: u32, plan: &Plan, count: u8, dice: Dice) -> Self {
+    pub(super) fn new(address: &str, n: u32, plan: &Plan, count: u8, rng: Rng) -> Self {
         let label = format!("reader {n} at {address}");
         let shard = Shard { own: (n % u32::from(count)) as u8, count };
         let identity = Identity::new(plan.key.clone(), Role::Client);
         let identity = Identity { lane: u32::from(shard.own), ..identity };
-        Self { address: address.to_owned(), label, identity, shard, dice }
+        Self { address: address.to_owned(), label, identity, shard, rng }
     }
 
     /// The next read, of an inode whose number belongs to the reader's metadata shard. An inode
     /// that has moved to another shard isn't read there.
     fn read(&mut self, recorder: &Recorder, names: u16) -> Option<(usize, Operation)> {
-        let mut reads = (0..TRIES).map(|_| self.dice.read(recorder, names));
+        let mut reads = (0..TRIES).map(|_| self.rng.read(recorder, names));
         reads.find(|(_, read)| of_request(&request(*read), self.shard.count) == self.shard.own)
     }
 
@@ -129,7 +128,7 @@ impl Reader {
             reads.spawn(read.ask(connection, tree, operation));
         }
         let all = async { while reads.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(PATIENCE, all).await;
+        let _ = tokio::time::timeout(TIMEOUT, all).await;
     }
 }
 
@@ -147,21 +146,27 @@ impl Read {
         let called = recorder.now();
         lock(&self.unanswered).insert((called, self.number));
         let request = request(operation);
-        let reply = connection.meta(&request, PATIENCE).await;
+        let reply = connection.meta(&request, TIMEOUT).await;
         lock(&self.unanswered).remove(&(called, self.number));
-        let is_late = recorder.now() - called >= LONG.as_nanos() as u64;
+        let is_late = recorder.now() - called >= LATE_AFTER.as_nanos() as u64;
         match reply {
             Ok(Response::Query(Err(FsError::Again { .. } | FsError::Elsewhere { .. }))) => {}
             Ok(Response::Query(reply)) => {
-                let came = result_of(reply);
-                if matches!(came, Came::Answer(_)) {
+                let result = result_of(reply);
+                if matches!(result, CallResult::Answer(_)) {
                     let at = connection.address().to_owned();
                     recorder.count(|c| {
                         *c.read_at.entry(at).or_default() += 1;
                         c.answered_late += u64::from(is_late);
                     });
                 }
-                recorder.did((KIND, &self.label), tree, called, operation, came);
+                recorder.record(
+                    ClientName { kind: KIND, label: &self.label },
+                    tree,
+                    called,
+                    operation,
+                    result,
+                );
             }
             Err(RpcError::Status { status: Status::NotLeader, .. }) => recorder.count(|c| {
                 c.refused += 1;

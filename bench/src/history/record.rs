@@ -1,31 +1,40 @@
 //! Records calls and answers of all clients, and the inodes that they have seen.
 
-use super::dice::Dice;
-use super::{Came, Counts};
+use super::dice::Rng;
+use super::{CallResult, Counts};
 use ebb_client::{Attr, DirEntry, FileKind};
-use ebb_history::history::{Answer, Did, Failure, Kind, Line, Name, Operation, Seen};
+use ebb_history::history::{Answer, Failure, Kind, Line, Name, Operation, OperationRecord, Seen};
 use ebb_metaplane_protocol::FsError;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Number of remembered inodes of each kind, for each tree. The latest ones are kept.
-const HEARD_MAX: usize = 6;
+/// Number of inodes of each kind that are remembered for each tree. The newest are kept.
+const KNOWN_INODES_MAX: usize = 6;
+
+/// The client that made a call.
+#[derive(Clone, Copy)]
+pub(super) struct ClientName<'a> {
+    /// The kind of client, for the counters.
+    pub(super) kind: &'a str,
+    /// The client's name in the history.
+    pub(super) label: &'a str,
+}
 
 /// The record of all clients.
 pub(super) struct Recorder {
     roots: Vec<[u64; 2]>,
     began: Instant,
     ends: Instant,
-    state: Mutex<State>,
+    state: Mutex<RecorderState>,
 }
 
 #[derive(Default)]
-struct State {
+struct RecorderState {
     lines: Vec<Line>,
     counts: Counts,
     /// Inodes that answers have shown, for each tree: files, directories.
-    heard: Vec<[VecDeque<u64>; 2]>,
+    known_inodes: Vec<[VecDeque<u64>; 2]>,
     /// Directories that one client is filling. Others only read there.
     filling: Vec<(usize, u64)>,
 }
@@ -39,16 +48,17 @@ fn at(kind: Kind) -> usize {
 
 impl Recorder {
     pub(super) fn new(roots: Vec<[u64; 2]>, ends: Instant) -> Self {
-        let heard = roots.iter().map(|_| Default::default()).collect();
+        let known_inodes = roots.iter().map(|_| Default::default()).collect();
         let lines = roots
             .iter()
             .enumerate()
             .map(|(tree, roots)| Line::Tree { tree: tree as u32, roots: roots.to_vec() });
-        let state = State { lines: lines.collect(), heard, ..State::default() };
+        let state =
+            RecorderState { lines: lines.collect(), known_inodes, ..RecorderState::default() };
         Self { roots, began: Instant::now(), ends, state: Mutex::new(state) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RecorderState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -70,10 +80,10 @@ impl Recorder {
     }
 
     /// An inode of a tree that an answer has shown.
-    pub(super) fn any(&self, dice: &mut Dice, tree: usize, kind: Kind) -> Option<u64> {
+    pub(super) fn any(&self, rng: &mut Rng, tree: usize, kind: Kind) -> Option<u64> {
         let state = self.state();
-        let heard = &state.heard[tree][at(kind)];
-        (!heard.is_empty()).then(|| heard[dice.below(heard.len())])
+        let known_inodes = &state.known_inodes[tree][at(kind)];
+        (!known_inodes.is_empty()).then(|| known_inodes[rng.below(known_inodes.len())])
     }
 
     /// Notes that a client begins to fill a new directory.
@@ -86,57 +96,58 @@ impl Recorder {
         let mut state = self.state();
         state.filling.retain(|f| *f != (tree, dir));
         let seen = Seen { inode: dir, kind: Kind::Directory, size: 0, links: 2 };
-        state.hear(tree, &Answer::Seen(seen));
+        state.remember(tree, &Answer::Seen(seen));
     }
 
     /// A directory that a client is filling.
-    pub(super) fn any_filling(&self, dice: &mut Dice) -> Option<(usize, u64)> {
+    pub(super) fn any_filling(&self, rng: &mut Rng) -> Option<(usize, u64)> {
         let filling = &self.state().filling;
-        (!filling.is_empty()).then(|| filling[dice.below(filling.len())])
+        (!filling.is_empty()).then(|| filling[rng.below(filling.len())])
     }
 
-    /// Records the end of an operation.
-    pub(super) fn did(
+    /// Records a finished operation.
+    pub(super) fn record(
         &self,
-        who: (&str, &str),
+        client: ClientName<'_>,
         tree: usize,
         called: u64,
         operation: Operation,
-        came: Came,
+        result: CallResult,
     ) {
-        self.did_maybe_alone(who, tree, called, operation, came, false);
+        self.record_maybe_private(client, tree, called, operation, result, false);
     }
 
-    /// Records the end of an operation. `is_alone`: other clients don't use the inode numbers of
-    /// this answer. If the client answered its own create, others find the file by its name, but a
-    /// guessed inode number may not work yet.
-    pub(super) fn did_maybe_alone(
+    /// Like [`Self::record`]. With `is_private`, the answer's inode numbers are not passed on to
+    /// other clients. If a client has answered its own create, others can find the file by its
+    /// name, but its inode number may not work for them yet.
+    pub(super) fn record_maybe_private(
         &self,
-        (kind, client): (&str, &str),
+        client: ClientName<'_>,
         tree: usize,
         called: u64,
         operation: Operation,
-        came: Came,
-        is_alone: bool,
+        result: CallResult,
+        is_private: bool,
     ) {
+        let ClientName { kind, label: client } = client;
         // Take the time before other clients can use the answer.
         let now = self.now();
         let mut state = self.state();
         let counts = &mut state.counts;
-        let returned = match came {
-            Came::Answer(answer) => {
+        let returned = match result {
+            CallResult::Answer(answer) => {
                 *counts.answered.entry(kind.to_owned()).or_default() += 1;
                 // Readers wait long on purpose.
                 if kind != super::reader::KIND {
                     counts.longest_ms = counts.longest_ms.max((now - called) / 1_000_000);
                 }
-                if !is_alone {
-                    state.hear(tree, &answer);
+                if !is_private {
+                    state.remember(tree, &answer);
                 }
                 Some((now, answer))
             }
-            Came::Refused => return,
-            Came::Unclear(why) => {
+            CallResult::Refused => return,
+            CallResult::Unclear(why) => {
                 *counts.unclear.entry(why).or_default() += 1;
                 let reads = matches!(
                     operation,
@@ -149,7 +160,7 @@ impl Recorder {
             }
         };
         let (tree, client) = (tree as u32, client.to_owned());
-        state.lines.push(Line::Did(Did { tree, client, called, operation, returned }));
+        state.lines.push(Line::Did(OperationRecord { tree, client, called, operation, returned }));
     }
 
     pub(super) fn count(&self, count: impl FnOnce(&mut Counts)) {
@@ -162,24 +173,24 @@ impl Recorder {
     }
 }
 
-impl State {
-    fn hear(&mut self, tree: usize, answer: &Answer) {
+impl RecorderState {
+    fn remember(&mut self, tree: usize, answer: &Answer) {
         let filling = &self.filling;
-        let mut hear = |s: &Seen| {
+        let mut remember = |s: &Seen| {
             if filling.contains(&(tree, s.inode)) {
                 return;
             }
-            let heard = &mut self.heard[tree][at(s.kind)];
-            if !heard.contains(&s.inode) {
-                heard.push_back(s.inode);
-                if heard.len() > HEARD_MAX {
-                    heard.pop_front();
+            let known_inodes = &mut self.known_inodes[tree][at(s.kind)];
+            if !known_inodes.contains(&s.inode) {
+                known_inodes.push_back(s.inode);
+                if known_inodes.len() > KNOWN_INODES_MAX {
+                    known_inodes.pop_front();
                 }
             }
         };
         match answer {
-            Answer::Seen(s) | Answer::Opened { seen: s, .. } => hear(s),
-            Answer::Names(all) => all.iter().for_each(|(_, s)| hear(s)),
+            Answer::Seen(s) | Answer::Opened { seen: s, .. } => remember(s),
+            Answer::Names(all) => all.iter().for_each(|(_, s)| remember(s)),
             Answer::Done | Answer::Failed(_) | Answer::Odd(_) => {}
         }
     }
@@ -198,7 +209,7 @@ pub(super) fn seen(attr: &Attr) -> Result<Seen, Answer> {
 }
 
 /// The answer with an inode's attributes.
-pub(super) fn shows(attr: &Attr) -> Answer {
+pub(super) fn attr_answer(attr: &Attr) -> Answer {
     seen(attr).map_or_else(|odd| odd, Answer::Seen)
 }
 
@@ -227,8 +238,8 @@ pub(super) fn listed(entries: &[DirEntry], end: bool) -> Answer {
 }
 
 /// The result of a refused operation.
-pub(super) fn refused(error: &FsError) -> Came {
-    Came::Answer(Answer::Failed(match error {
+pub(super) fn refused(error: &FsError) -> CallResult {
+    CallResult::Answer(Answer::Failed(match error {
         FsError::NotFound => Failure::NotFound,
         FsError::Exists => Failure::Exists,
         FsError::NotDirectory => Failure::NotDirectory,
@@ -236,7 +247,7 @@ pub(super) fn refused(error: &FsError) -> Came {
         FsError::NotEmpty => Failure::NotEmpty,
         FsError::Invalid(_) => Failure::Invalid,
         FsError::Stale => Failure::Stale,
-        FsError::CrossDevice => return Came::Refused,
-        e => return Came::Unclear(e.to_string()),
+        FsError::CrossDevice => return CallResult::Refused,
+        e => return CallResult::Unclear(e.to_string()),
     }))
 }

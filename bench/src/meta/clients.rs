@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 /// Timeout of a request.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// Clients that empty the large directory at the same time.
-const SWEEP: usize = 64;
+const REMOVERS_MAX: usize = 64;
 
 pub(super) fn failed(e: impl std::fmt::Display) -> BenchError {
     BenchError::Program { program: "the metadata plane", why: e.to_string() }
@@ -33,7 +33,7 @@ fn refused<T>(result: FsResult<T>) -> Result<T, BenchError> {
     result.map_err(failed)
 }
 
-fn odd() -> BenchError {
+fn unexpected_reply() -> BenchError {
     failed("unexpected reply")
 }
 
@@ -58,9 +58,9 @@ impl Client {
         getrandom::fill(&mut random).map_err(failed)?;
         let label = format!("ebb bench meta, pid {}", std::process::id());
         let call = SessionCall::Open { client: u128::from_le_bytes(random), label };
-        let reply = meta.call(&Request::Session(call), PATIENCE).await.map_err(failed)?;
+        let reply = meta.call(&Request::Session(call), TIMEOUT).await.map_err(failed)?;
         let Response::Session(Ok(SessionReply::Opened { session, ttl_ms, .. })) = reply else {
-            return Err(odd());
+            return Err(unexpected_reply());
         };
         let (every, renewer) = (Duration::from_millis(ttl_ms.max(30) / 3), meta.clone());
         let renewing = tokio::spawn(async move {
@@ -86,32 +86,32 @@ impl Client {
         };
         let begun = Instant::now();
         loop {
-            match self.meta.call(&request, PATIENCE).await.map_err(failed)? {
+            match self.meta.call(&request, TIMEOUT).await.map_err(failed)? {
                 Response::Op(Err(FsError::Again { retry_after_ms, .. }))
-                    if begun.elapsed() < PATIENCE =>
+                    if begun.elapsed() < TIMEOUT =>
                 {
                     tokio::time::sleep(Duration::from_millis(retry_after_ms.into())).await;
                 }
                 Response::Op(result) => return Ok(result),
-                _ => return Err(odd()),
+                _ => return Err(unexpected_reply()),
             }
         }
     }
 
     async fn query(&self, query: Query) -> Result<QueryReply, BenchError> {
         let request = Request::Query { session: self.session, query };
-        match self.meta.call(&request, PATIENCE).await.map_err(failed)? {
+        match self.meta.call(&request, TIMEOUT).await.map_err(failed)? {
             Response::Query(result) => refused(result),
-            _ => Err(odd()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     /// The number of metadata shards.
     async fn shards(&self) -> Result<u8, BenchError> {
         let call = Request::Admin(AdminCall::Shards);
-        match self.meta.call(&call, PATIENCE).await.map_err(failed)? {
+        match self.meta.call(&call, TIMEOUT).await.map_err(failed)? {
             Response::Admin(Ok(AdminReply::Shards { count, .. })) => Ok(count),
-            _ => Err(odd()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -120,7 +120,7 @@ impl Client {
         let op = Op::Mkdir { parent, name, mode: 0o700, uid: 0, gid: 0 };
         match refused(self.mutate(op).await?)? {
             OpReply::Attr(made) => Ok(made.inode),
-            _ => Err(odd()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -136,11 +136,11 @@ impl Client {
         };
         match refused(self.mutate(op).await?)? {
             OpReply::Opened(opened) => Ok(opened.handle),
-            _ => Err(odd()),
+            _ => Err(unexpected_reply()),
         }
     }
 
-    /// Releases handles if there are many; with `all` in any case.
+    /// Releases the handles in one request if there are enough for a full one, or if `all` is set.
     async fn release(&self, handles: &mut Vec<HandleId>, all: bool) -> Result<(), BenchError> {
         if handles.len() < if all { 1 } else { RELEASES_MAX } {
             return Ok(());
@@ -156,7 +156,7 @@ impl Client {
             let begun = Instant::now();
             let query = Query::ReadDir { inode: dir, after, limit: PAGE_ENTRIES_MAX };
             let QueryReply::Page { entries, end } = self.query(query).await? else {
-                return Err(odd());
+                return Err(unexpected_reply());
             };
             let _ = took.record(us(begun));
             entries_seen += entries.len() as u64;
@@ -172,7 +172,7 @@ impl Client {
         loop {
             let query = Query::ReadDir { inode: dir, after: Vec::new(), limit: PAGE_ENTRIES_MAX };
             let QueryReply::Page { entries, .. } = self.query(query).await? else {
-                return Err(odd());
+                return Err(unexpected_reply());
             };
             if entries.is_empty() {
                 break;
@@ -250,7 +250,7 @@ pub(super) struct Clients {
 impl Clients {
     pub(super) async fn open(plan: &Plan, clients: u32) -> Result<Self, BenchError> {
         let sessions = try_join_all((0..clients).map(|_| Client::open(plan))).await?;
-        let Some(first) = sessions.first() else { return Err(odd()) };
+        let Some(first) = sessions.first() else { return Err(unexpected_reply()) };
         let mut tops = Vec::new();
         let count = first.shards().await?;
         let own = format!(".ebb-bench-meta-{}", std::process::id());
@@ -267,11 +267,11 @@ impl Clients {
     }
 
     pub(super) async fn voters(&self) -> Result<u32, BenchError> {
-        let Some((client, _)) = self.all.first() else { return Err(odd()) };
+        let Some((client, _)) = self.all.first() else { return Err(unexpected_reply()) };
         let call = Request::Admin(AdminCall::Voters);
-        match client.meta.call(&call, PATIENCE).await.map_err(failed)? {
+        match client.meta.call(&call, TIMEOUT).await.map_err(failed)? {
             Response::Admin(Ok(AdminReply::Voters(all))) => Ok(all.len() as u32),
-            _ => Err(odd()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -301,15 +301,15 @@ impl Clients {
     pub(super) async fn large(
         &self,
         entries: u32,
-        say: &impl Fn(&str),
+        progress: &impl Fn(&str),
     ) -> Result<Large, BenchError> {
-        let Some((first, _)) = self.all.first() else { return Err(odd()) };
+        let Some((first, _)) = self.all.first() else { return Err(unexpected_reply()) };
         let dir = first.mkdir(self.tops[0].1, LARGE).await?;
         let next = Arc::new(AtomicU64::new(0));
         let mut rates = Vec::new();
         let tenth = u64::from(entries).div_ceil(10);
         for end in (1..=10).map(|n| (n * tenth).min(entries.into())) {
-            say(&format!("a directory of {entries} entries: up to {end}"));
+            progress(&format!("a directory of {entries} entries: up to {end}"));
             let (begun, from) = (Instant::now(), next.load(Ordering::Relaxed));
             let tasks: Vec<_> = self
                 .all
@@ -338,7 +338,7 @@ impl Clients {
             let made = end.saturating_sub(from);
             rates.push(made as f64 / begun.elapsed().as_secs_f64().max(1e-9));
         }
-        say("listing it");
+        progress("listing it");
         let begun = Instant::now();
         let seen = first.list(dir, &mut micros()).await?;
         let list_s = begun.elapsed().as_secs_f64();
@@ -362,7 +362,7 @@ impl Clients {
         }
         for (client, _) in &self.all {
             let call = Request::Session(SessionCall::Close(client.session));
-            client.meta.call(&call, PATIENCE).await.map_err(failed)?;
+            client.meta.call(&call, TIMEOUT).await.map_err(failed)?;
         }
         Ok(())
     }
@@ -377,13 +377,13 @@ impl Clients {
         loop {
             let query = Query::ReadDir { inode: dir, after: Vec::new(), limit: PAGE_ENTRIES_MAX };
             let QueryReply::Page { entries, .. } = first.query(query).await? else {
-                return Err(odd());
+                return Err(unexpected_reply());
             };
             if entries.is_empty() {
                 break;
             }
             let names: Vec<_> = entries.into_iter().map(|e| e.name).collect();
-            let workers = self.all.len().min(SWEEP);
+            let workers = self.all.len().min(REMOVERS_MAX);
             let share = names.len().div_ceil(workers);
             try_join_all(names.chunks(share).zip(&self.all).map(
                 |(names, (client, _))| async move {
@@ -402,15 +402,15 @@ impl Clients {
 }
 
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
-/// Number of look-ups of each file through the library.
-const LOOKS: u32 = 50;
+/// Number of lookups of each file through the library.
+const LOOKUPS: u32 = 50;
 const LARGE: &str = "large";
 
 fn directory(n: usize) -> String {
     format!("client.{n:04}")
 }
 
-/// Creates, repeated look-ups and unlinks through the client library. Each client has a session
+/// Creates, repeated lookups and unlinks through the client library. Each client has a session
 /// with leases on metadata.
 pub(super) async fn library(
     plan: &Plan,
@@ -420,7 +420,7 @@ pub(super) async fn library(
     let mut all = Vec::new();
     for n in 0..clients {
         let label = format!("ebb bench meta, pid {}, client {n}", std::process::id());
-        let config = Config { patience: PATIENCE, queues_changes: true, ..Config::default() };
+        let config = Config { patience: TIMEOUT, queues_changes: true, ..Config::default() };
         let key = plan.identity.credential.clone();
         let cluster = Cluster::connect(plan.addresses.clone(), key, &label, config).await?;
         let fs = FileSystem::new(&cluster);
@@ -437,7 +437,7 @@ pub(super) async fn library(
                 }
             }
         }
-        let rounds = if operation == Operation::Stat { LOOKS } else { 1 };
+        let rounds = if operation == Operation::Stat { LOOKUPS } else { 1 };
         let begun = Instant::now();
         let tasks: Vec<_> = all
             .iter()

@@ -1,7 +1,7 @@
 //! Makes a large namespace to measure in: names of files as a bucket might have them, loaded like
 //! `ebb meta load` does it.
 
-use super::clients::{PATIENCE, failed};
+use super::clients::{TIMEOUT, failed};
 use super::{Known, Plan};
 use crate::BenchError;
 use ebb_metaplane_protocol::dump::{LoadStep, Object, RECORDS_MAX, Record};
@@ -59,14 +59,14 @@ fn records(files: u64) -> impl Iterator<Item = Record> {
 
 async fn step(meta: &MetaClient, step: LoadStep, records: Vec<Record>) -> Result<(), BenchError> {
     let call = Request::Admin(AdminCall::Load(step, records));
-    match meta.call(&call, PATIENCE).await.map_err(failed)? {
+    match meta.call(&call, TIMEOUT).await.map_err(failed)? {
         Response::Admin(done) => done.map(drop).map_err(failed),
         _ => Err(failed("unexpected reply")),
     }
 }
 
 /// Loads `plan.known` files into a cluster without files.
-pub(super) async fn load(plan: &Plan, say: &impl Fn(&str)) -> Result<Known, BenchError> {
+pub(super) async fn load(plan: &Plan, progress: &impl Fn(&str)) -> Result<Known, BenchError> {
     let meta = MetaClient::new(plan.addresses.clone(), plan.identity.clone());
     let begun = Instant::now();
     step(&meta, LoadStep::Begin, Vec::new()).await?;
@@ -77,7 +77,7 @@ pub(super) async fn load(plan: &Plan, say: &impl Fn(&str)) -> Result<Known, Benc
             break;
         }
         if names % (RECORDS_MAX as u64 * 200) == 0 {
-            say(&format!("a namespace of {} files: {names} names", plan.known));
+            progress(&format!("a namespace of {} files: {names} names", plan.known));
         }
         names += page.len() as u64;
         step(&meta, LoadStep::Records, page).await?;

@@ -38,7 +38,7 @@ pub struct Plan {
     pub clients: u32,
     /// Files per client.
     pub files: u32,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// Files to load into the cluster before the measurement. Their names stay. The cluster must
     /// have no files. 0: load none.
@@ -61,7 +61,7 @@ pub enum Operation {
     Create,
     /// Looks the file up by its name.
     Stat,
-    /// Lists the directory. Figures count entries.
+    /// Lists the directory. Results count entries.
     Readdir,
     /// Renames the file in its directory.
     Rename,
@@ -111,7 +111,7 @@ impl Side {
     }
 }
 
-/// The figures of one phase, in one run.
+/// The results of one phase, in one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sample {
     pub(crate) per_s: f64,
@@ -120,7 +120,7 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// The figures of `count` operations that took `elapsed` in total. `micros` has their
+    /// The results of `count` operations that took `elapsed` in total. `micros` has their
     /// latencies.
     pub(crate) fn new(count: u64, elapsed: Duration, micros: &Histogram<u64>) -> Self {
         Self {
@@ -138,7 +138,7 @@ pub(crate) fn micros() -> Histogram<u64> {
     h
 }
 
-/// The figures of one phase: medians of all runs.
+/// The results of one phase: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Record {
     /// The operation.
@@ -149,7 +149,8 @@ pub struct Record {
     pub clients: u32,
     /// Operations per second; for listings entries.
     pub per_s: f64,
-    /// Median latency, µs, for listings of a page. 0 if it wasn't measured; so is the next figure.
+    /// Median latency, µs; for listings that of a page. This and the next field are 0 if they
+    /// weren't measured.
     pub p50_us: f64,
     /// 99th percentile, µs.
     pub p99_us: f64,
@@ -161,7 +162,7 @@ pub struct Record {
     pub per_s_runs: Vec<f64>,
 }
 
-/// The figures of loading a large namespace.
+/// The results of loading a large namespace.
 #[derive(Clone, Debug, Serialize)]
 pub struct Known {
     /// Number of names.
@@ -170,7 +171,7 @@ pub struct Known {
     pub per_s: f64,
 }
 
-/// The figures of a large directory.
+/// The results of a large directory.
 #[derive(Clone, Debug, Serialize)]
 pub struct Large {
     /// Number of entries.
@@ -202,31 +203,36 @@ pub struct Outcome {
     pub notes: Vec<String>,
 }
 
-/// Files of a single client, whose latency is measured.
+/// The most files in the phases with a single client, which measure latency.
 const ALONE_FILES: u32 = 2000;
 /// Limit of clients that use the library, because each has several threads.
 const LIBRARY_CLIENTS_MAX: u32 = 8;
 
 type Measured = ((Operation, Side, u32), Sample);
 
-/// Runs the plan. `say` gets a line for each step. Everything that was made is removed afterwards.
-pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. Everything that was made is removed
+/// afterwards.
+pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchError> {
     if plan.clients == 0 || plan.files == 0 || plan.runs == 0 {
         return Err(BenchError::Plan("clients, files and runs must be above zero".into()));
     }
     let known = match plan.known {
         0 => None,
-        _ => Some(known::load(plan, &say).await?),
+        _ => Some(known::load(plan, &progress).await?),
     };
     let many = Clients::open(plan, plan.clients).await?;
-    let result = measure(plan, &many, &say).await;
+    let result = measure(plan, &many, &progress).await;
     let removed = many.close().await;
     let outcome = result?;
     removed?;
     Ok(Outcome { known, ..outcome })
 }
 
-async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Outcome, BenchError> {
+async fn measure(
+    plan: &Plan,
+    many: &Clients,
+    progress: &impl Fn(&str),
+) -> Result<Outcome, BenchError> {
     let voters = many.voters().await?;
     let mut outcome = Outcome { runs: plan.runs, voters, ..Outcome::default() };
     let redis = match &plan.plain {
@@ -236,25 +242,25 @@ async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Out
     let mut all: Vec<Measured> = Vec::new();
     for run in 1..=plan.runs {
         for operation in Operation::ALL {
-            say(&format!("run {run}: {} by {} clients", operation.name(), plan.clients));
+            progress(&format!("run {run}: {} by {} clients", operation.name(), plan.clients));
             let sample = many.phase(operation, plan.files, plan.clients).await?;
             all.push(((operation, Side::Ours, plan.clients), sample));
         }
         let alone = plan.files.min(ALONE_FILES);
         for operation in Operation::ALL {
-            say(&format!("run {run}: {} by one client", operation.name()));
+            progress(&format!("run {run}: {} by one client", operation.name()));
             let sample = many.phase(operation, alone, 1).await?;
             all.push(((operation, Side::Ours, 1), sample));
         }
         let clients = plan.clients.min(LIBRARY_CLIENTS_MAX);
-        say(&format!(
-            "run {run}: create, look again and unlink by {clients} clients through the library"
+        progress(&format!(
+            "run {run}: create, repeated lookup and unlink by {clients} clients through the library"
         ));
         for (operation, sample) in clients::library(plan, clients).await? {
             all.push(((operation, Side::Library, clients), sample));
         }
         let Some(dir) = &plan.plain else { continue };
-        say(&format!("run {run}: the same in {}", dir.display()));
+        progress(&format!("run {run}: the same in {}", dir.display()));
         for clients in [plan.clients, 1] {
             let files = if clients == 1 { alone } else { plan.files };
             let work = plain::Work { under: dir.clone(), clients, files };
@@ -263,7 +269,7 @@ async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Out
             all.extend(done.into_iter().map(|(o, side, s)| ((o, side, clients), s)));
         }
         if redis {
-            say(&format!("run {run}: redis with appendfsync always"));
+            progress(&format!("run {run}: redis with appendfsync always"));
             for clients in [plan.clients, 1] {
                 let (set, get) = baseline::redis_hash(dir, clients).await?;
                 for (operation, s) in [(Operation::Create, set), (Operation::Stat, get)] {
@@ -275,7 +281,7 @@ async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Out
     }
     outcome.rows = rows(&all, plan, voters);
     if plan.entries > 0 {
-        outcome.large = Some(many.large(plan.entries, say).await?);
+        outcome.large = Some(many.large(plan.entries, progress).await?);
     }
     Ok(outcome)
 }
@@ -300,8 +306,8 @@ fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Record> {
     let row = |(operation, side, clients)| {
         let of: Vec<Sample> =
             all.iter().filter(|(k, _)| *k == (operation, side, clients)).map(|(_, s)| *s).collect();
-        let figure = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
-        let (per_s, p50_us) = (figure(|s| s.per_s), figure(|s| s.p50_us));
+        let value = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
+        let (per_s, p50_us) = (value(|s| s.per_s), value(|s| s.p50_us));
         let alone = (operation, side, clients, voters) == (Operation::Create, Side::Ours, 1, 1);
         Record {
             operation,
@@ -309,7 +315,7 @@ fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Record> {
             clients,
             per_s,
             p50_us,
-            p99_us: figure(|s| s.p99_us),
+            p99_us: value(|s| s.p99_us),
             bar: limit(operation, side, clients, voters).map(|l| l.judge(per_s)),
             p50_bar: (alone && plan.clients > 1).then(|| Limit::at_most(400.0).judge(p50_us)),
             per_s_runs: of.iter().map(|s| s.per_s).collect(),

@@ -65,7 +65,7 @@ pub(crate) struct Chunk {
     /// data in the nodes' memory); default: the first three
     #[arg(long, value_name = "OPERATION", value_delimiter = ',')]
     pub only: Vec<Operation>,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Also run fio (in --dir), iperf3 (loopback) and, for read-dram, redis-server, in turns, and
@@ -90,7 +90,7 @@ pub(crate) struct Mount {
     /// Directory of another file system, for comparison
     #[arg(long, value_name = "DIR")]
     pub plain: Option<PathBuf>,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Bytes of the large file
@@ -119,7 +119,7 @@ pub(crate) struct Model {
     /// Servers that start at once
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 8], value_parser = clap::value_parser!(u32).range(1..=64))]
     pub servers: Vec<u32>,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }
@@ -133,7 +133,7 @@ pub(crate) struct Sort {
     /// Bytes to sort, 1MiB or more; rounded up to a power of two
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
     pub size: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Also sort through redis-server, in turns
@@ -153,7 +153,7 @@ pub(crate) struct Meta {
     /// Files per client
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub files: u32,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// First load this many file names, to measure in a large namespace. Use a new cluster: the
@@ -180,7 +180,7 @@ pub(crate) struct Files {
     /// Seconds of each measurement
     #[arg(long, value_name = "S", default_value_t = 3)]
     pub seconds: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Also measure a Redis server, in turns
@@ -203,7 +203,7 @@ pub(crate) struct Gateway {
     /// Seconds of each measurement
     #[arg(long, value_name = "S", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
     pub seconds: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }
@@ -224,7 +224,7 @@ pub(crate) struct Engines {
     /// afterwards)
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
     pub file: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Don't measure the minimal servers without checksums
@@ -243,11 +243,11 @@ pub(crate) struct History {
     pub clients: u32,
     /// Clients that send a request to the next metadata server if the first one doesn't reply soon
     #[arg(long, value_name = "N", default_value_t = 4)]
-    pub hasty: u32,
+    pub hedging: u32,
     /// Readers at each metadata server, whether it leads or not
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub readers: u32,
-    /// Metadata servers for the hasty clients and readers; default: those of the cluster
+    /// Metadata servers for the hedging clients and readers; default: those of the cluster
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub voters: Vec<String>,
     /// Number of trees; each one is checked separately

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout of a flush between jobs.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(1800);
-const STATUS_PATIENCE: Duration = Duration::from_secs(30);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1800);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `ebb bench`.
 pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
@@ -38,7 +38,7 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
         What::Gateway(a) => print(target, "gateway", run_gateway(target, a)).await,
         What::Sort(a) => run_sort(target, a).await,
         What::Engines(a) => {
-            print(target, "engines", engines_command::run(target, a, say(target))).await
+            print(target, "engines", engines_command::run(target, a, progress(target))).await
         }
         What::EngineServer(a) => engines_command::serve(a).await,
         What::History(a) => history::run(target, a).await,
@@ -66,8 +66,8 @@ fn print_outcome(target: &Target, outcome: &(impl Serialize + ToReport)) -> Resu
     if target.json { output::json(outcome) } else { output::line(&outcome.to_report().to_string()) }
 }
 
-/// Prints steps to stderr, so that stdout has only the figures.
-fn say(target: &Target) -> impl Fn(&str) + Send + 'static {
+/// Returns a function that prints progress to stderr, so that stdout has only the results.
+fn progress(target: &Target) -> impl Fn(&str) + Send + 'static {
     let quiet = target.json;
     move |what: &str| {
         if !quiet {
@@ -98,8 +98,9 @@ fn plan(target: &Target, args: &Chunk) -> Result<chunk::Plan, CliError> {
 }
 
 async fn run_chunk(target: &Target, plan: chunk::Plan) -> Result<chunk::Outcome, CliError> {
-    let fs = connect(find::cluster(target)?, plan.deepest()).await?;
-    let result = chunk::run(&fs, &plan, say(target)).await;
+    let (addresses, key) = find::cluster(target)?;
+    let fs = connect(addresses, key, plan.deepest()).await?;
+    let result = chunk::run(&fs, &plan, progress(target)).await;
     let closed = fs.close().await;
     let outcome = result?;
     closed?;
@@ -109,10 +110,9 @@ async fn run_chunk(target: &Target, plan: chunk::Plan) -> Result<chunk::Outcome,
 /// Runs `ebb bench chunk --beside DIR`.
 async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliError> {
     let plan = plan(target, args)?;
-    let side = async |found: (Vec<String>, Credential)| {
-        let key = found.1.clone();
-        let fs = connect(found, plan.deepest()).await?;
-        let replicas = match fs.cluster().admin(AdminCall::Status, STATUS_PATIENCE).await? {
+    let side = async |addresses: Vec<String>, key: Credential| {
+        let fs = connect(addresses, key.clone(), plan.deepest()).await?;
+        let replicas = match fs.cluster().admin(AdminCall::Status, STATUS_TIMEOUT).await? {
             AdminReply::Status(status) => status.replicas,
             other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
         };
@@ -123,8 +123,8 @@ async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliE
     if this.0 == other.0 {
         return Err(CliError::usage("--beside names the same cluster"));
     }
-    let (this, other) = (side(this).await?, side(other).await?);
-    let result = chunk::beside(&this, &other, &plan, say(target)).await;
+    let (this, other) = (side(this.0, this.1).await?, side(other.0, other.1).await?);
+    let result = chunk::beside(&this, &other, &plan, progress(target)).await;
     let closed = (this.fs.close().await, other.fs.close().await);
     let outcome = result?;
     closed.0?;
@@ -133,15 +133,21 @@ async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliE
 }
 
 async fn connect(
-    (addresses, key): (Vec<String>, Credential),
+    addresses: Vec<String>,
+    key: Credential,
     deepest: usize,
 ) -> Result<FileSystem, CliError> {
     let label = format!("ebb bench, pid {}", std::process::id());
     // Without readahead each read is a request to a data node.
-    let patience = Duration::from_secs(30);
+    let read_cache_bytes = 0;
     // The client must not limit the requests in flight to less than the depth.
     let write_window = Config::default().write_window.max(deepest);
-    let config = Config { patience, read_cache_bytes: 0, write_window, ..Config::default() };
+    let config = Config {
+        patience: Duration::from_secs(30),
+        read_cache_bytes,
+        write_window,
+        ..Config::default()
+    };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     Ok(FileSystem::new(&cluster))
 }
@@ -149,7 +155,7 @@ async fn connect(
 /// Flushes everything to S3.
 async fn flush(meta: &MetaClient) -> Result<(), String> {
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    match meta.call(&call, FLUSH_PATIENCE).await.map_err(|e| e.to_string())? {
+    match meta.call(&call, FLUSH_TIMEOUT).await.map_err(|e| e.to_string())? {
         Response::Admin(Ok(AdminReply::Flushed(report))) => match report.failed.first() {
             None => Ok(()),
             Some((path, why)) => Err(format!("{path}: {why}")),
@@ -176,10 +182,10 @@ async fn run_mount(target: &Target, args: &Mount) -> Result<mount::Outcome, CliE
         seconds: args.seconds,
         machine_caches: true,
     };
-    let say = say(target);
+    let progress = progress(target);
     let runtime = tokio::runtime::Handle::current();
     let settle = move || runtime.block_on(flush(&meta));
-    let work = tokio::task::spawn_blocking(move || mount::run(&plan, settle, say));
+    let work = tokio::task::spawn_blocking(move || mount::run(&plan, settle, progress));
     Ok(work.await.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
 
@@ -195,13 +201,14 @@ async fn run_model(target: &Target, args: &Model) -> Result<Vec<model::Record>, 
         servers: args.servers.clone(),
         runs: args.runs,
     };
-    let (fs, say) = (connect(find::cluster(target)?, 1).await?, say(target));
+    let (addresses, key) = find::cluster(target)?;
+    let (fs, progress) = (connect(addresses, key, 1).await?, progress(target));
     let (cluster, runtime) = (fs.cluster(), tokio::runtime::Handle::current());
     let evict = move || {
         let call = AdminCall::Evict { inode: InodeId::of_number(number) };
-        Ok(runtime.block_on(cluster.admin(call, FLUSH_PATIENCE)).map(drop)?)
+        Ok(runtime.block_on(cluster.admin(call, FLUSH_TIMEOUT)).map(drop)?)
     };
-    let rows = tokio::task::spawn_blocking(move || model::run(&plan, evict, say)).await;
+    let rows = tokio::task::spawn_blocking(move || model::run(&plan, evict, progress)).await;
     fs.close().await?;
     Ok(rows.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
@@ -233,7 +240,7 @@ async fn run_files(target: &Target, args: &Files) -> Result<files::Outcome, CliE
         runs: args.runs,
         redis,
     };
-    Ok(files::run(&plan, say(target)).await?)
+    Ok(files::run(&plan, progress(target)).await?)
 }
 
 fn bucket_of(url: &str) -> Result<BucketConfig, CliError> {
@@ -257,7 +264,7 @@ async fn run_gateway(target: &Target, args: &Gateway) -> Result<Vec<gateway::Rec
     let jobs = args.job.iter().map(|job| (job.size.into(), job.depth.max(1))).collect();
     let plan = gateway::Plan { sides, jobs, seconds: args.seconds, runs: args.runs };
     let meta = find::meta(target)?;
-    Ok(gateway::run(&plan, async || flush(&meta).await, say(target)).await?)
+    Ok(gateway::run(&plan, async || flush(&meta).await, progress(target)).await?)
 }
 
 async fn run_meta(target: &Target, args: &Meta) -> Result<meta::Outcome, CliError> {
@@ -276,10 +283,11 @@ async fn run_meta(target: &Target, args: &Meta) -> Result<meta::Outcome, CliErro
         addresses,
         identity: Identity::new(key, Role::Client),
     };
-    Ok(meta::run(&plan, say(target)).await?)
+    Ok(meta::run(&plan, progress(target)).await?)
 }
 
-/// The cluster's directory, if the cluster runs on this machine.
+/// The cluster's directory. Fails unless the cluster runs on this machine; `why` says why that is
+/// needed.
 fn own_directory(target: &Target, why: &str) -> Result<PathBuf, CliError> {
     let layout = find::layout(target)?;
     match layout.exists() {
@@ -369,5 +377,6 @@ async fn run_sort(target: &Target, args: &Sort) -> Result<(), CliError> {
     let bucket = args.bucket.as_deref().map(bucket_of);
     let Sort { workers, size: bytes, runs, baseline: redis, .. } = *args;
     let plan = sort::Plan { cluster, workers, bytes, runs, redis, bucket: bucket.transpose()? };
-    print(target, "sort", async { Ok::<_, CliError>(sort::run(&plan, say(target)).await?) }).await
+    print(target, "sort", async { Ok::<_, CliError>(sort::run(&plan, progress(target)).await?) })
+        .await
 }

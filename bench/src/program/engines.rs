@@ -16,7 +16,7 @@ use std::time::Duration;
 pub(crate) async fn run(
     target: &Target,
     args: &Engines,
-    say: impl Fn(&str),
+    progress: impl Fn(&str),
 ) -> Result<Outcome, CliError> {
     engines::available()?;
     let layout = find::layout(target)?;
@@ -40,11 +40,11 @@ pub(crate) async fn run(
         server: command,
     };
     let label = format!("ebb bench engines, pid {}", std::process::id());
-    let patience = Duration::from_secs(30);
-    let config = Config { patience, read_cache_bytes: 0, ..Config::default() };
+    let config =
+        Config { patience: Duration::from_secs(30), read_cache_bytes: 0, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     let fs = FileSystem::new(&cluster);
-    let result = engines::run(&fs, &plan, say).await;
+    let result = engines::run(&fs, &plan, progress).await;
     let closed = fs.close().await;
     let outcome = result?;
     closed?;

@@ -66,7 +66,7 @@ async fn record(
     let plan = Plan {
         seconds: args.seconds,
         clients: args.clients,
-        hasty: args.hasty,
+        hedging: args.hedging,
         readers: args.readers,
         trees: args.trees,
         names: args.names,

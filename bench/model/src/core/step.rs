@@ -1,6 +1,9 @@
 //! The steps of the model, and the effect of each rule (I1, I2, I3, I5, I7).
 
-use super::{AFTER_FENCE, Action, Core, Cut, Pending, Phase, State, TORN, TWICE, Write, WriteId};
+use super::{
+    AFTER_FENCE, Action, Core, InodeState, Pending, PendingTruncate, Phase, TORN, TWICE, Write,
+    WriteId,
+};
 use crate::rules::Rule;
 
 impl Core {
@@ -12,55 +15,59 @@ impl Core {
         usize::from(self.script[usize::from(w.client)][usize::from(w.index)])
     }
 
-    /// The primary takes the newest FileView: it applies the cuts, then drops clean data.
-    fn catch_up(&self, s: &mut State, n: usize) {
+    /// The primary takes the newest file layout: it applies the pending truncates, then drops clean
+    /// data.
+    fn catch_up(&self, s: &mut InodeState, n: usize) {
         let node = &mut s.nodes[n];
-        for cut in s.cuts.iter().filter(|c| c.version > node.view) {
-            if n >= usize::from(cut.at) {
-                node.dirty.retain(|d| d.0 > cut.generation);
+        for truncate in s.pending_truncates.iter().filter(|c| c.version > node.layout_version) {
+            if n >= usize::from(truncate.at) {
+                node.dirty.retain(|d| d.0 > truncate.generation);
             }
-            if self.on(Rule::CutRaisesFloor) && self.on(Rule::CutBumpsGeneration) {
-                node.floor = node.floor.max(cut.generation + 1);
+            if self.on(Rule::TruncateRaisesMinGeneration) && self.on(Rule::TruncateBumpsGeneration)
+            {
+                node.min_generation = node.min_generation.max(truncate.generation + 1);
             }
         }
-        node.view = s.version;
+        node.layout_version = s.version;
         node.dirty.retain(|d| d.0 > s.clean_gen);
         if node.pin.is_some_and(|p| p.0 <= s.clean_gen) {
             node.pin = None;
         }
     }
 
-    /// The size grows to `end`, clipped by the cuts at or above the write's generation.
-    fn grow(&self, s: &mut State, tag: u8, end: u8) {
-        let clipped = s.cuts.iter().filter(|c| c.generation >= tag).map(|c| c.at).min();
+    /// The size grows to `end`, clipped by the pending truncates at or above the write's
+    /// generation.
+    fn grow(&self, s: &mut InodeState, tag: u8, end: u8) {
+        let clipped =
+            s.pending_truncates.iter().filter(|c| c.generation >= tag).map(|c| c.at).min();
         let end = match clipped {
-            Some(at) if self.on(Rule::CommitClippedByCuts) => end.min(at),
+            Some(at) if self.on(Rule::CommitClippedByTruncates) => end.min(at),
             _ => end,
         };
         s.size = s.size.max(end);
     }
 
-    fn high_water(&self, s: &mut State, n: usize) {
+    fn high_water(&self, s: &mut InodeState, n: usize) {
         let dirty = s.nodes[n].dirty.iter().rev().find(|d| d.0 > s.clean_gen).copied();
         if let (true, Some((tag, _))) = (self.on(Rule::SealHighWater), dirty) {
             self.grow(s, tag, n as u8 + 1);
         }
     }
 
-    fn deliver(&self, s: &mut State, i: usize, keep: bool, reply_lost: bool) {
+    fn deliver(&self, s: &mut InodeState, i: usize, keep: bool, reply_lost: bool) {
         let w = s.net[i];
         if !keep {
             s.net.remove(i);
         }
         let n = self.chunk(w);
-        if self.on(Rule::ViewNamed) && w.view > s.nodes[n].view {
+        if self.on(Rule::LayoutNamed) && w.layout_version > s.nodes[n].layout_version {
             self.catch_up(s, n);
         }
         let node = &mut s.nodes[n];
         let known = node.window.iter().find(|t| t.0 == w.sequence_bit()).map(|t| t.1);
         let known = known.filter(|_| self.on(Rule::Window));
         if known.is_none() {
-            if w.tag < node.floor {
+            if w.tag < node.min_generation {
                 let c = &mut s.clients[usize::from(w.client)];
                 if !reply_lost && c.next == w.index && c.pending == Pending::Waiting {
                     // The write can't land any more only when every copy in flight has been
@@ -72,7 +79,7 @@ impl Core {
                 return;
             }
             if self.on(Rule::MonotoneTags) {
-                node.floor = node.floor.max(w.tag);
+                node.min_generation = node.min_generation.max(w.tag);
             }
             match node.dirty.iter().position(|d| d.0 >= w.tag) {
                 Some(p) if node.dirty[p].0 == w.tag => node.dirty[p].1 = w.id(),
@@ -81,18 +88,18 @@ impl Core {
             }
             node.window.push((w.sequence_bit(), w.tag));
             node.window.sort_unstable();
-            let view = node.view;
+            let layout_version = node.layout_version;
             let bit = 1 << w.id();
             if s.applied & bit != 0 {
                 s.wrong |= TWICE;
             } else {
                 s.applied |= bit;
-                // The primary hadn't applied the cut of an unfinished truncate yet: the write
-                // counts as before the truncate.
-                let before_cut = s
-                    .open_cut
-                    .is_some_and(|(g, at, v)| w.tag <= g && n >= usize::from(at) && view < v);
-                if !before_cut {
+                // The primary hadn't applied an unfinished truncate yet: the write counts as before
+                // the truncate.
+                let before_truncate = s.open_truncate.is_some_and(|(g, at, v)| {
+                    w.tag <= g && n >= usize::from(at) && layout_version < v
+                });
+                if !before_truncate {
                     s.expect[n] = w.id();
                     s.expect_size = s.expect_size.max(n as u8 + 1);
                 }
@@ -115,7 +122,7 @@ impl Core {
         }
     }
 
-    fn settle_fences(&self, s: &mut State) {
+    fn settle_fences(&self, s: &mut InodeState) {
         for c in 0..2usize {
             let over = s.granted[c] <= s.sealed_gen || !self.on(Rule::ExpirySeals);
             if s.expired & (1 << c) != 0 && over {
@@ -124,9 +131,9 @@ impl Core {
         }
     }
 
-    fn begin_seal(&self, s: &mut State, fence: bool) {
+    fn begin_seal(&self, s: &mut InodeState, fence: bool) {
         s.phase = Phase::Sealing { g: s.generation, fence };
-        s.flush_cut = u8::MAX;
+        s.flush_clip = u8::MAX;
         s.sealed = 0;
         if !self.on(Rule::SealEveryPrimary) {
             for n in 0..2 {
@@ -137,16 +144,16 @@ impl Core {
         }
     }
 
-    /// The write that a reader with the newest view gets for a chunk.
-    pub(super) fn readable(&self, s: &State, n: usize) -> WriteId {
+    /// The write that a reader with the newest layout gets for a chunk.
+    pub(super) fn readable(&self, s: &InodeState, n: usize) -> WriteId {
         let node = &s.nodes[n];
-        let cut_away = |tag: u8| {
-            self.on(Rule::ViewNamed)
-                && s.cuts
-                    .iter()
-                    .any(|c| c.version > node.view && tag <= c.generation && n >= usize::from(c.at))
+        let truncated_away = |tag: u8| {
+            self.on(Rule::LayoutNamed)
+                && s.pending_truncates.iter().any(|c| {
+                    c.version > node.layout_version && tag <= c.generation && n >= usize::from(c.at)
+                })
         };
-        let dirty = node.dirty.iter().rev().find(|d| d.0 > s.clean_gen && !cut_away(d.0));
+        let dirty = node.dirty.iter().rev().find(|d| d.0 > s.clean_gen && !truncated_away(d.0));
         match dirty {
             Some(d) => d.1,
             None if n < usize::from(s.limit.min(s.object_len)) => s.object[n],
@@ -154,7 +161,7 @@ impl Core {
         }
     }
 
-    pub(super) fn step(&self, s: &mut State, action: Action) -> Option<()> {
+    pub(super) fn step(&self, s: &mut InodeState, action: Action) -> Option<()> {
         match action {
             Action::Grant(c) => {
                 let c = usize::from(c);
@@ -187,9 +194,15 @@ impl Core {
                 {
                     return None;
                 }
-                let (tag, view) = client.grant?;
+                let (tag, layout_version) = client.grant?;
                 client.pending = Pending::Waiting;
-                s.net.push(Write { client: c, index, session: client.session, tag, view });
+                s.net.push(Write {
+                    client: c,
+                    index,
+                    session: client.session,
+                    tag,
+                    layout_version,
+                });
                 s.net.sort_unstable();
             }
             Action::Deliver(i) => self.deliver(s, usize::from(i), false, false),
@@ -203,7 +216,7 @@ impl Core {
             }
             Action::CommitWrite(c) => {
                 for (tag, end) in std::mem::take(&mut s.clients[usize::from(c)].ends) {
-                    if tag >= s.size_floor || !self.on(Rule::SizeFloorAtRetire) {
+                    if tag >= s.size_min_generation || !self.on(Rule::SizeFencedAtRetire) {
                         self.grow(s, tag, end);
                     }
                 }
@@ -218,12 +231,12 @@ impl Core {
                 if s.sealed & (1 << n) != 0 {
                     return None;
                 }
-                if self.on(Rule::ViewNamed) {
+                if self.on(Rule::LayoutNamed) {
                     self.catch_up(s, n);
                 }
                 let node = &mut s.nodes[n];
-                if self.on(Rule::FloorAtSeal) {
-                    node.floor = node.floor.max(g + 1);
+                if self.on(Rule::MinGenerationAtSeal) {
+                    node.min_generation = node.min_generation.max(g + 1);
                 }
                 if node.pin.is_none_or(|p| p.0 != g) {
                     let held = node.dirty.iter().rev().find(|d| d.0 <= g && d.0 > s.clean_gen);
@@ -287,7 +300,7 @@ impl Core {
                 s.object = [a, b];
                 s.object_len = s.flush_len;
                 s.put = true;
-                let whole = usize::from(s.flush_cut.min(2));
+                let whole = usize::from(s.flush_clip.min(2));
                 if s.object[..whole] != s.snapshot[..whole] {
                     s.wrong |= TORN;
                 }
@@ -298,8 +311,8 @@ impl Core {
                     return None;
                 }
                 s.clean_gen = g;
-                s.limit = match self.on(Rule::CutClipsFlush) {
-                    true => s.flush_len.min(s.flush_cut),
+                s.limit = match self.on(Rule::TruncateClipsFlush) {
+                    true => s.flush_len.min(s.flush_clip),
                     false => s.flush_len,
                 };
                 s.version += 1;
@@ -311,55 +324,60 @@ impl Core {
             Action::Release(n) => {
                 let n = usize::from(n);
                 let old = s.nodes[n].dirty.iter().any(|d| d.0 <= s.clean_gen);
-                if !old || !self.on(Rule::ViewNamed) {
+                if !old || !self.on(Rule::LayoutNamed) {
                     return None;
                 }
                 self.catch_up(s, n);
             }
             Action::Truncate => {
-                if !s.cuts.is_empty() {
+                if !s.pending_truncates.is_empty() {
                     return None;
                 }
                 let at = self.truncates[self.truncates.len() - usize::from(s.truncates)];
                 s.truncates -= 1;
                 s.version += 1;
                 let generation = s.generation;
-                s.cuts.push(Cut { generation, at, version: s.version, acked: 0 });
-                if self.on(Rule::CutBumpsGeneration) {
+                s.pending_truncates.push(PendingTruncate {
+                    generation,
+                    at,
+                    version: s.version,
+                    acked: 0,
+                });
+                if self.on(Rule::TruncateBumpsGeneration) {
                     s.generation += 1;
                 }
-                if self.on(Rule::CutCountsAsAbove) {
+                if self.on(Rule::TruncateCountsAsAbove) {
                     s.top = s.top.max(s.generation);
                 }
                 if s.phase == Phase::Clean {
                     s.phase = Phase::Dirty;
                 }
                 s.size = at;
-                if self.on(Rule::CutLowersLimit) {
+                if self.on(Rule::TruncateLowersLimit) {
                     s.limit = s.limit.min(at);
                 }
-                s.flush_cut = s.flush_cut.min(at);
+                s.flush_clip = s.flush_clip.min(at);
                 for n in usize::from(at)..2 {
                     s.expect[n] = 0;
                 }
                 s.expect_size = at;
                 if self.on(Rule::TruncateWaits) {
-                    s.open_cut = Some((generation, at, s.version));
+                    s.open_truncate = Some((generation, at, s.version));
                 }
             }
-            Action::CutAck(n) => {
+            Action::TruncateAck(n) => {
                 let bit = 1 << n;
-                if s.cuts.first()?.acked & bit != 0 {
+                if s.pending_truncates.first()?.acked & bit != 0 {
                     return None;
                 }
                 self.catch_up(s, usize::from(n));
                 self.high_water(s, usize::from(n));
-                s.cuts[0].acked |= bit;
-                if s.cuts[0].acked == 3 {
-                    let cut = s.cuts.remove(0);
-                    s.size_floor = cut.generation + 1;
-                    s.sealed_gen = s.sealed_gen.max(cut.generation);
-                    s.open_cut = None;
+                s.pending_truncates[0].acked |= bit;
+                if s.pending_truncates[0].acked == 3 {
+                    let truncate = s.pending_truncates.remove(0);
+                    s.size_min_generation = truncate.generation + 1;
+                    s.sealed_gen = s.sealed_gen.max(truncate.generation);
+                    s.open_truncate = None;
                     self.settle_fences(s);
                 }
             }
@@ -395,7 +413,7 @@ impl Core {
             }
             Action::NodeRestart(n) => {
                 let journaled = [
-                    Rule::FloorJournaled,
+                    Rule::MinGenerationJournaled,
                     Rule::PinJournaled,
                     Rule::AckAfterJournal,
                     Rule::WindowJournaled,
@@ -405,8 +423,8 @@ impl Core {
                 }
                 s.node_restarts -= 1;
                 let node = &mut s.nodes[usize::from(n)];
-                if !self.on(Rule::FloorJournaled) {
-                    node.floor = 0;
+                if !self.on(Rule::MinGenerationJournaled) {
+                    node.min_generation = 0;
                 }
                 if !self.on(Rule::PinJournaled) {
                     node.pin = None;

@@ -1,8 +1,8 @@
 //! The steps of the model, and the effect of each rule (I1, I5, I7, I8; R41–R48).
 
 use super::{
-    Action, Body, End, Entry, LEAVES, NODES, Node, OPS, Pending, Replica, STALE, State, Stream,
-    THIN, TWICE, bit, has,
+    Action, End, Entry, GroupState, LEAVES, Message, NODES, Node, OPS, Pending, Replica, STALE,
+    Stream, THIN, TWICE, bit, has,
 };
 use crate::rules::Rule;
 
@@ -12,12 +12,12 @@ impl Replica {
     }
 
     /// Whether `n` serves requests.
-    pub(super) fn serves(&self, s: &State, n: u8) -> bool {
+    pub(super) fn serves(&self, s: &GroupState, n: u8) -> bool {
         s.led(n).is_some() && (s.node(n).lease || !self.on(Rule::LeaseOnServe))
     }
 
     /// Members whose acks `n` waits for.
-    fn waited(&self, s: &State, n: u8) -> u8 {
+    fn waited(&self, s: &GroupState, n: u8) -> u8 {
         let Some(entry) = s.led(n) else { return 0 };
         let mut wait = 0;
         if self.on(Rule::AckWaitsInSync) {
@@ -37,21 +37,21 @@ impl Replica {
         wait
     }
 
-    fn too_few(&self, s: &State, n: u8) -> bool {
+    fn too_few(&self, s: &GroupState, n: u8) -> bool {
         let in_sync = s.led(n).map_or(0, |e| e.in_sync.count_ones());
         in_sync < u32::from(self.min_in_sync) && self.on(Rule::MinInSyncToAck)
     }
 
-    fn all_hold(&self, s: &State, n: u8) -> bool {
+    fn all_hold(&self, s: &GroupState, n: u8) -> bool {
         self.waited(s, n) & !s.node(n).held == 0
     }
 
     /// Whether `n` would reply to a read of the chunk now.
-    pub(super) fn answers(&self, s: &State, n: u8) -> bool {
+    pub(super) fn answers(&self, s: &GroupState, n: u8) -> bool {
         self.serves(s, n) && (self.all_hold(s, n) || !self.on(Rule::ReadWaits))
     }
 
-    fn forget_lead(s: &mut State, n: u8) {
+    fn forget_lead(s: &mut GroupState, n: u8) {
         let node = &mut s.nodes[usize::from(n)];
         node.pending.clear();
         node.held = 0;
@@ -63,7 +63,7 @@ impl Replica {
         }
     }
 
-    fn know(&self, s: &mut State, n: u8, epoch: u8) {
+    fn know(&self, s: &mut GroupState, n: u8, epoch: u8) {
         let since = |e: u8| if e == 0 { 0 } else { s.map[usize::from(e) - 1].since };
         let led = s.led(n).map(|e| e.since);
         if led.is_some_and(|l| l != since(epoch)) || s.node(n).epoch == 0 {
@@ -92,7 +92,7 @@ impl Replica {
         }
     }
 
-    fn answer(&self, s: &mut State, op: u8, n: u8) {
+    fn answer(&self, s: &mut GroupState, op: u8, n: u8) {
         s.answered |= bit(op);
         let done = (0..32u8).filter(|at| has(at & 7, op)).fold(0u32, |m, at| m | (1 << at));
         s.possible &= done;
@@ -110,8 +110,8 @@ impl Replica {
         }
     }
 
-    fn deliver(&self, s: &mut State, op: u8, n: u8) -> Option<()> {
-        // The cut comes after the same client's write, if that write is part of the run.
+    fn deliver(&self, s: &mut GroupState, op: u8, n: u8) -> Option<()> {
+        // The truncate comes after the same client's write, if that write is part of the run.
         let after = if op == 2 { self.ops & bit(1) & !s.answered } else { 0 };
         if !self.serves(s, n) || has(s.answered, op) || after != 0 {
             return None;
@@ -138,7 +138,7 @@ impl Replica {
         node.window |= bit(op);
         node.held = 0;
         for t in s.streams.iter_mut().filter(|t| t.from == n && t.live) {
-            t.queue.push((epoch, Body::Mutation(op)));
+            t.queue.push((epoch, Message::Mutation(op)));
         }
         if was_true && !s.may_hold(LEAVES[usize::from(op)]) {
             s.wrong |= TWICE;
@@ -146,9 +146,9 @@ impl Replica {
         Some(())
     }
 
-    fn take(&self, s: &mut State, from: u8, to: u8, live: bool, at: u8) -> Option<()> {
+    fn take(&self, s: &mut GroupState, from: u8, to: u8, live: bool, at: u8) -> Option<()> {
         let k = s.streams.iter().position(|t| t.from == from && t.to == to && t.live == live)?;
-        let (epoch, body) = *s.streams[k].queue.get(usize::from(at))?;
+        let (epoch, message) = *s.streams[k].queue.get(usize::from(at))?;
         let known = s.node(to).epoch;
         if known == 0 && self.on(Rule::RestartedKnowsNone) {
             return None;
@@ -159,15 +159,15 @@ impl Replica {
         s.streams[k].queue.remove(usize::from(at));
         let node = &mut s.nodes[usize::from(to)];
         let before = (node.value, node.window);
-        let acked = match body {
-            Body::Mutation(op) => {
+        let acked = match message {
+            Message::Mutation(op) => {
                 if self.on(Rule::MemberTakesBlindly) || !has(node.window, op) {
                     node.value = LEAVES[usize::from(op)];
                     node.window |= bit(op);
                 }
                 bit(op)
             }
-            Body::Chunk(value, window) => {
+            Message::Chunk(value, window) => {
                 node.value = value;
                 if self.on(Rule::WindowWithChunk) {
                     node.window = self.replaced(node.window, window);
@@ -175,11 +175,11 @@ impl Replica {
                 s.streams[k].aligned = true;
                 window
             }
-            Body::Windows(window) => {
+            Message::Windows(window) => {
                 node.window = self.replaced(node.window, window);
                 0
             }
-            Body::End(rest) => {
+            Message::End(rest) => {
                 if let Some(window) = rest {
                     if self.on(Rule::EndMarkDrops) {
                         node.value = 0;
@@ -192,12 +192,13 @@ impl Replica {
             }
         };
         let node = &mut s.nodes[usize::from(to)];
-        if !self.on(Rule::MemberAcksDurable) && matches!(body, Body::Mutation(_)) {
+        if !self.on(Rule::MemberAcksDurable) && matches!(message, Message::Mutation(_)) {
             node.undo = Some(before);
         }
         if live {
             let t = &s.streams[k];
-            let carries = |b: &(u8, Body)| matches!(b.1, Body::Mutation(_) | Body::Chunk(..));
+            let carries =
+                |b: &(u8, Message)| matches!(b.1, Message::Mutation(_) | Message::Chunk(..));
             let all = t.aligned && !t.queue.iter().any(carries);
             let primary = &mut s.nodes[usize::from(from)];
             for p in primary.pending.iter_mut().filter(|p| has(acked, p.op)) {
@@ -214,27 +215,27 @@ impl Replica {
         if self.on(Rule::WindowReplaced) { new } else { old | new }
     }
 
-    fn new_epoch(s: &mut State, change: impl FnOnce(&mut Entry)) {
+    fn new_epoch(s: &mut GroupState, change: impl FnOnce(&mut Entry)) {
         let mut entry = s.entry();
         change(&mut entry);
         s.map.push(entry);
     }
 
-    fn remove_member(s: &mut State, n: u8) {
+    fn remove_member(s: &mut GroupState, n: u8) {
         Self::new_epoch(s, |e| {
             e.in_sync &= !bit(n);
             e.syncing &= !bit(n);
         });
     }
 
-    fn lose(s: &mut State, n: u8) {
+    fn lose(s: &mut GroupState, n: u8) {
         s.lost |= bit(n);
         Self::forget_lead(s, n);
         s.nodes[usize::from(n)] = Node::default();
     }
 
     /// A primary's step on its stream to a member.
-    fn stream_step(&self, s: &mut State, action: Action) -> Option<()> {
+    fn stream_step(&self, s: &mut GroupState, action: Action) -> Option<()> {
         let (Action::Open { from, to }
         | Action::ReadChunk { from, to }
         | Action::SendChunk { from, to }
@@ -261,7 +262,7 @@ impl Replica {
             let mut queue = Vec::new();
             let align = self.on(Rule::AlignEachStream);
             if !self.on(Rule::WindowWithChunk) {
-                queue.push((epoch, Body::Windows(window)));
+                queue.push((epoch, Message::Windows(window)));
             }
             if !align {
                 s.nodes[usize::from(from)].held |= bit(to);
@@ -289,7 +290,7 @@ impl Replica {
                     return None;
                 }
                 t.sent = true;
-                t.queue.push((epoch, Body::Chunk(value, window)));
+                t.queue.push((epoch, Message::Chunk(value, window)));
                 s.nodes[usize::from(from)].read = None;
             }
             Action::SendEnd { .. } => {
@@ -299,7 +300,7 @@ impl Replica {
                 t.end = End::Sent;
                 let rest = (!t.sent).then_some(window);
                 t.sent = true;
-                t.queue.push((epoch, Body::End(rest)));
+                t.queue.push((epoch, Message::End(rest)));
             }
             Action::Break { .. } => {
                 if t.queue.is_empty() {
@@ -324,7 +325,7 @@ impl Replica {
     }
 
     /// A command of the metadata plane.
-    fn plane_step(&self, s: &mut State, action: Action) -> Option<()> {
+    fn plane_step(&self, s: &mut GroupState, action: Action) -> Option<()> {
         let entry = s.entry();
         let next = s.epoch() + 1;
         match action {
@@ -412,7 +413,7 @@ impl Replica {
         Some(())
     }
 
-    pub(super) fn step(&self, s: &mut State, action: Action) -> Option<()> {
+    pub(super) fn step(&self, s: &mut GroupState, action: Action) -> Option<()> {
         match action {
             Action::Deliver { op, node } => self.deliver(s, op, node),
             Action::Answer { op, node: n } => {
@@ -485,7 +486,7 @@ impl Replica {
     }
 
     /// Removes what has no effect any more, so that equivalent states are equal.
-    pub(super) fn tidy(&self, s: &mut State) {
+    pub(super) fn tidy(&self, s: &mut GroupState) {
         let known: Vec<u8> = s.nodes.iter().map(|n| n.epoch).collect();
         let led: Vec<Option<Entry>> = (0..NODES).map(|n| s.led(n)).collect();
         let lost = s.lost;
