@@ -186,7 +186,7 @@ pub enum Action {
 }
 
 impl Model for Core {
-    type InodeState = InodeState;
+    type State = InodeState;
     type Action = Action;
 
     fn init_states(&self) -> Vec<InodeState> {

@@ -383,7 +383,7 @@ impl Handover {
 }
 
 impl Model for Handover {
-    type HandoverState = HandoverState;
+    type State = HandoverState;
     type Action = Action;
 
     fn init_states(&self) -> Vec<HandoverState> {

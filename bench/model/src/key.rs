@@ -395,7 +395,7 @@ impl Key {
 }
 
 impl Model for Key {
-    type KeyState = KeyState;
+    type State = KeyState;
     type Action = Action;
 
     fn init_states(&self) -> Vec<KeyState> {

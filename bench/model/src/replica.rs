@@ -301,7 +301,7 @@ impl Replica {
 }
 
 impl Model for Replica {
-    type GroupState = GroupState;
+    type State = GroupState;
     type Action = Action;
 
     fn init_states(&self) -> Vec<GroupState> {
