@@ -39,7 +39,7 @@ pub struct Plan {
     pub redis: Option<PathBuf>,
 }
 
-/// One value: medians of all runs.
+/// The results of one kind of call: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Record {
     /// "put", "first get" or "get".

@@ -41,13 +41,13 @@ pub struct Record {
     pub loader: &'static str,
     /// Servers that start at once.
     pub servers: u32,
-    /// `s5cmd cp` for all of them together, and the load of the copy.
+    /// One `s5cmd cp` for all servers, and then loading the copy.
     pub copy: f64,
     /// Through the mount, while only S3 has the model.
     pub cold: f64,
-    /// The same from the nodes.
+    /// Through the mount, while the data nodes have the model.
     pub warm: f64,
-    /// The same from the kernel's pages.
+    /// Through the mount, while the kernel's page cache has the model.
     pub cached: f64,
     /// `cold` and `warm`, each divided by its ideal: the time of `cat` in the same state, plus
     /// `cached`.

@@ -131,7 +131,7 @@ impl Job {
         }
     }
 
-    /// The limit of a value. Some are only for 5,000 small files and more.
+    /// The limit of this job's result. Those of small files apply only from 5,000 files on.
     fn limit(self, plan: &Plan) -> Option<Limit> {
         let whole = plan.files >= 5000;
         match self {

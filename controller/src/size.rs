@@ -108,7 +108,7 @@ const EXPIRED_MAX: usize = 100;
 /// zero starts one node.
 pub const WAKE_LOAD: f64 = 0.001;
 
-/// What the cluster did in one second. All sums are over all nodes.
+/// The cluster's load and data in one second. All sums are over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
     /// The time of the sample, by a monotonic clock.
@@ -157,7 +157,7 @@ pub struct Job {
     pub bytes: u64,
 }
 
-/// What a node can do, and what the operator allows.
+/// The capacity of a node, and the operator's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// Space of one node. 0: unknown.
@@ -177,7 +177,7 @@ pub struct Policy {
     pub limit: Limit,
 }
 
-/// What limits the number of nodes.
+/// The source of the maximum number of nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Limit {
     /// `--max`, or its default for nodes on other machines.

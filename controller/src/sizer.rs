@@ -339,7 +339,7 @@ mod tests {
         ghost_bytes: u64,
         device_ms: u64,
         own_machines: bool,
-        /// The first node needs so many times as long for the same.
+        /// The first node is slower than the others by this factor.
         slow: f64,
         start_ms: Option<u64>,
     }

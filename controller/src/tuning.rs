@@ -43,7 +43,7 @@ pub struct Tuning {
     /// Metadata servers answer reads without asking each other, for a moment after a majority has
     /// replied (PROTOCOL R62).
     pub lease_reads: bool,
-    /// Trust the size and time in S3's listing: `stat` and reads send no HEAD.
+    /// The size and time in S3's listing are enough: `stat` and reads send no HEAD.
     pub listing_is_enough: bool,
     /// Metadata in use is compared with the bucket when it is this many milliseconds old.
     pub outside_ms: u64,

@@ -35,6 +35,9 @@
 //! turn of writes is longer than the cluster's `flush_after_ms`, there are uploads in it.
 //!
 //! CPU per GB is that of all processes of this program on this machine, from /proc.
+//!
+//! Files: this one runs the rows, `outcome.rs` computes medians and ratios, and `beside.rs` runs
+//! the same plan on two clusters.
 
 mod beside;
 mod outcome;

@@ -60,7 +60,7 @@ pub struct JournalBatches {
 pub enum Against {
     /// The same reads by `fio`.
     Fio,
-    /// The same reads by `fio`, or a stream of `iperf3`: the smaller value.
+    /// The same reads by `fio`, or a stream of `iperf3`: whichever is slower.
     SmallerOfFioAndIperf3,
     /// The same writes by `fio`, with one fdatasync for as many as are in our batches.
     FioBatched,

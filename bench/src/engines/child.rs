@@ -32,7 +32,7 @@ pub struct ServerArgs {
     pub checksums: bool,
 }
 
-/// What each minimal server needs to know.
+/// The settings of a minimal server.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) file: PathBuf,

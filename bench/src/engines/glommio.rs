@@ -89,7 +89,7 @@ async fn read_requests(
                     Ok(reply) => {
                         let _ = replies.send(reply).await;
                     }
-                    // The client notices by its timeout. The value would be useless anyway.
+                    // The client notices by its timeout. The measurement would be useless anyway.
                     Err(e) => eprintln!("glommio: {e}"),
                 }
                 drop(permit);

@@ -14,6 +14,10 @@
 //! latencies, and CPU time and peak memory of the server's process. The engines take turns in each
 //! run, in another order each time.
 //!
+//! The path of a turn: `child.rs` starts a minimal server (`ring.rs`, `tokio_uring.rs` or
+//! `glommio.rs`), or `ours.rs` opens the file in the cluster. `load.rs` sends the reads, which a
+//! minimal server parses with `job.rs`. `outcome.rs` computes medians and ratios.
+//!
 //! Not measured: durable writes. Our write is copy-on-write, with a journal record and a window
 //! against repetition. A server that overwrites a file in place and syncs it promises less. One
 //! that promises as much is a store, and the comparison wouldn't be about engines.

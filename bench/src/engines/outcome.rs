@@ -29,7 +29,7 @@ pub struct Record {
     pub cpu_us_per_request: f64,
     /// CPU seconds per second of the server's process. Near one, its CPU is the limit.
     pub server_busy: f64,
-    /// The same for the load generator. Near one, the server could do more.
+    /// CPU seconds per second of the load generator. Near one, the server could do more.
     pub client_busy: f64,
     /// Peak resident memory of the server's process, in 2^20 bytes.
     pub peak_mib: f64,
@@ -50,7 +50,7 @@ pub struct Ratio {
     pub depth: u32,
     /// Median of all runs' ratios of requests per second, ours / theirs.
     pub throughput: f64,
-    /// The same for CPU time per byte. Below one, ours uses less.
+    /// Median of all runs' ratios of CPU time per byte. Below one, ours uses less.
     pub cpu: f64,
 }
 

@@ -97,7 +97,7 @@ async fn connection(server: Rc<Server>, stream: Rc<TcpStream>) {
                     Ok((buf, range)) => {
                         let _ = replies.send((buf, range, permit)).await;
                     }
-                    // The client notices by its timeout. The value would be useless anyway.
+                    // The client notices by its timeout. The measurement would be useless anyway.
                     Err(e) => eprintln!("tokio-uring: {e}"),
                 }
             });

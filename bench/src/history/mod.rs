@@ -12,8 +12,9 @@
 //!   milliseconds, even if many have no reply. So an old leader that doesn't know the new one has
 //!   reads to answer that were sent after the change.
 //!
-//! An operation whose result is unknown is recorded without an answer. Retries belong to their
-//! operation.
+//! Each client picks its next operation with a seeded `Rng`, carries it out, and gives call and
+//! answer to the `Recorder` (`record.rs`). An operation whose result is unknown is recorded without
+//! an answer. Retries belong to their operation.
 
 mod dice;
 mod hasty;

@@ -15,6 +15,10 @@
 //! the same phases with system calls, and then the creates again with an fsync of file and
 //! directory each. The second is HSET and HGET of a Redis server that syncs each write, by its own
 //! benchmark with as many connections: the least that one operation on a table costs.
+//!
+//! The path of a run: `known.rs` loads a large namespace, if one is asked for. `clients.rs` runs
+//! the phases against the cluster, and `plain.rs` against the local file system. This file computes
+//! the medians.
 
 mod clients;
 mod known;

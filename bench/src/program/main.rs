@@ -1,5 +1,6 @@
-//! The program `ebb-bench`, which `ebb bench` runs. It parses arguments, calls the library, and
-//! prints the results.
+//! The program `ebb-bench`, which `ebb bench` runs. `args.rs` parses the command line.
+//! `commands.rs` turns it into a plan, calls the library, and prints the outcome; `engines.rs` and
+//! `history.rs` do the same for their two commands.
 
 mod args;
 mod commands;

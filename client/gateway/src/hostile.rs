@@ -1,4 +1,4 @@
-//! Sends arbitrary bytes to a gateway as a request, for the fuzzer and the mutation test.
+//! Sends any bytes to a gateway as a request, for `fuzz/` and the mutation test.
 //!
 //! The request takes the real path: HTTP, limits, logins, signatures, XML, and its handler up to
 //! the first call to the cluster, which fails at once. It is sent twice: as it is, and with a valid

@@ -53,7 +53,7 @@ pub(crate) struct PartAllocator {
     used: BTreeSet<u16>,
     /// The end of the last assigned place in the main file.
     pub(crate) end: u64,
-    /// The same for the overflow file.
+    /// The end of the last assigned place in the overflow file.
     overflow_end: u64,
 }
 
