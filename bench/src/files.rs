@@ -11,7 +11,7 @@ use crate::BenchError;
 use crate::baseline;
 use crate::chunk::histogram;
 use crate::meta::Sample;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use ebb_dataplane_protocol::Medium;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_rpc::MetaClient;
@@ -33,15 +33,15 @@ pub struct Plan {
     pub clients: Vec<u32>,
     /// Seconds of each measurement.
     pub seconds: u64,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// A directory for the log of a Redis server, to measure it in turns. `None`: don't.
     pub redis: Option<PathBuf>,
 }
 
-/// One figure: medians of all runs.
+/// The results of one kind of call: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// "put", "first get" or "get".
     pub call: &'static str,
     /// "device", "memory" or "redis".
@@ -68,23 +68,24 @@ pub struct Outcome {
     /// Number of runs.
     pub runs: u32,
     /// All rows.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Record>,
     /// Notes for the reader.
     pub notes: Vec<String>,
 }
 
 /// Most bytes that all clients put in one measurement: less than half of a memory node.
 const BYTES_MAX: u64 = 384 << 20;
-/// Files that all clients get again: few enough that each is read again soon.
+/// The number of files that all clients together get repeatedly: few enough that each is read again
+/// soon.
 const KNOWN_MAX: u64 = 1_000;
 const CALLS: [&str; 3] = ["put", "first get", "get"];
 /// How long a measurement waits for a memory node, and for the removal of earlier files.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 type Key = (u64, u32, &'static str, &'static str);
 
-/// Runs the plan. `say` gets a line for each step. The files are removed afterwards.
-pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. The files are removed afterwards.
+pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchError> {
     let mut outcome = Outcome { runs: plan.runs, ..Outcome::default() };
     let redis = match &plan.redis {
         Some(dir) if baseline::has_redis(&mut outcome.notes).await => Some(dir),
@@ -95,7 +96,7 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
         for (&size, &clients) in
             plan.sizes.iter().flat_map(|s| plan.clients.iter().map(move |c| (s, c)))
         {
-            say(&format!("run {run}: {size} bytes, clients: {clients}"));
+            progress(&format!("run {run}: {size} bytes, clients: {clients}"));
             for (by, medium) in [("device", Medium::Device), ("memory", Medium::Memory)] {
                 match ours(plan, medium, size, clients).await? {
                     Some(samples) => all.extend(
@@ -119,13 +120,13 @@ pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError>
     Ok(outcome)
 }
 
-fn row(key: Key, all: &[(Key, Sample)]) -> Row {
+fn row(key: Key, all: &[(Key, Sample)]) -> Record {
     let of: Vec<Sample> = all.iter().filter(|(k, _)| *k == key).map(|(_, s)| *s).collect();
-    let figure = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
-    let ((size, clients, call, by), per_s) = (key, figure(|s| s.per_s));
-    let p50_us = figure(|s| s.p50_us);
+    let value = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
+    let ((size, clients, call, by), per_s) = (key, value(|s| s.per_s));
+    let p50_us = value(|s| s.p50_us);
     let is_small = size <= 1024 && clients == 1 && by != "redis" && call != "first get";
-    Row {
+    Record {
         call,
         by,
         size,
@@ -133,7 +134,7 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Row {
         per_s,
         mb_per_s: per_s * size as f64 / 1e6,
         p50_us,
-        p99_us: figure(|s| s.p99_us),
+        p99_us: value(|s| s.p99_us),
         bar: is_small.then(|| Limit::at_most(125.0).goal().judge(p50_us)),
     }
 }
@@ -141,7 +142,7 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Row {
 /// Waits for a state of the cluster. `false`: it didn't come in time.
 async fn wait_for(plan: &Plan, is_it: impl Fn(&ClusterStatus) -> bool) -> bool {
     let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < TIMEOUT {
         if ebb_controller::run::status(&plan.meta).await.is_ok_and(|status| is_it(&status)) {
             return true;
         }
@@ -195,7 +196,7 @@ async fn calls(
     let each = || open.iter().cloned().zip((0..).map(|n| format!("{dir}/{n}")));
     let most = (BYTES_MAX / clients / size.max(1)).max(1);
     let (put, counts) =
-        together(each().map(|(client, dir)| puts(client, dir, (size, most), time))).await?;
+        together(each().map(|(client, dir)| puts(client, dir, size, most, time))).await?;
     futures::future::try_join_all(open.iter().map(Client::sync)).await?;
     let files = || each().zip(counts.iter().map(|count| (*count).max(1)));
     let shuffled = |count: u64| move |n: u64| n * 1_000_003 % count;
@@ -212,7 +213,7 @@ async fn calls(
 /// Latencies in ns.
 pub(crate) type Latencies = hdrhistogram::Histogram<u64>;
 
-/// Runs tasks, and returns their common figures, and the number of each one's calls.
+/// Runs tasks concurrently. Returns their combined results, and the number of calls of each task.
 pub(crate) async fn together<F>(
     tasks: impl Iterator<Item = F>,
 ) -> Result<(Sample, Vec<u64>), BenchError>
@@ -235,7 +236,8 @@ where
 async fn puts(
     client: Client,
     dir: String,
-    (size, most): (u64, u64),
+    size: u64,
+    most: u64,
     time: Duration,
 ) -> Result<Latencies, BenchError> {
     let data = bytes::Bytes::from(vec![0x5a; size as usize]);
@@ -269,29 +271,27 @@ async fn gets(
     Ok(latencies)
 }
 
-/// The table of all rows.
-pub fn table(outcome: &Outcome) -> String {
-    let mut lines = Vec::new();
-    for row in &outcome.rows {
-        let same = |r: &&Row| (r.call, r.size, r.clients) == (row.call, row.size, row.clients);
-        let redis = outcome.rows.iter().filter(same).find(|r| r.by == "redis");
-        let ratio = redis.filter(|_| row.by != "redis").map(|redis| row.per_s / redis.per_s);
-        lines.push(vec![
-            format!("{} {}", row.call, ebb_cli::output::bytes(row.size)),
-            row.by.to_owned(),
-            row.clients.to_string(),
-            number(row.per_s),
-            number(row.mb_per_s),
-            number(row.p50_us),
-            number(row.p99_us),
-            ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")),
-            row.bar.as_ref().map_or_else(String::new, ToString::to_string),
-        ]);
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            let same = |other: &&Record| {
+                (other.call, other.size, other.clients) == (r.call, r.size, r.clients)
+            };
+            let redis = self.rows.iter().filter(same).find(|other| other.by == "redis");
+            let ratio = redis.filter(|_| r.by != "redis").map(|redis| r.per_s / redis.per_s);
+            Row::default()
+                .text("call", format!("{} {}", r.call, ebb_cli::output::bytes(r.size)))
+                .text("by", r.by)
+                .count("clients", r.clients)
+                .number("/s", r.per_s)
+                .number("MB/s", r.mb_per_s)
+                .number("p50 µs", r.p50_us)
+                .number("p99 µs", r.p99_us)
+                .number("this/Redis", ratio)
+                .limit("limit of p50", r.bar.as_ref())
+        };
+        let title = format!("medians of {} runs", self.runs);
+        let rows = self.rows.iter().map(row).collect();
+        Report { title: Some(title), rows, notes: self.notes.clone() }
     }
-    let header = ["call", "by", "clients", "/s", "MB/s", "p50 µs", "p99 µs", "of Redis", ""];
-    let mut text = format!("medians of {} runs\n{}", outcome.runs, columns(&header, &lines));
-    for note in &outcome.notes {
-        text += &format!("\n{note}");
-    }
-    text
 }

@@ -5,7 +5,7 @@
 //! is that of the last one to answer. Each answer must be the one that the copy gives.
 
 use crate::BenchError;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 const SERVER: &str = include_str!("model_server.py");
-/// The first one only reads the weights.
+/// The ways to load a model. `cat` only reads the weights.
 const LOADERS: [&str; 3] = ["cat", "load_file", "from_pretrained"];
 
 /// The options of a measurement.
@@ -30,26 +30,27 @@ pub struct Plan {
     pub python: PathBuf,
     /// Numbers of servers that start at once.
     pub servers: Vec<u32>,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
 }
 
 /// Seconds until all servers have answered, with one loader.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// `cat`, `load_file` or `from_pretrained`.
     pub loader: &'static str,
     /// Servers that start at once.
     pub servers: u32,
-    /// `s5cmd cp` for all of them together, and the load of the copy.
+    /// One `s5cmd cp` for all servers, and then loading the copy.
     pub copy: f64,
     /// Through the mount, while only S3 has the model.
     pub cold: f64,
-    /// The same from the nodes.
+    /// Through the mount, while the data nodes have the model.
     pub warm: f64,
-    /// The same from the kernel's pages.
+    /// Through the mount, while the kernel's page cache has the model.
     pub cached: f64,
-    /// `cold` and `warm`, each divided by the sum of the time of `cat` and `cached`.
+    /// `cold` and `warm`, each divided by its ideal: the time of `cat` in the same state, plus
+    /// `cached`.
     pub ratios: Option<[(f64, Bar); 2]>,
 }
 
@@ -107,13 +108,13 @@ fn drop_pages(dir: &Path) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Measures. `evict` drops the model from the nodes. `say` gets each step.
+/// Measures. `evict` drops the model from the nodes. `progress` gets each step.
 pub fn run(
     plan: &Plan,
     evict: impl Fn() -> Result<(), BenchError>,
-    say: impl Fn(&str),
-) -> Result<Vec<Row>, BenchError> {
-    let measured = plan.servers.iter().map(|count| run_with(plan, *count, &evict, &say));
+    progress: impl Fn(&str),
+) -> Result<Vec<Record>, BenchError> {
+    let measured = plan.servers.iter().map(|count| run_with(plan, *count, &evict, &progress));
     let rows = measured.collect::<Result<Vec<_>, _>>();
     let _ = std::fs::remove_dir_all(&plan.scratch);
     Ok(rows?.concat())
@@ -123,9 +124,9 @@ fn run_with(
     plan: &Plan,
     count: u32,
     evict: impl Fn() -> Result<(), BenchError>,
-    say: impl Fn(&str),
-) -> Result<Vec<Row>, BenchError> {
-    say(&format!("starting servers: {count}"));
+    progress: impl Fn(&str),
+) -> Result<Vec<Record>, BenchError> {
+    progress(&format!("starting servers: {count}"));
     let threads =
         std::thread::available_parallelism().map_or(1, usize::from).div_ceil(count as usize);
     let start = |_| {
@@ -142,7 +143,7 @@ fn run_with(
     let mut times =
         [[const { Vec::new() }; 4], [const { Vec::new() }; 4], [const { Vec::new() }; 4]];
     for run in 1..=plan.runs {
-        say(&format!("run {run} of {}", plan.runs));
+        progress(&format!("run {run} of {}", plan.runs));
         for ((loader, right), [copied, cold, warm, cached]) in
             LOADERS.iter().zip(&right).zip(&mut times)
         {
@@ -172,7 +173,7 @@ fn run_with(
     let row = |(loader, [copy, cold, warm, cached]): (&'static str, [f64; 4])| {
         let ratios = [cold / (cat_cold + cached), warm / (cat_warm + cached)];
         let ratios = ratios.map(|ratio| (ratio, Limit::at_most(1.1).goal().judge(ratio)));
-        Row {
+        Record {
             loader,
             servers: count,
             copy,
@@ -185,27 +186,25 @@ fn run_with(
     Ok(LOADERS.into_iter().zip(medians).map(row).collect())
 }
 
-/// The table of all rows.
-pub fn table(rows: &[Row]) -> String {
-    let cells = |row: &Row| {
-        let ratios =
-            row.ratios.iter().flatten().map(|(ratio, bar)| format!("{} ({bar})", number(*ratio)));
-        let times = [row.copy, row.cold, row.warm, row.cached].map(number);
-        let ratios = ratios.collect::<Vec<_>>().join(", ");
-        [row.loader.to_owned(), row.servers.to_string()]
-            .into_iter()
-            .chain(times)
-            .chain([ratios])
-            .collect()
-    };
-    let header = [
-        "seconds",
-        "servers",
-        "s5cmd cp, load",
-        "cold",
-        "warm nodes",
-        "page cache",
-        "cold, warm: times cat plus page cache",
-    ];
-    columns(&header, &rows.iter().map(cells).collect::<Vec<_>>())
+impl ToReport for Vec<Record> {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            let cold = r.ratios.as_ref().map(|[cold, _]| cold);
+            let warm = r.ratios.as_ref().map(|[_, warm]| warm);
+            Row::default()
+                .text("loader", r.loader)
+                .count("servers", r.servers)
+                .number("s5cmd cp, load", r.copy)
+                .number("cold", r.cold)
+                .number("warm nodes", r.warm)
+                .number("page cache", r.cached)
+                .number("cold ratio", cold.map(|(ratio, _)| *ratio))
+                .limit("limit", cold.map(|(_, bar)| bar))
+                .number("warm ratio", warm.map(|(ratio, _)| *ratio))
+                .limit("limit", warm.map(|(_, bar)| bar))
+        };
+        let note = "a ratio is the time, divided by that of `cat` plus that from the page cache";
+        let rows = self.iter().map(row).collect();
+        Report { title: Some("seconds".into()), rows, notes: vec![note.into()] }
+    }
 }

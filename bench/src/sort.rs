@@ -7,7 +7,7 @@
 
 use crate::BenchError;
 use crate::baseline::{Redis, ask, has_redis, redis_connect, redis_failed};
-use crate::report::{columns, median};
+use crate::report::{Report, Row, ToReport, median};
 use bytes::Bytes;
 use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
 use ebbtide::{Client, Config};
@@ -30,7 +30,7 @@ pub struct Plan {
     pub workers: u64,
     /// Bytes of all numbers.
     pub bytes: u64,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// Also sort through a Redis server that writes nothing to disk.
     pub redis: bool,
@@ -72,14 +72,14 @@ fn part(from: u64, to: u64) -> String {
     format!("{from}/{to}")
 }
 
-/// Runs the plan. `say` gets a line for each step. The parts are removed afterwards.
-pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. The parts are removed afterwards.
+pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchError> {
     let mut notes = Vec::new();
     let with_redis = plan.redis && has_redis(&mut notes).await;
     let client = Client::connect(plan.cluster.clone()).await?;
     let (mut ours, mut redis, mut s3) = (Vec::new(), Vec::new(), Vec::new());
     for run in 1..=plan.runs {
-        say(&format!("run {run}"));
+        progress(&format!("run {run}"));
         let job = client.begin_job("bench-sort", Default::default()).await?;
         ours.push(sort(plan, Place::Job(job.dir().to_owned())).await?);
         job.end().await?;
@@ -195,14 +195,17 @@ impl Store {
     }
 }
 
-/// The table of all rows.
-pub fn table(outcome: &Outcome) -> String {
-    let ours = outcome.rows.first().map_or(1.0, |(_, seconds)| median(seconds));
-    let line = |(by, seconds): &(&str, Vec<f64>)| {
-        let seconds = median(seconds);
-        vec![(*by).to_owned(), format!("{seconds:.2}"), format!("{:.2}", seconds / ours)]
-    };
-    let lines: Vec<_> = outcome.rows.iter().map(line).collect();
-    let table = columns(&["through", "median s", "this/ours"], &lines);
-    [&[table], &outcome.notes[..]].concat().join("\n")
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let ours = self.rows.first().map_or(1.0, |(_, seconds)| median(seconds));
+        let row = |(by, seconds): &(&str, Vec<f64>)| {
+            let seconds = median(seconds);
+            Row::default()
+                .text("through", *by)
+                .number("median s", seconds)
+                .number("this/ours", seconds / ours)
+        };
+        let rows = self.rows.iter().map(row).collect();
+        Report { title: None, rows, notes: self.notes.clone() }
+    }
 }

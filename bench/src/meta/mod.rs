@@ -15,6 +15,10 @@
 //! the same phases with system calls, and then the creates again with an fsync of file and
 //! directory each. The second is HSET and HGET of a Redis server that syncs each write, by its own
 //! benchmark with as many connections: the least that one operation on a table costs.
+//!
+//! The path of a run: `known.rs` loads a large namespace, if one is asked for. `clients.rs` runs
+//! the phases against the cluster, and `plain.rs` against the local file system. This file computes
+//! the medians.
 
 mod clients;
 mod known;
@@ -22,7 +26,7 @@ mod plain;
 
 use crate::BenchError;
 use crate::baseline;
-use crate::report::{Bar, Limit, columns, median, number};
+use crate::report::{Bar, Limit, Report, Row, ToReport, measured, median};
 use clients::Clients;
 pub(crate) use clients::name_in;
 use ebb_rpc::Identity;
@@ -38,7 +42,7 @@ pub struct Plan {
     pub clients: u32,
     /// Files per client.
     pub files: u32,
-    /// Number of runs. Figures are their medians.
+    /// Number of runs. Results are their medians.
     pub runs: u32,
     /// Files to load into the cluster before the measurement. Their names stay. The cluster must
     /// have no files. 0: load none.
@@ -61,7 +65,7 @@ pub enum Operation {
     Create,
     /// Looks the file up by its name.
     Stat,
-    /// Lists the directory. Figures count entries.
+    /// Lists the directory. Results count entries.
     Readdir,
     /// Renames the file in its directory.
     Rename,
@@ -111,7 +115,7 @@ impl Side {
     }
 }
 
-/// The figures of one phase, in one run.
+/// The results of one phase, in one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sample {
     pub(crate) per_s: f64,
@@ -120,7 +124,7 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// The figures of `count` operations that took `elapsed` in total. `micros` has their
+    /// The results of `count` operations that took `elapsed` in total. `micros` has their
     /// latencies.
     pub(crate) fn new(count: u64, elapsed: Duration, micros: &Histogram<u64>) -> Self {
         Self {
@@ -138,9 +142,9 @@ pub(crate) fn micros() -> Histogram<u64> {
     h
 }
 
-/// The figures of one phase: medians of all runs.
+/// The results of one phase: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct Record {
     /// The operation.
     pub operation: Operation,
     /// The system that carried it out.
@@ -149,7 +153,8 @@ pub struct Row {
     pub clients: u32,
     /// Operations per second; for listings entries.
     pub per_s: f64,
-    /// Median latency, µs, for listings of a page. 0 if it wasn't measured; so is the next figure.
+    /// Median latency, µs; for listings that of a page. This and the next field are 0 if they
+    /// weren't measured.
     pub p50_us: f64,
     /// 99th percentile, µs.
     pub p99_us: f64,
@@ -161,7 +166,7 @@ pub struct Row {
     pub per_s_runs: Vec<f64>,
 }
 
-/// The figures of loading a large namespace.
+/// The results of loading a large namespace.
 #[derive(Clone, Debug, Serialize)]
 pub struct Known {
     /// Number of names.
@@ -170,7 +175,7 @@ pub struct Known {
     pub per_s: f64,
 }
 
-/// The figures of a large directory.
+/// The results of a large directory.
 #[derive(Clone, Debug, Serialize)]
 pub struct Large {
     /// Number of entries.
@@ -195,38 +200,43 @@ pub struct Outcome {
     /// The namespace that was loaded first.
     pub known: Option<Known>,
     /// All rows.
-    pub rows: Vec<Row>,
+    pub rows: Vec<Record>,
     /// The large directory.
     pub large: Option<Large>,
     /// Notes for the reader.
     pub notes: Vec<String>,
 }
 
-/// Files of a single client, whose latency is measured.
+/// The most files in the phases with a single client, which measure latency.
 const ALONE_FILES: u32 = 2000;
 /// Limit of clients that use the library, because each has several threads.
 const LIBRARY_CLIENTS_MAX: u32 = 8;
 
 type Measured = ((Operation, Side, u32), Sample);
 
-/// Runs the plan. `say` gets a line for each step. Everything that was made is removed afterwards.
-pub async fn run(plan: &Plan, say: impl Fn(&str)) -> Result<Outcome, BenchError> {
+/// Runs the plan. `progress` gets a line for each step. Everything that was made is removed
+/// afterwards.
+pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchError> {
     if plan.clients == 0 || plan.files == 0 || plan.runs == 0 {
         return Err(BenchError::Plan("clients, files and runs must be above zero".into()));
     }
     let known = match plan.known {
         0 => None,
-        _ => Some(known::load(plan, &say).await?),
+        _ => Some(known::load(plan, &progress).await?),
     };
     let many = Clients::open(plan, plan.clients).await?;
-    let result = measure(plan, &many, &say).await;
+    let result = measure(plan, &many, &progress).await;
     let removed = many.close().await;
     let outcome = result?;
     removed?;
     Ok(Outcome { known, ..outcome })
 }
 
-async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Outcome, BenchError> {
+async fn measure(
+    plan: &Plan,
+    many: &Clients,
+    progress: &impl Fn(&str),
+) -> Result<Outcome, BenchError> {
     let voters = many.voters().await?;
     let mut outcome = Outcome { runs: plan.runs, voters, ..Outcome::default() };
     let redis = match &plan.plain {
@@ -236,25 +246,25 @@ async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Out
     let mut all: Vec<Measured> = Vec::new();
     for run in 1..=plan.runs {
         for operation in Operation::ALL {
-            say(&format!("run {run}: {} by {} clients", operation.name(), plan.clients));
+            progress(&format!("run {run}: {} by {} clients", operation.name(), plan.clients));
             let sample = many.phase(operation, plan.files, plan.clients).await?;
             all.push(((operation, Side::Ours, plan.clients), sample));
         }
         let alone = plan.files.min(ALONE_FILES);
         for operation in Operation::ALL {
-            say(&format!("run {run}: {} by one client", operation.name()));
+            progress(&format!("run {run}: {} by one client", operation.name()));
             let sample = many.phase(operation, alone, 1).await?;
             all.push(((operation, Side::Ours, 1), sample));
         }
         let clients = plan.clients.min(LIBRARY_CLIENTS_MAX);
-        say(&format!(
-            "run {run}: create, look again and unlink by {clients} clients through the library"
+        progress(&format!(
+            "run {run}: create, repeated lookup and unlink by {clients} clients through the library"
         ));
         for (operation, sample) in clients::library(plan, clients).await? {
             all.push(((operation, Side::Library, clients), sample));
         }
         let Some(dir) = &plan.plain else { continue };
-        say(&format!("run {run}: the same in {}", dir.display()));
+        progress(&format!("run {run}: the same in {}", dir.display()));
         for clients in [plan.clients, 1] {
             let files = if clients == 1 { alone } else { plan.files };
             let work = plain::Work { under: dir.clone(), clients, files };
@@ -263,7 +273,7 @@ async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Out
             all.extend(done.into_iter().map(|(o, side, s)| ((o, side, clients), s)));
         }
         if redis {
-            say(&format!("run {run}: redis with appendfsync always"));
+            progress(&format!("run {run}: redis with appendfsync always"));
             for clients in [plan.clients, 1] {
                 let (set, get) = baseline::redis_hash(dir, clients).await?;
                 for (operation, s) in [(Operation::Create, set), (Operation::Stat, get)] {
@@ -275,7 +285,7 @@ async fn measure(plan: &Plan, many: &Clients, say: &impl Fn(&str)) -> Result<Out
     }
     outcome.rows = rows(&all, plan, voters);
     if plan.entries > 0 {
-        outcome.large = Some(many.large(plan.entries, say).await?);
+        outcome.large = Some(many.large(plan.entries, progress).await?);
     }
     Ok(outcome)
 }
@@ -291,7 +301,7 @@ fn limit(operation: Operation, side: Side, clients: u32, voters: u32) -> Option<
     }
 }
 
-fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Row> {
+fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Record> {
     let mut keys: Vec<_> = all.iter().map(|(key, _)| *key).collect();
     keys.sort_by_key(|(operation, side, clients)| {
         (*operation, std::cmp::Reverse(*clients > 1), *side)
@@ -300,16 +310,16 @@ fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Row> {
     let row = |(operation, side, clients)| {
         let of: Vec<Sample> =
             all.iter().filter(|(k, _)| *k == (operation, side, clients)).map(|(_, s)| *s).collect();
-        let figure = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
-        let (per_s, p50_us) = (figure(|s| s.per_s), figure(|s| s.p50_us));
+        let value = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
+        let (per_s, p50_us) = (value(|s| s.per_s), value(|s| s.p50_us));
         let alone = (operation, side, clients, voters) == (Operation::Create, Side::Ours, 1, 1);
-        Row {
+        Record {
             operation,
             side,
             clients,
             per_s,
             p50_us,
-            p99_us: figure(|s| s.p99_us),
+            p99_us: value(|s| s.p99_us),
             bar: limit(operation, side, clients, voters).map(|l| l.judge(per_s)),
             p50_bar: (alone && plan.clients > 1).then(|| Limit::at_most(400.0).judge(p50_us)),
             per_s_runs: of.iter().map(|s| s.per_s).collect(),
@@ -318,51 +328,39 @@ fn rows(all: &[Measured], plan: &Plan, voters: u32) -> Vec<Row> {
     keys.into_iter().map(row).collect()
 }
 
-/// The table of all rows.
-pub fn table(outcome: &Outcome) -> String {
-    let mut lines = Vec::new();
-    for row in &outcome.rows {
-        let same = |r: &&Row| r.operation == row.operation && r.clients == row.clients;
-        let ours = outcome.rows.iter().filter(same).find(|r| r.side == Side::Ours);
-        let ratio = ours.filter(|o| row.side != Side::Ours && o.per_s > 0.0);
-        let micros = |v: f64| if v == 0.0 { String::new() } else { number(v) };
-        let bars = [&row.bar, &row.p50_bar].into_iter().flatten().map(ToString::to_string);
-        lines.push(vec![
-            row.operation.name().to_owned(),
-            row.side.name().to_owned(),
-            row.clients.to_string(),
-            number(row.per_s),
-            micros(row.p50_us),
-            micros(row.p99_us),
-            ratio.map_or_else(String::new, |o| format!("{:.2}", o.per_s / row.per_s)),
-            bars.collect::<Vec<_>>().join(", "),
-        ]);
+impl ToReport for Outcome {
+    fn to_report(&self) -> Report {
+        let row = |r: &Record| {
+            let same =
+                |other: &&Record| (other.operation, other.clients) == (r.operation, r.clients);
+            let ours = self.rows.iter().filter(same).find(|other| other.side == Side::Ours);
+            let ours = ours.filter(|ours| r.side != Side::Ours && ours.per_s > 0.0);
+            Row::default()
+                .text("operation", r.operation.name())
+                .text("by", r.side.name())
+                .count("clients", r.clients)
+                .number("/s", r.per_s)
+                .number("p50 µs", measured(r.p50_us))
+                .number("p99 µs", measured(r.p99_us))
+                .number("ours/this", ours.map(|ours| ours.per_s / r.per_s))
+                .limit("limit of /s", r.bar.as_ref())
+                .limit("limit of p50", r.p50_bar.as_ref())
+        };
+        let mut rows: Vec<Row> = self.rows.iter().map(row).collect();
+        rows.extend(self.known.as_ref().map(|known| {
+            Row::default().count("names loaded before", known.names).number("/s", known.per_s)
+        }));
+        rows.extend(self.large.as_ref().map(|large| {
+            Row::default()
+                .count("entries of one directory", large.entries)
+                .number("creates/s, first tenth", large.first_per_s)
+                .number("last tenth", large.last_per_s)
+                .number("listing, s", large.list_s)
+                .limit("limit", large.bar.as_ref())
+        }));
+        let title = format!("voters: {}; medians of {} runs", self.voters, self.runs);
+        Report { title: Some(title), rows, notes: self.notes.clone() }
     }
-    let header = ["operation", "by", "clients", "/s", "p50 µs", "p99 µs", "ours/this", ""];
-    let voters = match outcome.voters {
-        1 => "one voter".to_owned(),
-        n => format!("{n} voters"),
-    };
-    let mut text =
-        format!("{voters}, medians of {} runs\n{}", outcome.runs, columns(&header, &lines));
-    if let Some(known) = &outcome.known {
-        let (names, per_s) = (known.names, number(known.per_s));
-        text += &format!("\n\nin a namespace of {names} names, loaded at {per_s}/s");
-    }
-    if let Some(large) = &outcome.large {
-        text += &format!(
-            "\n\na directory of {} entries: creates/s of the first tenth {}, of the last {}; listed in {} s{}",
-            large.entries,
-            number(large.first_per_s),
-            number(large.last_per_s),
-            number(large.list_s),
-            large.bar.as_ref().map_or_else(String::new, |b| format!(" ({b})"))
-        );
-    }
-    for note in &outcome.notes {
-        text += &format!("\n{note}");
-    }
-    text
 }
 
 /// Microseconds since then.
@@ -413,7 +411,8 @@ mod tests {
         assert!(rows[0].bar.as_ref().is_some_and(|b| b.met) && rows[1].bar.is_none());
         assert!(rows[2].p50_bar.as_ref().is_some_and(|b| b.met) && rows[2].bar.is_none());
         assert!(rows[3].bar.as_ref().is_some_and(|b| !b.met));
-        let text = table(&Outcome { runs: 3, voters: 1, rows, ..Outcome::default() });
+        let text =
+            Outcome { runs: 3, voters: 1, rows, ..Outcome::default() }.to_report().to_string();
         assert!(text.contains("0.50"), "{text}");
     }
 }

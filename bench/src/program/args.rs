@@ -3,7 +3,6 @@
 use clap::{Args, Parser, Subcommand};
 use ebb_bench::chunk::Operation;
 use ebb_bench::engines::{Engine, Job};
-use ebb_bench::recovery::Shape;
 use ebb_cli::target::{Target, parse_bytes, version};
 use std::path::PathBuf;
 
@@ -33,14 +32,8 @@ pub(crate) enum What {
     Files(Files),
     /// GETs of warm objects from the gateway, and from other S3 servers
     Gateway(Gateway),
-    /// Small calls with a token, and with the key
-    Token(Token),
     /// A sort by worker processes, which exchange their data in a job
     Sort(Sort),
-    /// Resident memory of servers and mounts, and of the index of a large cache
-    Memory(Memory),
-    /// How long a node takes to open a full device file; needs no cluster
-    Recovery(Recovery),
     /// Chunk reads from one core, and the same from minimal servers on other I/O engines
     Engines(Engines),
     /// Run a minimal server of `engines`
@@ -49,7 +42,7 @@ pub(crate) enum What {
     /// A test, not a measurement: records what concurrent clients see, and looks for an order of
     /// their calls that explains it
     History(History),
-    /// All figures with a promised limit: chunk --baseline, mount, memory, recovery
+    /// Run `chunk --baseline`, and then `mount`
     All(Mount),
 }
 
@@ -72,7 +65,7 @@ pub(crate) struct Chunk {
     /// data in the nodes' memory); default: the first three
     #[arg(long, value_name = "OPERATION", value_delimiter = ',')]
     pub only: Vec<Operation>,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Also run fio (in --dir), iperf3 (loopback) and, for read-dram, redis-server, in turns, and
@@ -97,7 +90,7 @@ pub(crate) struct Mount {
     /// Directory of another file system, for comparison
     #[arg(long, value_name = "DIR")]
     pub plain: Option<PathBuf>,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Bytes of the large file
@@ -126,7 +119,7 @@ pub(crate) struct Model {
     /// Servers that start at once
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 8], value_parser = clap::value_parser!(u32).range(1..=64))]
     pub servers: Vec<u32>,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }
@@ -140,7 +133,7 @@ pub(crate) struct Sort {
     /// Bytes to sort, 1MiB or more; rounded up to a power of two
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
     pub size: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Also sort through redis-server, in turns
@@ -160,7 +153,7 @@ pub(crate) struct Meta {
     /// Files per client
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub files: u32,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// First load this many file names, to measure in a large namespace. Use a new cluster: the
@@ -187,7 +180,7 @@ pub(crate) struct Files {
     /// Seconds of each measurement
     #[arg(long, value_name = "S", default_value_t = 3)]
     pub seconds: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Also measure a Redis server, in turns
@@ -210,20 +203,9 @@ pub(crate) struct Gateway {
     /// Seconds of each measurement
     #[arg(long, value_name = "S", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
     pub seconds: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-}
-
-/// `ebb bench token`
-#[derive(Args, Debug)]
-pub(crate) struct Token {
-    /// A directory in which the token of --token-file may write; the key is that of --dir
-    #[arg(value_name = "PATH")]
-    pub path: String,
-    /// Seconds of each row
-    #[arg(long, value_name = "S", default_value_t = 10)]
-    pub seconds: u64,
 }
 
 /// `ebb bench engines`
@@ -242,7 +224,7 @@ pub(crate) struct Engines {
     /// afterwards)
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
     pub file: u64,
-    /// Number of runs; figures are their medians
+    /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
     /// Don't measure the minimal servers without checksums
@@ -261,11 +243,11 @@ pub(crate) struct History {
     pub clients: u32,
     /// Clients that send a request to the next metadata server if the first one doesn't reply soon
     #[arg(long, value_name = "N", default_value_t = 4)]
-    pub hasty: u32,
+    pub hedging: u32,
     /// Readers at each metadata server, whether it leads or not
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub readers: u32,
-    /// Metadata servers for the hasty clients and readers; default: those of the cluster
+    /// Metadata servers for the hedging clients and readers; default: those of the cluster
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub voters: Vec<String>,
     /// Number of trees; each one is checked separately
@@ -304,35 +286,6 @@ pub(crate) struct EngineServer {
     /// Send zeros instead of checksums
     #[arg(long)]
     pub no_checksums: bool,
-}
-
-/// `ebb bench memory`
-#[derive(Args, Debug)]
-pub(crate) struct Memory {
-    /// Also fill an index for a cache of this many GiB, in memory only; 0: don't
-    #[arg(long, value_name = "GIB", default_value_t = 100, value_parser = clap::value_parser!(u64).range(0..=4096))]
-    pub index: u64,
-}
-
-/// `ebb bench recovery`
-#[derive(Args, Debug)]
-pub(crate) struct Recovery {
-    /// Directory for the test file, on the device to measure; the file is removed afterwards
-    #[arg(value_name = "DIR")]
-    pub target: PathBuf,
-    /// Bytes of the device file; without --data it takes far less space on the disk
-    #[arg(long, value_name = "BYTES", default_value = "20GiB", value_parser = parse_bytes)]
-    pub capacity: u64,
-    /// Arrangements of the cached data: whole-chunks, fragmented, small-files, tiny-files; default:
-    /// all
-    #[arg(long, value_name = "SHAPE", value_delimiter = ',')]
-    pub shape: Vec<Shape>,
-    /// Number of openings; figures are their medians
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=99))]
-    pub runs: u32,
-    /// Also write the cached blocks, and check them at the end
-    #[arg(long)]
-    pub data: bool,
 }
 
 /// Parses "1MiB:16": bytes of a request, and requests in flight.
