@@ -56,16 +56,16 @@ impl Cli {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
-    #[command(after_help = crate::bucket_options::MORE)]
+    #[command(after_help = crate::cluster::bucket_options::MORE)]
     Up(Box<Up>),
     /// Flush everything to S3, then stop; refuses to drop dirty data
     Down(Down),
     /// Show nodes, placement groups, dirty data, hit rates and warnings
     Status,
     /// Watch the cluster in the terminal: is the data safe, the last hour, nodes, costs
-    Top(crate::top::Top),
+    Top(crate::observe::status::Top),
     /// Print a link to the cluster's web page, with a token in it
-    Page(crate::page::link::Link),
+    Page(crate::users::page_link::Link),
     /// List data nodes, or give up one that never comes back
     Node(Node),
     /// List, add, remove or replace metadata servers
@@ -76,24 +76,24 @@ pub(crate) enum Command {
     Job(Job),
     /// Add, list or revoke users
     #[command(subcommand)]
-    User(crate::user_args::User),
+    User(crate::users::args::User),
     /// Make a directory a volume, with an owner and a quota; share it
     #[command(subcommand)]
-    Volume(crate::user_args::Volume),
+    Volume(crate::users::args::Volume),
     /// Make a token, with which a user reaches their volumes
     #[command(subcommand)]
-    Token(crate::user_args::Token),
+    Token(crate::users::args::Token),
     /// Show the bill: bytes times time, stored and cached, by user, volume and job
-    Usage(crate::user_args::Usage),
+    Usage(crate::users::args::Usage),
     /// Clear a user's cache
     #[command(subcommand)]
-    Cache(crate::user_args::Cache),
+    Cache(crate::users::args::Cache),
     /// Mount the file system
     Mount(Mount),
     /// Unmount the file system
     Umount(Umount),
     /// Show a mount's calls, requests, cache hits and memory: live, or for one command
-    Stats(crate::stats::Stats),
+    Stats(crate::observe::stats::Stats),
     /// Copy files between local paths and ebb:/path
     #[command(override_usage = "ebb cp [OPTIONS] <SOURCE>... <TARGET>")]
     Cp(Cp),
@@ -126,7 +126,7 @@ pub(crate) enum Command {
     )]
     Fsck(Fsck),
     /// Check this machine, the bucket and the cluster, and say what to do
-    Doctor(crate::doctor::Doctor),
+    Doctor(crate::observe::doctor::Doctor),
     /// Print the script with which a shell completes commands
     Completions {
         /// The shell
@@ -200,7 +200,7 @@ pub(crate) struct Up {
     #[arg(long)]
     pub steal_bucket: bool,
     #[command(flatten)]
-    pub access: crate::bucket_options::BucketOptions,
+    pub access: crate::cluster::bucket_options::BucketOptions,
     /// Takes the place of the global option in the help: `ebb up` refuses it.
     #[arg(long, hide = true, global = true, env = "EBB_CLUSTER")]
     cluster: Option<String>,

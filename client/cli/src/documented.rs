@@ -1,6 +1,6 @@
 //! The pages name every key of each configuration, with its default.
 
-use crate::launch::S3Config;
+use crate::cluster::launch::S3Config;
 use ebb_controller::tuning::Tuning;
 use ebb_dataplane::NodeConfig;
 use ebb_gateway::GatewayConfig;

@@ -2,48 +2,23 @@
 //! that says what to do, and an exit code ([`ebb_cli::exit`]).
 
 mod args;
-mod audit;
 mod bench;
-mod bucket_options;
-mod cluster_commands;
-mod copy;
-mod doctor;
+mod cluster;
 #[cfg(test)]
 mod documented;
-mod dump;
-mod env;
-mod file_commands;
-mod fsck;
-mod fsck_namespace;
-mod job_commands;
-mod job_paths;
-mod job_run;
-mod launch;
-mod local_tree;
-mod log;
+mod files;
+mod jobs;
 mod manual;
-mod meta_commands;
-mod mount_commands;
-mod mount_helper;
-mod mount_options;
-mod mount_server;
-mod node_commands;
+mod mount;
+mod observe;
 mod page;
-mod panics;
-mod private;
 mod serve;
-mod stats;
-mod top;
-mod up;
-mod usage;
-mod user_args;
-mod user_commands;
-mod watch;
-mod watched;
+mod users;
 
 use args::{Cli, Command, JobWhat};
 use clap::Parser;
 use ebb_cli::exit::{self, CliError};
+use ebb_cli::log;
 use std::sync::Mutex;
 
 #[global_allocator]
@@ -51,10 +26,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
     if ebb_fuse::Role::own() == ebb_fuse::Role::Keeper {
-        return mount_server::keep();
+        return mount::server::keep();
     }
-    let cli = if mount_helper::is_called() {
-        mount_helper::command()
+    let cli = if mount::helper::is_called() {
+        mount::helper::command()
     } else {
         Ok(Some(Cli::parse().completed()))
     };
@@ -65,14 +40,14 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
     // Files from `ebb cp` get the user's umask, as with cp. So do those of a command that
     // `ebb` runs.
     if !matches!(cli.command, Command::Cp(_) | Command::Job(_) | Command::Stats(_)) {
-        private::begin();
+        serve::permissions::begin();
     }
     init_logging(&cli);
     if let Command::Mount(mount) = &cli.command
         && mount.foreground
         && ebb_fuse::Role::own() == ebb_fuse::Role::First
     {
-        return Err(mount_server::become_keeper(mount));
+        return Err(mount::server::become_keeper(mount));
     }
     let has_own_handlers = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
@@ -81,7 +56,7 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
         _ => false,
     };
     let command = Box::pin(async {
-        job_paths::translate(&mut cli).await?;
+        jobs::paths::translate(&mut cli).await?;
         run(&cli).await
     });
     match has_own_handlers {
@@ -112,8 +87,8 @@ fn init_logging(cli: &Cli) {
         Command::Mount(mount) if mount.foreground => log::Log::of_server(),
         _ => log::Log::of_command(),
     };
-    let trail = audit::Audit::beside(log.path(), &format!("ebb-{}", std::process::id()));
-    let is_audit = filter_fn(|event| audit::is_audit(event.target()));
+    let trail = serve::audit::Audit::beside(log.path(), &format!("ebb-{}", std::process::id()));
+    let is_audit = filter_fn(|event| serve::audit::is_audit(event.target()));
     let lines = tracing_subscriber::fmt::layer().with_writer(Mutex::new(log));
     let lines = match is_json {
         true => lines.json().flatten_event(true).boxed(),
@@ -127,38 +102,38 @@ fn init_logging(cli: &Cli) {
 
 async fn run(cli: &Cli) -> Result<(), CliError> {
     match &cli.command {
-        Command::Up(a) => up::up(cli, a).await,
-        Command::Down(a) => up::down_command(cli, a).await,
-        Command::Status => cluster_commands::status(cli).await,
-        Command::Top(a) => top::top(cli, a).await,
-        Command::Page(a) => page::link::print(cli, a),
-        Command::Node(a) => node_commands::node(cli, a).await,
-        Command::Meta(a) => meta_commands::meta(cli, a).await,
-        Command::Scale(a) => cluster_commands::scale(cli, a).await,
-        Command::Job(a) => job_commands::job(cli, a).await,
-        Command::User(a) => user_commands::user(cli, a).await,
-        Command::Volume(a) => user_commands::volume(cli, a).await,
-        Command::Token(a) => user_commands::token(cli, a).await,
-        Command::Usage(a) => usage::usage(cli, a).await,
-        Command::Cache(a) => usage::cache(cli, a).await,
-        Command::Flush(a) => cluster_commands::flush(cli, a).await,
-        Command::Revert => cluster_commands::revert(cli).await,
-        Command::Evict(a) => cluster_commands::evict(cli, a).await,
-        Command::Warm(a) => cluster_commands::warm(cli, a).await,
-        Command::Fsck(a) => fsck::fsck(cli, a).await,
-        Command::Env { bucket, gateway } => env::env(cli, *bucket, gateway.as_deref()),
-        Command::Login { gateway, jwt_file } => env::login(cli, gateway, jwt_file).await,
-        Command::Mount(a) => mount_commands::mount(cli, a).await,
-        Command::Umount(a) => mount_commands::umount(a).await,
-        Command::Stats(a) => stats::stats(cli, a).await,
-        Command::Cp(a) => file_commands::cp(cli, a).await,
-        Command::Ls(a) => file_commands::ls(cli, a).await,
-        Command::Cat(a) => file_commands::cat(cli, a).await,
-        Command::Stat(a) => file_commands::stat(cli, a).await,
-        Command::Mkdir(a) => file_commands::mkdir(cli, a).await,
-        Command::Mv(a) => file_commands::mv(cli, a).await,
-        Command::Rm(a) => file_commands::rm(cli, a).await,
-        Command::Doctor(a) => doctor::doctor(cli, a).await,
+        Command::Up(a) => cluster::up::up(cli, a).await,
+        Command::Down(a) => cluster::up::down_command(cli, a).await,
+        Command::Status => cluster::scale::status(cli).await,
+        Command::Top(a) => observe::status::top(cli, a).await,
+        Command::Page(a) => users::page_link::print(cli, a),
+        Command::Node(a) => cluster::node::node(cli, a).await,
+        Command::Meta(a) => cluster::meta::meta(cli, a).await,
+        Command::Scale(a) => cluster::scale::scale(cli, a).await,
+        Command::Job(a) => jobs::commands::job(cli, a).await,
+        Command::User(a) => users::user::user(cli, a).await,
+        Command::Volume(a) => users::user::volume(cli, a).await,
+        Command::Token(a) => users::user::token(cli, a).await,
+        Command::Usage(a) => users::usage::usage(cli, a).await,
+        Command::Cache(a) => users::usage::cache(cli, a).await,
+        Command::Flush(a) => cluster::scale::flush(cli, a).await,
+        Command::Revert => cluster::scale::revert(cli).await,
+        Command::Evict(a) => cluster::scale::evict(cli, a).await,
+        Command::Warm(a) => cluster::scale::warm(cli, a).await,
+        Command::Fsck(a) => observe::fsck::fsck(cli, a).await,
+        Command::Env { bucket, gateway } => users::env::env(cli, *bucket, gateway.as_deref()),
+        Command::Login { gateway, jwt_file } => users::env::login(cli, gateway, jwt_file).await,
+        Command::Mount(a) => mount::commands::mount(cli, a).await,
+        Command::Umount(a) => mount::commands::umount(a).await,
+        Command::Stats(a) => observe::stats::stats(cli, a).await,
+        Command::Cp(a) => files::commands::cp(cli, a).await,
+        Command::Ls(a) => files::commands::ls(cli, a).await,
+        Command::Cat(a) => files::commands::cat(cli, a).await,
+        Command::Stat(a) => files::commands::stat(cli, a).await,
+        Command::Mkdir(a) => files::commands::mkdir(cli, a).await,
+        Command::Mv(a) => files::commands::mv(cli, a).await,
+        Command::Rm(a) => files::commands::rm(cli, a).await,
+        Command::Doctor(a) => observe::doctor::doctor(cli, a).await,
         Command::Completions { shell } => manual::completions(*shell),
         Command::ManPages { directory } => manual::man_pages(directory),
         Command::Bench(a) => bench::run(cli, a),

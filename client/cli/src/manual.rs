@@ -17,7 +17,7 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), CliError> {
 pub(crate) fn man_pages(dir: &Path) -> Result<(), CliError> {
     let write = || {
         clap_mangen::generate_to(Cli::command(), dir)?;
-        let helper = clap_mangen::Man::new(crate::mount_helper::Helper::command());
+        let helper = clap_mangen::Man::new(crate::mount::helper::Helper::command());
         helper.section("8").generate_to(dir).map(drop)
     };
     write().map_err(|e| CliError::new(format!("{}: {e}", dir.display())))

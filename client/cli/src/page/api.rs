@@ -2,10 +2,10 @@
 
 use super::callers::Caller;
 use super::{Refusal, StatusCode};
-use crate::cluster_commands::{Said, dead_controller_of};
-use crate::usage;
-use crate::user_commands::now_s;
-use crate::watch::{Action, File, PAGE_FILES};
+use crate::cluster::scale::{Said, dead_controller_of};
+use crate::observe::watch::{Action, File, PAGE_FILES};
+use crate::users::usage;
+use crate::users::user::now_s;
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::Sizing;
@@ -53,7 +53,7 @@ pub(super) async fn answer(
             let mut overview = watcher.overview().await?;
             if let Some(cluster) = &mut overview.cluster {
                 cluster.safety.warn(layout.and_then(dead_controller_of));
-                cluster.safety.disk_loss += &crate::watch::of_embedded_bucket(layout);
+                cluster.safety.disk_loss += &crate::observe::watch::of_embedded_bucket(layout);
                 cluster.points.retain(|point| point.at_ms > after);
                 cluster.decisions.retain(|decision| decision.at_ms > after);
             }

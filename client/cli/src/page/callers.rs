@@ -3,10 +3,10 @@
 //! The page checks a token's secret itself, so a stranger causes no call. What the token may do is
 //! left to the leader.
 
-use super::link::is_page_token;
 use super::{Refusal, StatusCode};
-use crate::user_commands::now_s;
-use crate::watch::Watcher;
+use crate::observe::watch::Watcher;
+use crate::users::page_link::is_page_token;
+use crate::users::user::now_s;
 use ebb_cli::exit::DENIED;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};

@@ -7,7 +7,6 @@
 
 mod api;
 mod callers;
-pub(crate) mod link;
 
 use callers::Callers;
 use ebb_cli::exit::{CliError, DENIED};

@@ -1,0 +1,140 @@
+//! Errors of commands and their exit codes.
+//!
+//! | code | means |
+//! |---|---|
+//! | 0 | done |
+//! | 1 | failed; the message says why |
+//! | 2 | wrong usage (clap's own) |
+//! | 3 | no cluster found: it doesn't run, or the address, the key or the version is wrong |
+//! | 4 | S3 refuses or doesn't answer |
+//! | 5 | refused, because dirty data would be lost, or a deadline has passed |
+//! | 6 | the token doesn't allow it, has ended, or was revoked |
+
+use ebb_client::ClientError;
+use ebb_controller::ControllerError;
+use ebb_dataplane_protocol::Status;
+use ebb_metaplane_protocol::FsError;
+use ebb_rpc::RpcError;
+use std::io::Write;
+use std::process::ExitCode;
+
+/// The exit code of a command that its token doesn't allow.
+pub const DENIED: u8 = 6;
+
+/// Prints the error, if there is one, and returns the program's exit code.
+pub fn code_of(result: Result<(), CliError>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.code == 0 => ExitCode::SUCCESS,
+        Err(error) => {
+            // Not `eprintln`, which panics if standard error can't be written.
+            let _ = writeln!(std::io::stderr(), "ebb: {}", super::output::harmless(&error.message));
+            ExitCode::from(error.code())
+        }
+    }
+}
+
+/// An error message for the user, with an exit code.
+#[derive(Debug)]
+pub struct CliError {
+    message: String,
+    code: u8,
+}
+
+impl std::fmt::Display for CliError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl CliError {
+    /// A plain failure.
+    pub fn new(message: impl Into<String>) -> Self {
+        Self { message: message.into(), code: 1 }
+    }
+    /// No cluster was found.
+    pub fn no_cluster(message: impl Into<String>) -> Self {
+        Self { message: message.into(), code: 3 }
+    }
+    /// S3 failed.
+    pub fn s3(message: impl Into<String>) -> Self {
+        Self { message: message.into(), code: 4 }
+    }
+    /// Refused, because data would be lost.
+    pub fn unsafe_to_go_on(message: impl Into<String>) -> Self {
+        Self { message: message.into(), code: 5 }
+    }
+    /// Wrong arguments that clap can't check.
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self { message: message.into(), code: 2 }
+    }
+    /// Standard output failed. A closed pipe, as after `head`, ends the command without an error.
+    pub fn of_printing(e: &std::io::Error) -> Self {
+        let code = u8::from(e.kind() != std::io::ErrorKind::BrokenPipe);
+        Self { message: format!("cannot print: {e}"), code }
+    }
+    /// The exit code.
+    pub fn code(&self) -> u8 {
+        self.code
+    }
+    /// A failure with the exit code of a server process.
+    pub fn with_code(message: impl Into<String>, code: u8) -> Self {
+        Self { message: message.into(), code }
+    }
+    /// Puts the failed operation in front of the message.
+    pub fn context(mut self, what: impl std::fmt::Display) -> Self {
+        self.message = format!("{what}: {}", self.message);
+        self
+    }
+}
+
+impl From<RpcError> for CliError {
+    fn from(e: RpcError) -> Self {
+        match e {
+            RpcError::WrongKey { .. } | RpcError::Connect { .. } | RpcError::NoLeader { .. } => {
+                Self::no_cluster(format!(
+                    "{e}; is the cluster running? `ebb status` shows it, `ebb up` starts it"
+                ))
+            }
+            RpcError::WireVersion { .. } => Self::no_cluster(e.to_string()),
+            RpcError::Status { status: Status::Forbidden, message, .. } => {
+                FsError::Denied(message).into()
+            }
+            e => Self::new(e.to_string()),
+        }
+    }
+}
+
+impl From<ClientError> for CliError {
+    fn from(e: ClientError) -> Self {
+        match e {
+            ClientError::Fs(e) => e.into(),
+            ClientError::WrongKey(text) | ClientError::WireVersion(text) => Self::no_cluster(text),
+            ClientError::Metadata(text) => {
+                Self::no_cluster(format!("{text}; is the cluster running? (`ebb status`)"))
+            }
+            e => Self::new(e.to_string()),
+        }
+    }
+}
+
+impl From<FsError> for CliError {
+    fn from(e: FsError) -> Self {
+        match e {
+            FsError::S3Unavailable(_) | FsError::S3Refused(_) => Self::s3(e.to_string()),
+            FsError::Denied(_) => Self::with_code(e.to_string(), DENIED),
+            e => Self::new(e.to_string()),
+        }
+    }
+}
+
+impl From<ControllerError> for CliError {
+    fn from(e: ControllerError) -> Self {
+        match e {
+            ControllerError::Meta(e) => e.into(),
+            ControllerError::Refused(e) => e.into(),
+            e @ ControllerError::Tuning { .. } => Self::usage(e.to_string()),
+            e => Self::new(e.to_string()),
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Finds the cluster that a command means: `--cluster`/`EBB_CLUSTER` with a key file or a token,
+//! or the local one in `--dir`/`EBB_DIR` (default `~/.ebb`).
+
+use super::exit::CliError;
+use super::target::Target;
+use ebb_controller::{ControllerError, Layout, process};
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::token::Token;
+use ebb_gateway::S3Key;
+use ebb_rpc::{Credential, Identity, MetaClient};
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// Directory of the local cluster.
+pub fn layout(target: &Target) -> Result<Layout, CliError> {
+    let dir = match &target.dir {
+        Some(dir) => dir.clone(),
+        // During boot HOME isn't set; then `home_dir` asks the user database.
+        None => std::env::home_dir()
+            .ok_or_else(|| CliError::usage("no cluster directory: use --dir DIR, or set HOME"))?
+            .join(".ebb"),
+    };
+    let dir = std::path::absolute(&dir)
+        .map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
+    Ok(Layout::new(dir))
+}
+
+/// The token of `--token-file`, else that of `EBB_TOKEN`.
+pub fn token(target: &Target) -> Result<Option<Credential>, CliError> {
+    if let Some(file) = &target.token_file {
+        return Credential::of_token_file(file).map(Some).map_err(CliError::no_cluster);
+    }
+    let Some(text) = std::env::var_os("EBB_TOKEN").filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let token = Token::of_text(&text.to_string_lossy());
+    token.map(|t| Some(t.into())).map_err(|e| CliError::no_cluster(format!("EBB_TOKEN: {e}")))
+}
+
+/// Addresses of the metadata servers, and the token; without one, the key.
+pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
+    let layout = layout(target)?;
+    let addresses = match &target.cluster {
+        Some(list) => {
+            list.split(',').map(|a| a.trim().to_owned()).filter(|a| !a.is_empty()).collect()
+        }
+        None => running(&layout)?,
+    };
+    if addresses.is_empty() {
+        return Err(CliError::usage("--cluster has no address: use HOST:PORT"));
+    }
+    if let Some(token) = token(target)? {
+        return Ok((addresses, token));
+    }
+    let key = match &target.key_file {
+        Some(path) => std::fs::read_to_string(path)
+            .map_err(|e| e.to_string())
+            .and_then(|t| ClusterKey::from_hex(&t).map_err(|e| e.to_string()))
+            .map_err(|e| CliError::no_cluster(format!("key file {}: {e}", path.display())))?,
+        None => layout.load_key().map_err(|e| {
+            not_allowed(&e).unwrap_or_else(|| {
+                CliError::no_cluster(format!(
+                    "{e}; give a token in EBB_TOKEN, or the cluster's key with --key-file"
+                ))
+            })
+        })?,
+    };
+    Ok((addresses, key.into()))
+}
+
+/// Like [`cluster`], for the cluster in a directory of this machine.
+pub fn cluster_in(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
+    let dir =
+        std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
+    let layout = Layout::new(dir);
+    let addresses = running(&layout)?;
+    let key = layout.load_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
+    Ok((addresses, key.into()))
+}
+
+/// Addresses of the metadata servers of a running cluster on this machine.
+fn running(layout: &Layout) -> Result<Vec<String>, CliError> {
+    let dir = layout.dir().display();
+    let there = layout.config().try_exists();
+    if !there.map_err(ControllerError::file("look for", layout.config())).map_err(refused)? {
+        return Err(CliError::no_cluster(format!(
+            "there is no cluster in {dir}: start one with `ebb up`, or choose one with --dir or --cluster"
+        )));
+    }
+    let endpoints = layout.load_endpoints().map_err(|e| {
+        not_allowed(&e).unwrap_or_else(|| {
+            CliError::no_cluster(format!(
+                "the cluster in {dir} is not running: `ebb up --dir {dir}` starts it"
+            ))
+        })
+    })?;
+    Ok(endpoints.meta)
+}
+
+fn refused(e: ControllerError) -> CliError {
+    not_allowed(&e).unwrap_or_else(|| e.into())
+}
+
+/// The advice for a cluster's file that this user may not read.
+fn not_allowed(e: &ControllerError) -> Option<CliError> {
+    match e {
+        ControllerError::File { path, source, .. }
+            if source.kind() == std::io::ErrorKind::PermissionDenied =>
+        {
+            Some(CliError::no_cluster(format!(
+                "you may not read {}: only the cluster's owner may. As another user, give its servers with \
+                 --cluster, and a token in EBB_TOKEN",
+                path.display()
+            )))
+        }
+        _ => None,
+    }
+}
+
+/// A client for an operator's calls.
+pub fn meta(target: &Target) -> Result<MetaClient, CliError> {
+    let (addresses, key) = cluster(target)?;
+    Ok(MetaClient::new(addresses, Identity::new(key, Role::Controller)))
+}
+
+/// The address of the gateway of a local cluster, for a client on this machine.
+pub fn gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
+    let config = layout.load()?;
+    let Some(mut address) = config.tuning.gateway_address(config.gateway_port) else {
+        return Err(CliError::usage(
+            "this cluster's settings say gateway = \"\": `ebb env --bucket` is for the bucket itself",
+        ));
+    };
+    if process::living(layout, "controller").is_none() || address.port() == 0 {
+        return Err(CliError::no_cluster("the gateway is not running: `ebb up`"));
+    }
+    if address.ip().is_unspecified() {
+        address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+    }
+    Ok(address)
+}
+
+/// The token's key for the gateway; without a token, the operator's.
+pub fn s3_key(target: &Target, layout: &Layout) -> Result<S3Key, CliError> {
+    let credential = match token(target)? {
+        Some(token) => token,
+        None if target.cluster.is_some() => cluster(target)?.1,
+        None => layout.load_key()?.into(),
+    };
+    match &credential {
+        Credential::Key(key) => Ok(S3Key::of_operator(key)),
+        other => other.token().map(S3Key::of_token).ok_or_else(|| CliError::usage("give a token")),
+    }
+}

@@ -1,0 +1,197 @@
+//! Writes log lines to standard error. For a server that is mostly a file, and its size is limited:
+//! a file of [`BYTES_MAX`] becomes NAME.1, the old NAME.1 becomes NAME.2, and so on; the oldest is
+//! deleted.
+//!
+//! If a log can't be written, because its disk is full, its lines are dropped. The log names their
+//! number when it can be written again. No caller fails or waits because of that.
+
+use nix::sys::stat::fstat;
+use nix::unistd::{dup2_stderr, dup2_stdout};
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// Size of a log file at which a new one begins.
+const BYTES_MAX: u64 = 16 << 20;
+/// Number of older files that are kept.
+const OLD_FILES: u32 = 3;
+/// The file's size is checked this many times while it fills up.
+const LOOKS: u64 = 64;
+
+/// Parses `EBB_LOG`: whether lines are JSON objects (the word `json`), and the filters.
+pub fn format_of(asked: &str) -> (bool, String) {
+    let words = || asked.split(',').map(str::trim);
+    let filters: Vec<&str> = words().filter(|word| *word != "json").collect();
+    (words().any(|word| word == "json"), filters.join(","))
+}
+
+/// Gives a full file the name NAME.1, and each older one the next number.
+pub fn rotate(path: &Path) -> io::Result<()> {
+    let old = |n: u32| {
+        let mut name = OsString::from(path);
+        name.push(format!(".{n}"));
+        PathBuf::from(name)
+    };
+    for n in (1..OLD_FILES).rev() {
+        let _ = std::fs::rename(old(n), old(n + 1));
+    }
+    std::fs::rename(path, old(1))
+}
+
+/// Standard error as a log.
+#[derive(Debug)]
+pub struct Log {
+    /// `None`: standard error is not a file, but a terminal or the journal.
+    path: Option<PathBuf>,
+    bytes_max: u64,
+    /// Bytes written since the last check of the file's size.
+    written: u64,
+    /// Lines that could not be written.
+    lost: u64,
+}
+
+impl Log {
+    /// The log of a server or a mount.
+    pub fn of_server() -> Self {
+        Self::up_to(BYTES_MAX)
+    }
+
+    /// The log of a command. Its user chooses where standard error goes, so no file is renamed.
+    pub fn of_command() -> Self {
+        Self { path: None, ..Self::of_server() }
+    }
+
+    /// Its file, if it has one.
+    pub fn path(&self) -> Option<&Path> {
+        self.path.as_deref()
+    }
+
+    fn up_to(bytes_max: u64) -> Self {
+        let path = std::fs::read_link("/proc/self/fd/2").ok().filter(|p| p.is_file());
+        // `written` begins at the limit, because an earlier process may have left a long file.
+        Self { path, bytes_max, written: bytes_max, lost: 0 }
+    }
+
+    fn keep_small(&mut self) -> io::Result<()> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let own = fstat(io::stderr())?;
+        // Several processes may share the log, and another one may have started a new file.
+        let is_current = std::fs::metadata(path).is_ok_and(|m| m.ino() == own.st_ino);
+        if is_current && (own.st_size as u64) < self.bytes_max {
+            return Ok(());
+        }
+        if is_current {
+            rotate(path)?;
+        }
+        let next = std::fs::OpenOptions::new().create(true).append(true).open(path)?;
+        let both = fstat(io::stdout()).is_ok_and(|m| m.st_ino == own.st_ino);
+        dup2_stderr(next.as_fd())?;
+        if both {
+            dup2_stdout(next.as_fd())?;
+        }
+        Ok(())
+    }
+
+    fn try_write(&mut self, line: &[u8]) -> io::Result<()> {
+        if self.lost > 0 {
+            // The last line may be incomplete, so the note begins with a line break.
+            let note = format!(
+                "\n{} lines are missing here, because they could not be written\n",
+                self.lost
+            );
+            io::stderr().write_all(note.as_bytes())?;
+            self.lost = 0;
+        }
+        io::stderr().write_all(line)
+    }
+}
+
+impl Write for Log {
+    /// Takes a whole line, and never fails.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.written += line.len() as u64;
+        if self.written >= self.bytes_max / LOOKS {
+            self.written = 0;
+            // Without the right to write in the directory, the log continues in the same file.
+            let _ = self.keep_small();
+        }
+        if self.try_write(line).is_err() {
+            self.lost += 1;
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::File;
+    use std::process::{Command, Stdio};
+    use std::sync::Mutex;
+
+    /// Runs one test of this program in a new process, with a file as its standard error. That
+    /// process writes the log.
+    fn again(test: &str, stderr: File) -> String {
+        let mut command = Command::new(std::env::current_exe().expect("this program"));
+        command.args(["--exact", &format!("base::log::tests::{test}"), "--nocapture"]);
+        let command = command.env("EBB_TEST_LOGS", "1").stdout(Stdio::piped()).stderr(stderr);
+        let ended = command.output().expect("it runs");
+        assert!(ended.status.success(), "{ended:?}");
+        String::from_utf8(ended.stdout).expect("text")
+    }
+
+    fn is_asked_to_log() -> bool {
+        std::env::var_os("EBB_TEST_LOGS").is_some()
+    }
+
+    #[test]
+    fn json_is_a_word_beside_the_filters() {
+        assert_eq!(format_of("json"), (true, String::new()));
+        assert_eq!(
+            format_of("ebb_client=debug, json,info"),
+            (true, "ebb_client=debug,info".into())
+        );
+        assert_eq!(format_of("debug"), (false, "debug".into()));
+    }
+
+    #[test]
+    fn a_log_that_cannot_be_written_blocks_no_thread() {
+        if is_asked_to_log() {
+            tracing_subscriber::fmt().with_writer(Mutex::new(Log::of_server())).init();
+            (0..3).for_each(|_| tracing::error!("nobody will read this"));
+            println!("it went on");
+            return;
+        }
+        let full = File::options().write(true).open("/dev/full").expect("a device that is full");
+        let said = again("a_log_that_cannot_be_written_blocks_no_thread", full);
+        assert!(said.contains("it went on"), "{said}");
+    }
+
+    #[test]
+    fn a_log_is_bounded_while_its_process_runs() {
+        const LINE: &str = "fifteen letters\n";
+        if is_asked_to_log() {
+            let mut log = Log::up_to(4096);
+            (0..10_000).for_each(|_| log.write_all(LINE.as_bytes()).expect("taken"));
+            return;
+        }
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("x.log");
+        again("a_log_is_bounded_while_its_process_runs", File::create(&path).expect("made"));
+        let mut files: Vec<_> = std::fs::read_dir(dir.path()).expect("read").flatten().collect();
+        files.sort_by_key(|f| f.file_name());
+        let names: Vec<_> = files.iter().map(|f| f.file_name().into_string()).collect();
+        assert_eq!(names, ["x.log", "x.log.1", "x.log.2", "x.log.3"].map(|n| Ok(n.to_owned())));
+        for file in files {
+            let text = std::fs::read_to_string(file.path()).expect("read");
+            assert!(text.len() < 4096 + 4096 / 16, "{:?}: {}", file.path(), text.len());
+            assert!(text.split_inclusive('\n').all(|line| line == LINE), "no line is cut");
+        }
+    }
+}

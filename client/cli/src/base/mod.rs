@@ -1,0 +1,9 @@
+//! Code that all commands use.
+
+pub mod exit;
+pub mod find;
+pub mod log;
+pub mod output;
+pub mod runtime;
+pub mod signals;
+pub mod target;

@@ -1,0 +1,26 @@
+//! The async runtime of both programs, so that benchmarks measure the client as mounts run it.
+
+use super::exit::CliError;
+
+/// Runs a command to its end. Fails also if the runtime's threads can't be started.
+pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(worker_threads())
+        .enable_all()
+        .build()
+        .map_err(|e| CliError::new(format!("cannot start the runtime: {e}")))
+        .and_then(|runtime| {
+            let result = runtime.block_on(command);
+            // The exit doesn't wait for background tasks (renewals, readahead).
+            runtime.shutdown_background();
+            result
+        })
+}
+
+/// Threads of the runtime: one for two cores, eight at most. These processes mostly pass on small
+/// messages. Moving a message to another thread costs more than the second thread gains, and the
+/// kernel, the FUSE threads and other processes need cores, too.
+fn worker_threads() -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores / 2).clamp(1, 8)
+}

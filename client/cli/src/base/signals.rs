@@ -1,0 +1,50 @@
+//! Ends a command's sessions when a signal ends the command. Otherwise other clients would wait
+//! for its directories and locks until the sessions expire.
+
+use super::exit::CliError;
+use futures::stream::{self, StreamExt};
+use nix::libc::{SIGHUP, SIGINT, SIGTERM};
+use std::sync::Arc;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Mutex;
+
+/// Runs a command. At SIGINT, SIGTERM or SIGHUP it closes all sessions, and then the process dies
+/// of that signal, so that a shell's loop ends, too. A second signal doesn't wait for the servers.
+pub async fn ending_sessions(
+    command: impl Future<Output = Result<(), CliError>>,
+) -> Result<(), CliError> {
+    let mut caught = Vec::new();
+    for number in [SIGINT, SIGTERM, SIGHUP] {
+        if number == SIGHUP && is_ignored(SIGHUP) {
+            continue;
+        }
+        let mut each = signal(SignalKind::from_raw(number))
+            .map_err(|e| CliError::new(format!("cannot catch signals: {e}")))?;
+        caught.push(stream::poll_fn(move |cx| each.poll_recv(cx).map(|s| s.map(|()| number))));
+    }
+    let mut caught = stream::select_all(caught);
+    let ending = Arc::new(Mutex::new(()));
+    let is_ending = Arc::clone(&ending);
+    // A task of its own, because the command's thread may be blocked on a full pipe.
+    tokio::spawn(async move {
+        let Some(number) = caught.next().await else { return };
+        let _ending = is_ending.lock().await;
+        tokio::select! {
+            () = ebb_client::Cluster::close_all() => {}
+            _ = caught.next() => {}
+        }
+        let _ = signal_hook::low_level::emulate_default_handler(number);
+    });
+    let result = command.await;
+    // After a signal this waits for the end of the process, and no error of the command is shown.
+    drop(ending.lock().await);
+    result
+}
+
+/// Whether the process was started with this signal ignored, as by `nohup`.
+fn is_ignored(number: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask >> (number - 1) & 1 == 1)
+}

@@ -1,0 +1,114 @@
+//! The options of `ebb up` that say how the cluster uses its bucket (docs/BUCKETS.md). The cluster
+//! stores them, and later calls keep those that they don't name.
+
+use clap::Args;
+use ebb_cli::exit::CliError;
+use ebb_controller::layout::{ClusterConfig, Layout};
+use ebb_controller::process;
+use ebb_controller::voters::process_name;
+
+/// The value of `--sse` that leaves encryption to the bucket again.
+const SSE_NONE: &str = "none";
+
+/// The last line of `ebb up --help`, which must fit on a screen.
+pub(crate) const MORE: &str = "docs/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
+    --gid, --file-mode, --dir-mode";
+
+/// How the cluster uses its bucket.
+#[derive(Args, Debug)]
+pub(crate) struct BucketOptions {
+    /// Write nothing to the bucket; any number of such clusters can share it
+    #[arg(long, conflicts_with = "steal_bucket")]
+    read_only: bool,
+    /// Encryption of new objects: AES256 (SSE-S3), aws:kms, aws:kms:dsse, or none: the bucket's
+    #[arg(long, hide = true, value_name = "KIND")]
+    sse: Option<String>,
+    /// The KMS key for --sse aws:kms
+    #[arg(long, hide = true, value_name = "KEY", requires = "sse")]
+    sse_kms_key_id: Option<String>,
+    /// Storage class of new objects, such as INTELLIGENT_TIERING
+    #[arg(long, hide = true, value_name = "CLASS")]
+    storage_class: Option<String>,
+    /// Owner of objects that name none; default: you
+    #[arg(long, hide = true, value_name = "N")]
+    uid: Option<u32>,
+    /// Group of objects that name none; default: yours
+    #[arg(long, hide = true, value_name = "N")]
+    gid: Option<u32>,
+    /// Mode of files whose objects name none; default: 644
+    #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
+    file_mode: Option<u32>,
+    /// Mode of directories whose objects name none; default: 755
+    #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
+    dir_mode: Option<u32>,
+}
+
+fn parse_mode(text: &str) -> Result<u32, String> {
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
+    mode.ok_or_else(|| "use octal digits, such as 664".to_owned())
+}
+
+impl BucketOptions {
+    /// Applies the options to a new cluster.
+    pub(crate) fn begin(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
+        if self.read_only && config.embedded_s3 {
+            return Err(CliError::usage("--read-only needs a bucket to read: give --bucket"));
+        }
+        config.read_only = self.read_only;
+        config.foreign_objects.uid = nix::unistd::geteuid().as_raw();
+        config.foreign_objects.gid = nix::unistd::getegid().as_raw();
+        self.apply(config)
+    }
+
+    /// Applies the options to an existing cluster. Refuses changes that would have no effect.
+    pub(crate) fn change(
+        &self,
+        config: &mut ClusterConfig,
+        layout: &Layout,
+    ) -> Result<(), CliError> {
+        let before = config.clone();
+        self.apply(config)?;
+        let servers = before.voters().into_iter().map(|voter| process_name(voter.id));
+        let runs = || {
+            let mut names = servers.chain(["controller".to_owned()]);
+            names.any(|name| process::living(layout, &name).is_some())
+        };
+        let why = if self.read_only && !before.read_only {
+            format!(
+                "the cluster in {} writes to its bucket: use another --dir for a read-only one",
+                layout.dir().display()
+            )
+        } else if config.foreign_objects != before.foreign_objects && layout.has_metadata() {
+            "the cluster knows its files with other owners or modes: run `ebb down` first".into()
+        } else if config.new_objects != before.new_objects && runs() {
+            "the servers run with another encryption or storage class: run `ebb down` or `ebb down \
+             --keep` first"
+                .into()
+        } else {
+            return Ok(());
+        };
+        Err(CliError::usage(why))
+    }
+
+    fn apply(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
+        let new = &mut config.new_objects;
+        if let Some(sse) = &self.sse {
+            new.sse = Some(sse.clone()).filter(|sse| sse != SSE_NONE);
+            new.sse_kms_key_id = self.sse_kms_key_id.clone();
+        }
+        if let Some(class) = &self.storage_class {
+            new.storage_class = Some(class.to_ascii_uppercase());
+        }
+        if config.embedded_s3 && (new.sse.is_some() || new.storage_class.is_some()) {
+            return Err(CliError::usage(
+                "the embedded S3 server has no encryption and no storage classes: give --bucket",
+            ));
+        }
+        let foreign = &mut config.foreign_objects;
+        foreign.uid = self.uid.unwrap_or(foreign.uid);
+        foreign.gid = self.gid.unwrap_or(foreign.gid);
+        foreign.file_mode = self.file_mode.or(foreign.file_mode);
+        foreign.dir_mode = self.dir_mode.or(foreign.dir_mode);
+        crate::cluster::launch::bucket(config).map(drop).map_err(CliError::usage)
+    }
+}

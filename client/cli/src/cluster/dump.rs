@@ -1,0 +1,321 @@
+//! `ebb meta dump` and `ebb meta load`: a cluster's namespace as a file, and back into a new
+//! cluster.
+
+use crate::args::{Cli, MetaDump, MetaLoad};
+use crate::cluster::meta::{call_shard, shards};
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_dataplane_protocol::crc32c_append;
+use ebb_metaplane_protocol::dump::{
+    DUMP_VERSION, DumpPage, End, Head, LoadStep, RECORD_BYTES_MAX, RECORDS_MAX, Record,
+};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_rpc::MetaClient;
+use serde_json::json;
+use std::fs::File;
+use std::io::{BufRead, BufReader, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Tries to get first pages without a rename between metadata shards meanwhile.
+const MOMENTS_MAX: usize = 20;
+/// Time limit of one call.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn cannot(what: &str, path: &Path, e: impl std::fmt::Display) -> CliError {
+    CliError::new(format!("cannot {what} {}: {e}", path.display()))
+}
+
+/// Writes lines, and counts their checksum.
+struct Lines<W> {
+    out: W,
+    crc: u32,
+}
+
+impl<W: Write> Lines<W> {
+    fn line(&mut self, value: &impl serde::Serialize) -> std::io::Result<()> {
+        let mut text = serde_json::to_vec(value)?;
+        text.push(b'\n');
+        self.crc = crc32c_append(self.crc, &text);
+        self.out.write_all(&text)
+    }
+}
+
+/// Where a dump goes. A file gets its name only when it is complete.
+enum Target {
+    Stdout,
+    File { temporary: PathBuf, path: PathBuf },
+}
+
+impl Target {
+    fn open(to: &MetaDump) -> Result<(Self, Box<dyn Write>), CliError> {
+        let path = to.file.clone();
+        if path.as_os_str() == "-" {
+            return Ok((Self::Stdout, Box::new(std::io::stdout().lock())));
+        }
+        if !to.force && path.exists() {
+            return Err(CliError::new(format!("{} exists: --force replaces it", path.display())));
+        }
+        let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();
+        name.push(".part");
+        let temporary = path.with_file_name(name);
+        let file = File::create(&temporary).map_err(|e| cannot("write", &temporary, e))?;
+        Ok((Self::File { temporary, path }, Box::new(file)))
+    }
+
+    fn finish(self) -> Result<(), CliError> {
+        let Self::File { temporary, path } = self else { return Ok(()) };
+        let dir = match path.parent() {
+            Some(dir) if !dir.as_os_str().is_empty() => dir,
+            _ => Path::new("."),
+        };
+        let publish = || {
+            File::open(&temporary)?.sync_all()?;
+            std::fs::rename(&temporary, &path)?;
+            File::open(dir)?.sync_all()
+        };
+        publish().map_err(|e| cannot("write", &path, e))
+    }
+
+    fn give_up(&self) {
+        if let Self::File { temporary, .. } = self {
+            let _ = std::fs::remove_file(temporary);
+        }
+    }
+}
+
+/// `ebb meta dump`
+pub(crate) async fn dump(cli: &Cli, to: &MetaDump) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let (target, out) = Target::open(to)?;
+    let end = match write(cli, &meta, out, &to.file).await {
+        Ok(end) => end,
+        Err(e) => {
+            target.give_up();
+            return Err(e);
+        }
+    };
+    let to_stdout = matches!(target, Target::Stdout);
+    target.finish()?;
+    match (to_stdout, cli.json) {
+        (true, _) => Ok(()),
+        (_, true) => output::json(&json!({ "records": end.end, "unstored": end.unstored })),
+        (_, false) => {
+            output::line(&format!("{} names to {}", end.end, to.file.display()))?;
+            if end.unstored > 0 {
+                output::line(&format!(
+                    "{} files have data that is not in S3, and so not in the dump: run `ebb flush / --wait` first, and dump again",
+                    end.unstored
+                ))?;
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn write(
+    cli: &Cli,
+    meta: &MetaClient,
+    out: Box<dyn Write>,
+    path: &Path,
+) -> Result<End, CliError> {
+    let bar = output::counter("dumping", cli.json);
+    let failed = |e| cannot("write", path, e);
+    let mut lines = Lines { out: BufWriter::with_capacity(1 << 20, out), crc: 0 };
+    let mut end = End { end: 0, unstored: 0, crc32c: 0 };
+    let first = first_pages(meta).await?;
+    // Each metadata shard has its own root.
+    let inodes = first.iter().map(|page| page.inodes).sum::<u64>() + 1 - first.len() as u64;
+    bar.set_length(inodes);
+    for (shard, mut page) in (0..).zip(first) {
+        if shard == 0 {
+            let (cluster, taken_ns) = (page.cluster.clone(), page.taken.0);
+            let head = Head { ebb_dump: DUMP_VERSION, cluster, taken_ns, records: inodes };
+            lines.line(&head).map_err(failed)?;
+        }
+        loop {
+            for record in page.records.iter().filter(|r| shard == 0 || !r.path.is_empty()) {
+                lines.line(record).map_err(failed)?;
+                end.end += 1;
+                end.unstored += u64::from(record.unstored);
+            }
+            bar.set_position(end.end);
+            let Some(next) = page.next else { break };
+            page = dump_page(meta, shard, Some((page.dump, next))).await?;
+        }
+    }
+    end.crc32c = lines.crc;
+    lines.line(&end).map_err(failed)?;
+    lines.out.flush().map_err(failed)?;
+    bar.finish_and_clear();
+    Ok(end)
+}
+
+async fn dump_page(
+    meta: &MetaClient,
+    shard: u8,
+    from: Option<(u64, Vec<u8>)>,
+) -> Result<DumpPage, CliError> {
+    match call_shard(meta, shard, AdminCall::Dump(from), PATIENCE).await? {
+        AdminReply::Dump(page) => Ok(page),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// The first page of each metadata shard, all taken while no file was renamed between shards.
+async fn first_pages(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
+    for _ in 0..MOMENTS_MAX {
+        let before = shards(meta).await?;
+        let pages = (0..before.0).map(|shard| dump_page(meta, shard, None));
+        let pages = futures::future::try_join_all(pages).await?;
+        if shards(meta).await? == before {
+            return Ok(pages);
+        }
+    }
+    Err(CliError::new("the dump needs a moment without renames between metadata shards: try again"))
+}
+
+/// A dump that is being read.
+struct Dump {
+    from: BufReader<File>,
+    path: PathBuf,
+    line: Vec<u8>,
+    number: u64,
+    crc: u32,
+}
+
+impl Dump {
+    fn open(path: &Path) -> Result<(Self, Head), CliError> {
+        let file = File::open(path).map_err(|e| cannot("read", path, e))?;
+        let from = BufReader::with_capacity(1 << 20, file);
+        let mut dump = Self { from, path: path.to_owned(), line: Vec::new(), number: 0, crc: 0 };
+        dump.next()?;
+        let head: Head = serde_json::from_slice(&dump.line)
+            .map_err(|_| dump.damaged("this is not a file from `ebb meta dump`"))?;
+        if head.ebb_dump != DUMP_VERSION {
+            return Err(dump.damaged(&format!(
+                "the dump has version {}, but this ebb reads version {DUMP_VERSION}",
+                head.ebb_dump
+            )));
+        }
+        dump.count();
+        Ok((dump, head))
+    }
+
+    fn damaged(&self, why: &str) -> CliError {
+        CliError::new(format!("{}, line {}: {why}", self.path.display(), self.number))
+    }
+
+    fn count(&mut self) {
+        self.crc = crc32c_append(self.crc, &self.line);
+    }
+
+    /// Reads a line, without adding it to the checksum.
+    fn next(&mut self) -> Result<(), CliError> {
+        self.line.clear();
+        self.number += 1;
+        let limit = RECORD_BYTES_MAX as u64;
+        let mut limited = self.from.by_ref().take(limit);
+        let read = limited.read_until(b'\n', &mut self.line);
+        read.map_err(|e| cannot("read", &self.path, e))?;
+        match self.line.last() {
+            Some(b'\n') => Ok(()),
+            None => Err(self.damaged("the file ends here: the dump is incomplete")),
+            Some(_) => Err(self.damaged("the line is cut off or too long")),
+        }
+    }
+
+    /// The next record, or `None` at the end of a complete dump with the right checksum.
+    fn record(&mut self) -> Result<Option<Record>, CliError> {
+        self.next()?;
+        if let Ok(end) = serde_json::from_slice::<End>(&self.line) {
+            if end.crc32c != self.crc || end.end != self.number - 2 {
+                return Err(self.damaged("the lines before do not match their checksum"));
+            }
+            return Ok(None);
+        }
+        let record =
+            serde_json::from_slice(&self.line).map_err(|e| self.damaged(&e.to_string()))?;
+        self.count();
+        Ok(Some(record))
+    }
+}
+
+/// Counts of a dump's records.
+#[derive(Default)]
+struct Content {
+    records: u64,
+    reverted: u64,
+    lost: u64,
+}
+
+/// Reads a dump to its end before anything is loaded, so that a damaged dump changes nothing.
+fn look(path: &Path) -> Result<Content, CliError> {
+    let (mut dump, _) = Dump::open(path)?;
+    let mut content = Content::default();
+    while let Some(r) = dump.record()? {
+        content.records += 1;
+        match (r.unstored, r.object.is_some()) {
+            (true, true) => content.reverted += 1,
+            (true, false) => content.lost += 1,
+            _ => {}
+        }
+    }
+    Ok(content)
+}
+
+/// `ebb meta load`
+pub(crate) async fn load(cli: &Cli, from: &MetaLoad) -> Result<(), CliError> {
+    let spinner = output::spinner(&format!("reading {}", from.file.display()), cli.json);
+    let path = from.file.clone();
+    let looked = tokio::task::spawn_blocking(move || look(&path)).await;
+    spinner.finish_and_clear();
+    let content = looked.map_err(|e| CliError::new(e.to_string()))??;
+    if content.reverted + content.lost > 0 && !from.give_up_unstored {
+        return Err(CliError::new(format!(
+            "the newest data of {} files was only on data nodes: {} of them go back to their last object in the bucket, \
+             and {} have none and are lost. --give-up-unstored loads the dump in spite of this",
+            content.reverted + content.lost,
+            content.reverted,
+            content.lost
+        )));
+    }
+    let meta = find::meta(cli)?;
+    // Each metadata shard takes only its own records.
+    let count = shards(&meta).await?.0;
+    let step = async |step: LoadStep, records: Vec<Record>| {
+        let load = AdminCall::Load(step, records);
+        let all = (0..count).map(|shard| call_shard(&meta, shard, load.clone(), PATIENCE));
+        futures::future::try_join_all(all).await
+    };
+    step(LoadStep::Begin, Vec::new()).await?;
+    let bar = output::counter("loading", cli.json);
+    bar.set_length(content.records);
+    let (mut dump, _) = Dump::open(&from.file)?;
+    let mut page = Vec::new();
+    loop {
+        let record = dump.record()?;
+        let over = record.is_none();
+        page.extend(record);
+        if page.len() == RECORDS_MAX || (over && !page.is_empty()) {
+            bar.inc(page.len() as u64);
+            step(LoadStep::Records, std::mem::take(&mut page)).await?;
+        }
+        if over {
+            break;
+        }
+    }
+    step(LoadStep::End, Vec::new()).await?;
+    bar.finish_and_clear();
+    let Content { records, reverted, lost } = content;
+    if cli.json {
+        return output::json(&json!({ "records": records, "reverted": reverted, "lost": lost }));
+    }
+    output::line(&format!("{records} names from {}", from.file.display()))?;
+    if reverted + lost > 0 {
+        output::line(&format!(
+            "{reverted} files went back to their last object in S3, {lost} are lost"
+        ))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,335 @@
+//! `ebb meta`: the voters of the metadata plane.
+//!
+//! The group's Raft log names the voters; the file of voters says which processes the
+//! controller runs. A new server is started, then added: it catches up, then votes. An old one is
+//! removed from the group first, then stopped.
+
+use crate::args::{Cli, Meta, MetaAdd, MetaId, MetaWhat};
+use crate::cluster::dump;
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_controller::Layout;
+use ebb_controller::voters::{Voters, process_name};
+use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+const POLL: Duration = Duration::from_millis(100);
+/// Time limit of a call. A new voter catches up during it.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Time limit for the start of a new server.
+const START_PATIENCE: Duration = Duration::from_secs(30);
+/// Time limit for a new voter to catch up, however large the state is.
+const CATCH_UP_PATIENCE: Duration = Duration::from_secs(3600);
+
+/// `ebb meta`
+pub(crate) async fn meta(cli: &Cli, args: &Meta) -> Result<(), CliError> {
+    match &args.what {
+        MetaWhat::List => list(cli).await,
+        MetaWhat::Dump(to) => dump::dump(cli, to).await,
+        MetaWhat::Load(from) => dump::load(cli, from).await,
+        MetaWhat::Add(MetaAdd { address: Some(address), id: Some(id) }) => {
+            add(&find::meta(cli)?, *id, address).await?;
+            said(cli, "added", *id)
+        }
+        MetaWhat::Add(_) => {
+            let id = add_here(cli).await?;
+            said(cli, "added", id)
+        }
+        MetaWhat::Remove(MetaId { voter }) => {
+            remove(cli, *voter).await?;
+            said(cli, "removed", *voter)
+        }
+        MetaWhat::Replace(MetaId { voter }) => {
+            let known = seats(&find::meta(cli)?).await?;
+            if !known.iter().any(|s| s.voter.id == *voter) {
+                return Err(CliError::usage(format!(
+                    "there is no voter {voter}: see `ebb meta list`"
+                )));
+            }
+            let id = add_here(cli).await?;
+            remove(cli, *voter).await?;
+            said(cli, "added", id)
+        }
+    }
+}
+
+fn said(cli: &Cli, what: &str, id: u64) -> Result<(), CliError> {
+    if cli.json {
+        return output::json(&serde_json::json!({ "voter": id, "done": what }));
+    }
+    output::line(&format!("{what}: voter {id}"))
+}
+
+/// The number of metadata shards, and of renames between them so far.
+pub(crate) async fn shards(meta: &MetaClient) -> Result<(u8, u64), CliError> {
+    match call(meta, AdminCall::Shards, PATIENCE).await? {
+        AdminReply::Shards { count, renames } => Ok((count, renames)),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// Several metadata shards, for `ebb status`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Shards {
+    /// The voter that leads each metadata shard.
+    leaders: Vec<Option<u64>>,
+    /// Renames between metadata shards so far.
+    renames: u64,
+}
+
+impl fmt::Display for Shards {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let leaders = self.leaders.iter().map(|l| l.map_or("none".into(), |id| id.to_string()));
+        let leaders = leaders.collect::<Vec<_>>().join(", ");
+        let (n, renames) = (self.leaders.len(), self.renames);
+        write!(f, "{n} shards, led by {leaders}; {renames} renames between them")
+    }
+}
+
+/// The leader of each metadata shard, if there are several.
+pub(crate) async fn several_shards(meta: &MetaClient) -> Result<Option<Shards>, CliError> {
+    let (count, renames) = shards(meta).await?;
+    if count == 1 {
+        return Ok(None);
+    }
+    let mut leaders = Vec::new();
+    for shard in 0..count {
+        let voters = voters_of(meta, shard).await.unwrap_or_default();
+        leaders.push(voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id));
+    }
+    Ok(Some(Shards { leaders, renames }))
+}
+
+/// Sends an operator's call, and repeats it while the reply is `Again`.
+pub(crate) async fn call(
+    meta: &MetaClient,
+    call: AdminCall,
+    patience: Duration,
+) -> Result<AdminReply, CliError> {
+    call_shard(meta, 0, call, patience).await
+}
+
+/// Like [`call`], to one metadata shard.
+pub(crate) async fn call_shard(
+    meta: &MetaClient,
+    shard: u8,
+    call: AdminCall,
+    patience: Duration,
+) -> Result<AdminReply, CliError> {
+    let end = Instant::now() + patience;
+    let meta = meta.shard(shard);
+    loop {
+        match meta.call(&Request::Admin(call.clone()), PATIENCE).await? {
+            Response::Admin(Err(FsError::Again { .. })) if Instant::now() < end => {
+                tokio::time::sleep(POLL).await;
+            }
+            Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
+            Response::Admin(reply) => return Ok(reply?),
+            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+        }
+    }
+}
+
+/// The voters, as the leader reports them; with several metadata shards, those of the first.
+pub(crate) async fn voters(meta: &MetaClient) -> Result<Vec<VoterStatus>, CliError> {
+    voters_of(meta, 0).await
+}
+
+async fn voters_of(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, CliError> {
+    match call_shard(meta, shard, AdminCall::Voters, PATIENCE).await? {
+        AdminReply::Voters(voters) => Ok(voters),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// A voter of a metadata shard.
+#[derive(Debug, Serialize)]
+struct Seat {
+    shard: u8,
+    #[serde(flatten)]
+    voter: VoterStatus,
+}
+
+/// The voters of all metadata shards.
+async fn seats(meta: &MetaClient) -> Result<Vec<Seat>, CliError> {
+    let mut seats = Vec::new();
+    for shard in 0..shards(meta).await?.0 {
+        seats.extend(voters_of(meta, shard).await?.into_iter().map(|voter| Seat { shard, voter }));
+    }
+    Ok(seats)
+}
+
+/// A metadata server that votes in several metadata shards.
+#[derive(Debug)]
+struct Server {
+    id: u64,
+    address: String,
+    /// The shards that it leads.
+    leads: Vec<u8>,
+    /// The shards in which it votes.
+    votes: Vec<u8>,
+    /// Longest time for which one of its leaders has had no reply; `None`: at least one never had.
+    heard_ms: Option<u64>,
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |shards: &[u8]| match shards {
+            [] => "none".to_owned(),
+            _ => shards.iter().map(u8::to_string).collect::<Vec<_>>().join(", "),
+        };
+        let (votes, leads) = (list(&self.votes), list(&self.leads));
+        write!(f, "voter {:<3} {}, votes in shards {votes}; leads {leads}", self.id, self.address)?;
+        match self.heard_ms {
+            Some(ms) if ms < 1_000 => Ok(()),
+            Some(ms) => write!(f, "; NO CONTACT for {}", output::age(ms)),
+            None => write!(f, "; NO CONTACT"),
+        }
+    }
+}
+
+/// All metadata servers, by number.
+fn servers(seats: &[Seat]) -> BTreeMap<u64, Server> {
+    let mut servers: BTreeMap<u64, Server> = BTreeMap::new();
+    for Seat { shard, voter } in seats {
+        let (id, address) = (voter.id, voter.address.clone());
+        let new = || Server { id, address, leads: vec![], votes: vec![], heard_ms: Some(0) };
+        let server = servers.entry(id).or_insert_with(new);
+        server.heard_ms = server.heard_ms.zip(voter.heard_ms).map(|(a, b)| a.max(b));
+        if voter.role == VoterRole::Leader {
+            server.leads.push(*shard);
+        }
+        if voter.role != VoterRole::Learner {
+            server.votes.push(*shard);
+        }
+    }
+    servers
+}
+
+/// A voter, as a line of text.
+pub(crate) fn describe(v: &VoterStatus) -> String {
+    let role = match v.role {
+        VoterRole::Leader => "leader",
+        VoterRole::Follower => "follower",
+        VoterRole::Learner => "learner",
+    };
+    let state = match (v.role, v.lag, v.heard_ms) {
+        (VoterRole::Leader, ..) => String::new(),
+        (_, Some(0), Some(ms)) if ms < 1_000 => ", up to date".into(),
+        (_, Some(lag), Some(ms)) if ms < 1_000 => format!(", {lag} entries behind"),
+        (_, _, Some(ms)) => format!(", NO CONTACT for {}", output::age(ms)),
+        (_, _, None) => ", NO CONTACT".into(),
+    };
+    format!("voter {:<3} {role:<8} {}{state}", v.id, v.address)
+}
+
+async fn list(cli: &Cli) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let seats = seats(&meta).await?;
+    if cli.json {
+        return output::json(&seats);
+    }
+    if seats.iter().any(|s| s.shard > 0) {
+        return servers(&seats).values().try_for_each(|s| output::line(&s.to_string()));
+    }
+    seats.iter().try_for_each(|s| output::line(&describe(&s.voter)))
+}
+
+async fn add(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
+    let add = AdminCall::AddVoter { id, address: address.to_owned() };
+    call(meta, add, CATCH_UP_PATIENCE).await.map(drop)
+}
+
+/// Reads the file of a local cluster's voters. Without a file there is one voter.
+fn load(layout: &Layout) -> Result<Voters, CliError> {
+    if let Some(voters) = Voters::load(layout)? {
+        return Ok(voters);
+    }
+    match layout.load()?.meta_port {
+        0 => Err(CliError::no_cluster(
+            "the metadata server has not started yet: start it with `ebb up`",
+        )),
+        port => Ok(Voters::found(&[port])),
+    }
+}
+
+/// Starts a server and makes it a voter.
+async fn add_here(cli: &Cli) -> Result<u64, CliError> {
+    if cli.cluster.is_some() {
+        return Err(CliError::usage(
+            "only the cluster in --dir can start a server here: run `ebb serve meta` with `join = true` on \
+             the server's machine, then `ebb meta add --id N --address HOST:PORT`",
+        ));
+    }
+    let layout = find::layout(cli)?;
+    let meta = find::meta(cli)?;
+    let used = seats(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
+    let host = layout.load()?.host;
+    let port = crate::cluster::up::free_ports(&host, 1)?[0];
+    let mut all = load(&layout)?;
+    all.are_founded();
+    let new = all.add(port, used);
+    all.save(&layout)?;
+    let spinner = output::spinner("starting a metadata server", cli.json);
+    let added = async {
+        wait_until_ready(&layout, new.id).await?;
+        spinner.set_message("the new server catches up");
+        add(&meta, new.id, &format!("{host}:{port}")).await
+    };
+    let added = added.await;
+    spinner.finish_and_clear();
+    if let Err(e) = added {
+        // If the server has become a voter in spite of the error, `ebb meta remove` removes it.
+        let is_in = seats(&meta).await.is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
+        if !is_in {
+            forget(&layout, new.id)?;
+        }
+        return Err(e);
+    }
+    Ok(new.id)
+}
+
+async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
+    let name = process_name(id);
+    let end = Instant::now() + START_PATIENCE;
+    while !layout.run(&format!("{name}.ready")).exists() {
+        if let Ok(words) = std::fs::read_to_string(layout.run(&format!("{name}.failed"))) {
+            let words = words.split_once('\n').map_or(words.as_str(), |w| w.1).to_owned();
+            return Err(CliError::new(format!("{name} does not start: {words}")));
+        }
+        if Instant::now() > end {
+            return Err(CliError::new(format!(
+                "{name} does not start (log: {}); is the controller running?",
+                layout.log(&name).display()
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(())
+}
+
+/// Removes a server from the file of voters, so that the controller stops it.
+fn forget(layout: &Layout, id: u64) -> Result<(), CliError> {
+    let Some(mut all) = Voters::load(layout)? else { return Ok(()) };
+    all.voters.retain(|v| v.id != id);
+    Ok(all.save(layout)?)
+}
+
+async fn remove(cli: &Cli, id: u64) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    call(&meta, AdminCall::RemoveVoter { id }, PATIENCE).await?;
+    if cli.cluster.is_none() {
+        let layout = find::layout(cli)?;
+        let mut all = load(&layout)?;
+        all.are_founded();
+        all.save(&layout)?;
+        forget(&layout, id)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,9 @@
+//! Commands that start, resize and stop a cluster.
+
+pub(crate) mod bucket_options;
+pub(crate) mod dump;
+pub(crate) mod launch;
+pub(crate) mod meta;
+pub(crate) mod node;
+pub(crate) mod scale;
+pub(crate) mod up;

@@ -1,0 +1,178 @@
+//! `ebb node`: lists and drains data nodes, and gives up one that never comes back (PROTOCOL R24).
+
+use crate::args::{Cli, Node, NodeAbandon, NodeWhat};
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_controller::run::status_within;
+use ebb_dataplane_protocol::{NodeId, NodeState};
+use ebb_metaplane_protocol::admin::AbandonReport;
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
+use serde::Serialize;
+use std::time::Duration;
+
+/// Time limit of a call. It waits for running uploads to S3.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Pause between two looks at a node that drains.
+const POLL: Duration = Duration::from_millis(100);
+
+/// A node in the JSON output.
+#[derive(Serialize)]
+struct Listed {
+    node: u32,
+    name: String,
+    state: NodeState,
+    address: String,
+    groups: usize,
+    dirty_bytes: u64,
+    heartbeat_age_ms: Option<u64>,
+    /// `None`: the node has a lease, or may have one.
+    cut_off_ms: Option<u64>,
+    /// If the node is cut off: groups of which it may have the only copy of some data.
+    waiting_groups: usize,
+}
+
+/// `ebb node`
+pub(crate) async fn node(cli: &Cli, args: &Node) -> Result<(), CliError> {
+    match &args.what {
+        NodeWhat::List => list(cli).await,
+        NodeWhat::Drain { node, wait } => drain(cli, node, *wait).await,
+        NodeWhat::Abandon(args) => abandon(cli, args).await,
+    }
+}
+
+fn listed(s: &ClusterStatus) -> Vec<Listed> {
+    let mut nodes: Vec<Listed> = s
+        .map
+        .nodes
+        .iter()
+        .map(|n| {
+            let report = s.nodes.iter().find(|r| r.node == n.id);
+            let cut = s.cut_off.iter().find(|c| c.node == n.id);
+            let ports = n.ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+            Listed {
+                node: n.id.0,
+                name: s.name_of(n.id).to_owned(),
+                state: n.state,
+                address: format!("{}:{ports}", n.host),
+                groups: s.map.groups_of(n.id).count(),
+                dirty_bytes: report.map_or(0, |r| r.cores.iter().map(|c| c.dirty_bytes).sum()),
+                heartbeat_age_ms: report.and_then(|r| r.heartbeat_age_ms),
+                cut_off_ms: cut.map(|c| c.since_ms),
+                waiting_groups: cut.map_or(0, |c| c.waiting.len()),
+            }
+        })
+        .collect();
+    nodes.sort_by_key(|n| n.node);
+    nodes
+}
+
+async fn list(cli: &Cli) -> Result<(), CliError> {
+    let nodes = listed(&status_within(&find::meta(cli)?, crate::cluster::scale::PATIENCE).await?);
+    if cli.json {
+        return output::json(&nodes);
+    }
+    for n in &nodes {
+        let cut_off = match n.cut_off_ms {
+            None => String::new(),
+            Some(ms) => {
+                format!(", CUT OFF for {}, {} groups wait", output::age(ms), n.waiting_groups)
+            }
+        };
+        let name =
+            if n.address.starts_with(&n.name) { String::new() } else { format!("{} at ", n.name) };
+        output::line(&format!(
+            "node {:<3} {:<9} {name}{} {} groups, {} dirty, heartbeat {}{cut_off}",
+            n.node,
+            format!("{:?}", n.state).to_lowercase(),
+            n.address,
+            n.groups,
+            output::bytes(n.dirty_bytes),
+            n.heartbeat_age_ms.map_or("never".into(), |ms| format!("{} ago", output::age(ms))),
+        ))?;
+    }
+    Ok(())
+}
+
+async fn drain(cli: &Cli, name: &str, wait: bool) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let mut status = status_within(&meta, crate::cluster::scale::PATIENCE).await?;
+    let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
+    let Some(node) = status.named(name).pop().or_else(by_number) else {
+        return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
+    };
+    let spinner = output::spinner("draining", cli.json);
+    while let Some(own) = listed(&status).into_iter().find(|n| n.node == node.0) {
+        if own.waiting_groups > 0 {
+            return Err(CliError::new(format!(
+                "node {name} is cut off, and may have the only copy of some files: start it, or \
+                 see `ebb node abandon {node}`"
+            )));
+        }
+        if status.shutting_down {
+            return Err(CliError::new("the cluster is shutting down, and moves no group"));
+        }
+        if own.state != NodeState::Leaving {
+            let call = AdminCall::SetNodeState { node, state: NodeState::Leaving };
+            crate::users::user::admin(&meta, call).await?;
+        }
+        if !wait {
+            break;
+        }
+        let (groups, dirty) = (own.groups, output::bytes(own.dirty_bytes));
+        let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
+        spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
+        tokio::time::sleep(POLL).await;
+        status = status_within(&meta, PATIENCE).await?;
+    }
+    spinner.finish_and_clear();
+    match cli.json {
+        true => output::json(&serde_json::json!({ "node": node.0, "has_left": wait })),
+        false if wait => output::line(&format!("node {name} has left")),
+        false => output::line(&format!("node {name} is leaving")),
+    }
+}
+
+async fn abandon(cli: &Cli, args: &NodeAbandon) -> Result<(), CliError> {
+    let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
+    let report = match find::meta(cli)?.call(&Request::Admin(call), PATIENCE).await {
+        Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,
+        Ok(Response::Admin(Err(FsError::Invalid(why)))) => return Err(CliError::new(why)),
+        Ok(Response::Admin(Err(e))) => return Err(CliError::new(e.to_string())),
+        Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+        Err(e) => return Err(CliError::new(e.to_string())),
+    };
+    if cli.json {
+        return output::json(&report);
+    }
+    print_report(args.node, &report)
+}
+
+fn print_report(node: u32, r: &AbandonReport) -> Result<(), CliError> {
+    for f in &r.files {
+        let what = match f.stored_bytes {
+            Some(stored) => format!(
+                "goes back from {} to {} in S3",
+                output::bytes(f.bytes),
+                output::bytes(stored)
+            ),
+            None => format!("LOST, {}", output::bytes(f.bytes)),
+        };
+        output::line(&format!("{}: {what}", f.path))?;
+    }
+    let named = r.files.len() as u64;
+    if named < r.reverted + r.lost {
+        output::line(&format!("… and {} more", r.reverted + r.lost - named))?;
+    }
+    let files =
+        format!("{} files go back to their last object in S3, {} are lost", r.reverted, r.lost);
+    match r.done {
+        true => output::line(&format!(
+            "node {node} was given up: {files}. Delete its directory before you start it again"
+        )),
+        false => output::line(&format!(
+            "node {node} has {} groups. If you give it up, {files}. \
+             Nothing has changed yet: `ebb node abandon {node} --yes` gives it up",
+            r.groups
+        )),
+    }
+}

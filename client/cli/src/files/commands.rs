@@ -1,0 +1,382 @@
+//! Commands on files. They use the client library, so no mount is needed.
+
+use crate::args::{Cli, Cp, Ls, Mkdir, Mv, Paths, Rm};
+use crate::files::copy::{Copier, Place};
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_client::{
+    Advice, Attr, ClientError, Cluster, Config, FileKind, FileSystem, InodeId, Owner, Time,
+};
+use std::io::Write;
+
+/// Connects to the cluster with a session for this command.
+async fn connect(cli: &Cli, what: &str) -> Result<FileSystem, CliError> {
+    let (addresses, key) = find::cluster(cli)?;
+    let label = format!("{what}, pid {}", std::process::id());
+    let patience = std::time::Duration::from_secs(30);
+    let config = Config { patience, queues_changes: true, ..Config::default() };
+    let cluster = Cluster::connect(addresses, key, &label, config).await?;
+    Ok(FileSystem::new(&cluster))
+}
+
+/// Runs `work` in a session, and closes the session also after an error.
+pub(crate) async fn with_fs<T>(
+    cli: &Cli,
+    work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    with_fs_as(cli, "ebb command", work).await
+}
+
+/// The same. `ebb status` shows `what` for the session.
+pub(crate) async fn with_fs_as<T>(
+    cli: &Cli,
+    what: &str,
+    work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let fs = connect(cli, what).await?;
+    let result = work(&fs).await;
+    let closed = fs.close().await;
+    let value = result?;
+    closed?;
+    Ok(value)
+}
+
+/// A path argument without its prefix `ebb:`.
+pub(crate) fn inside(path: &str) -> &[u8] {
+    path.strip_prefix("ebb:").unwrap_or(path).as_bytes()
+}
+
+pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
+    move |e| match crate::jobs::paths::below_mount(path.as_ref()) {
+        Some(below) if e.errno() == nix::libc::ENOENT => CliError::new(format!(
+            "{path}: {e}; paths begin at the cluster's root, not at a mount: write /{}",
+            below.display()
+        )),
+        _ => CliError::from(e).context(path),
+    }
+}
+
+fn me() -> Owner {
+    Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
+}
+
+/// The inode at a path, for commands on subtrees. Above a token's volumes: those below the path.
+pub(crate) async fn subtrees(cli: &Cli, path: &str) -> Result<Vec<InodeId>, CliError> {
+    with_fs(cli, async |fs| {
+        let mut todo = vec![fs.resolve(inside(path)).await.map_err(on(path))?.inode];
+        let mut found = Vec::new();
+        while let Some(inode) = todo.pop() {
+            if fs.cluster().is_made_up(inode) {
+                let (entries, _) = fs.readdir(inode, b"", u32::MAX).await.map_err(on(path))?;
+                todo.extend(entries.iter().map(|entry| entry.attr.inode));
+            } else {
+                found.push(inode);
+            }
+        }
+        Ok(found)
+    })
+    .await
+}
+
+/// `ebb cp`
+pub(crate) async fn cp(cli: &Cli, args: &Cp) -> Result<(), CliError> {
+    let Some((target, sources)) = args.paths.split_last() else {
+        return Err(CliError::usage("ebb cp SOURCE… TARGET"));
+    };
+    let must_be_directory = sources.len() > 1 || (target.ends_with('/') && !args.recursive);
+    let target = Place::parse(target);
+    let started = std::time::Instant::now();
+    let (mut files, mut directories, mut bytes) = (0, 0, 0);
+    with_fs(cli, async |fs| {
+        if let Place::Local(path) = &target
+            && path.is_symlink()
+        {
+            // An earlier copy may have made this link, from an object of a stranger.
+            return Err(CliError::usage(format!(
+                "{target} is a symbolic link: remove it, or write {target}/ to copy into the \
+                 directory that it points to"
+            )));
+        }
+        let into = is_directory(fs, &target).await;
+        if must_be_directory && !into {
+            return Err(CliError::usage(format!("{target} is not a directory")));
+        }
+        for source in sources {
+            let source = Place::parse(source);
+            let exact = match (into, source.name()) {
+                (true, Some(name)) => target.join(&name),
+                _ => target.clone(),
+            };
+            let bar = output::bar(0, cli.json);
+            bar.set_message(source.to_string());
+            let copied = Copier::new(fs.clone(), bar.clone(), usize::from(args.jobs))
+                .copy(&source, &exact, args.recursive)
+                .await;
+            bar.finish_and_clear();
+            let copied = copied?;
+            files += copied.files;
+            directories += copied.directories;
+            bytes += copied.bytes;
+        }
+        Ok(())
+    })
+    .await?;
+    let ms = started.elapsed().as_millis() as u64;
+    if cli.json {
+        return output::json(&serde_json::json!({
+            "files": files, "directories": directories, "bytes": bytes, "ms": ms,
+        }));
+    }
+    output::line(&format!(
+        "{files} files, {directories} directories, {} in {}",
+        output::bytes(bytes),
+        output::age(ms)
+    ))
+}
+
+async fn is_directory(fs: &FileSystem, place: &Place) -> bool {
+    match place {
+        Place::Local(path) => path.is_dir(),
+        Place::Ebb(path) => {
+            fs.resolve_following(path).await.is_ok_and(|a| a.kind == FileKind::Directory)
+        }
+    }
+}
+
+/// `ebb ls`
+pub(crate) async fn ls(cli: &Cli, args: &Ls) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let attr = fs.resolve_following(inside(&args.path)).await.map_err(on(&args.path))?;
+        if attr.kind == FileKind::Directory && !args.long && !cli.json {
+            let mut after = Vec::new();
+            loop {
+                let page = fs.read_names(attr.inode, &after, u32::MAX).await;
+                let (mut page, end) = page.map_err(on(&args.path))?;
+                page.iter().try_for_each(|e| output::line(&String::from_utf8_lossy(&e.name)))?;
+                let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
+                after = last.name;
+            }
+        }
+        let entries = if attr.kind == FileKind::Directory {
+            fs.list(attr.inode)
+                .await
+                .map_err(on(&args.path))?
+                .into_iter()
+                .map(|e| (e.name, e.attr))
+                .collect()
+        } else {
+            vec![(inside(&args.path).to_vec(), attr)]
+        };
+        if cli.json {
+            let rows: Vec<_> = entries.iter().map(|(n, a)| describe(n, a)).collect();
+            return output::json(&rows);
+        }
+        for (name, attr) in &entries {
+            let name = String::from_utf8_lossy(name);
+            if args.long {
+                output::line(&long(&name, attr))?;
+            } else {
+                output::line(&name)?;
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// `ebb cat`
+pub(crate) async fn cat(cli: &Cli, args: &Paths) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        for path in &args.paths {
+            let file = fs.open_path(inside(path)).await.map_err(on(path))?;
+            fs.advise(file.handle, 0..file.attr.size, Advice::Sequential).map_err(on(path))?;
+            let mut at = 0;
+            let result = loop {
+                match fs.read(file.handle, at, 1 << 20).await {
+                    Ok(block) if block.is_empty() => break Ok(()),
+                    Ok(block) => {
+                        at += block.len() as u64;
+                        if let Err(e) = std::io::stdout().lock().write_all(&block) {
+                            break Err(CliError::of_printing(&e));
+                        }
+                    }
+                    Err(e) => break Err(on(path)(e)),
+                }
+            };
+            let _ = fs.release(file.handle).await;
+            result?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// `ebb stat`
+pub(crate) async fn stat(cli: &Cli, args: &Paths) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let mut rows = Vec::new();
+        for path in &args.paths {
+            let attr = fs.resolve(inside(path)).await.map_err(on(path))?;
+            let is_through = fs.is_through(attr.inode).await.map_err(on(path))?;
+            if cli.json {
+                let mut row = describe(inside(path), &attr);
+                row["durability"] = if is_through { "through" } else { "back" }.into();
+                rows.push(row);
+                continue;
+            }
+            output::line(&long(path, &attr))?;
+            output::line(&format!(
+                "  inode {}, id {:#x}, generation {}, content {}, {}{}",
+                attr.inode.number(),
+                attr.inode.0,
+                attr.generation,
+                attr.content,
+                if attr.dirty { "not in S3" } else { "in S3" },
+                if is_through { ", write-through" } else { "" }
+            ))?;
+        }
+        if cli.json { output::json(&rows) } else { Ok(()) }
+    })
+    .await
+}
+
+/// The kind of a file as a letter of `ls -l`, and as a word.
+fn kind(kind: FileKind) -> (char, &'static str) {
+    match kind {
+        FileKind::File | FileKind::HardLink => ('-', "file"),
+        FileKind::Directory => ('d', "directory"),
+        FileKind::Symlink => ('l', "symlink"),
+        FileKind::Fifo => ('p', "fifo"),
+        FileKind::Socket => ('s', "socket"),
+        FileKind::CharDevice => ('c', "character device"),
+        FileKind::BlockDevice => ('b', "block device"),
+    }
+}
+
+pub(crate) fn describe(name: &[u8], a: &Attr) -> serde_json::Value {
+    serde_json::json!({
+        "name": String::from_utf8_lossy(name), "inode": a.inode.number(), "id": a.inode.0,
+        "kind": kind(a.kind).1,
+        "mode": format!("{:04o}", a.mode), "uid": a.uid, "gid": a.gid, "size": a.size, "links": a.nlink,
+        "mtime_ns": a.mtime.0, "generation": a.generation.0, "dirty": a.dirty,
+    })
+}
+
+fn long(name: &str, a: &Attr) -> String {
+    let kind = kind(a.kind).0;
+    let bits: String = (0..9)
+        .rev()
+        .map(|bit| if a.mode >> bit & 1 == 1 { ['x', 'w', 'r'][bit % 3] } else { '-' })
+        .collect();
+    format!(
+        "{kind}{bits} {:>5} {:>5} {:>12} {} {name}{}",
+        a.uid,
+        a.gid,
+        a.size,
+        date(a.mtime),
+        if a.dirty { " *" } else { "" }
+    )
+}
+
+fn date(t: Time) -> String {
+    let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
+    time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(t.0))
+        .ok()
+        .and_then(|t| t.format(&format).ok())
+        .unwrap_or_else(|| t.0.to_string())
+}
+
+/// `ebb mkdir`
+pub(crate) async fn mkdir(cli: &Cli, args: &Mkdir) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        for path in &args.paths {
+            if !args.parents {
+                let (parent, name) = fs.resolve_parent(inside(path)).await.map_err(on(path))?;
+                fs.mkdir(parent.inode, &name, 0o755, me()).await.map_err(on(path))?;
+                continue;
+            }
+            let mut dir = fs.resolve(b"/").await.map_err(on("/"))?.inode;
+            for name in ebb_client::path::components(inside(path)).map_err(on(path))? {
+                // Where no directory may be made, one may still exist: `.ebb/jobs`, for example.
+                if let Ok(attr) = fs.lookup(dir, &name).await
+                    && attr.kind == FileKind::Directory
+                {
+                    dir = attr.inode;
+                    continue;
+                }
+                dir = match fs.mkdir(dir, &name, 0o755, me()).await {
+                    Ok(attr) => attr.inode,
+                    Err(e) if e.errno() == nix::libc::EEXIST => {
+                        let attr = fs.lookup(dir, &name).await.map_err(on(path))?;
+                        if attr.kind != FileKind::Directory {
+                            return Err(on(path)(e));
+                        }
+                        attr.inode
+                    }
+                    Err(e) => return Err(on(path)(e)),
+                };
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// `ebb mv`
+pub(crate) async fn mv(cli: &Cli, args: &Mv) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let (parent, name) =
+            fs.resolve_parent(inside(&args.source)).await.map_err(on(&args.source))?;
+        let (new_parent, new_name) = match fs.resolve_following(inside(&args.target)).await {
+            Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
+            _ => {
+                let (dir, name) =
+                    fs.resolve_parent(inside(&args.target)).await.map_err(on(&args.target))?;
+                (dir.inode, name)
+            }
+        };
+        fs.rename(parent.inode, &name, new_parent, &new_name, 0).await.map_err(on(&args.source))
+    })
+    .await
+}
+
+/// `ebb rm`
+pub(crate) async fn rm(cli: &Cli, args: &Rm) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        for path in &args.paths {
+            match remove(fs, path, args.recursive).await {
+                Err(RemoveError::Missing) if args.force => {}
+                Err(RemoveError::Missing) => {
+                    return Err(CliError::new(format!("{path}: no such file or directory")));
+                }
+                Err(RemoveError::Other(e)) => return Err(e),
+                Ok(()) => {}
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+enum RemoveError {
+    Missing,
+    Other(CliError),
+}
+
+async fn remove(fs: &FileSystem, path: &str, recursive: bool) -> Result<(), RemoveError> {
+    let with_path = |e: ClientError| {
+        if e.errno() == nix::libc::ENOENT {
+            RemoveError::Missing
+        } else {
+            RemoveError::Other(on(path)(e))
+        }
+    };
+    let attr = fs.resolve(inside(path)).await.map_err(with_path)?;
+    let (parent, name) = fs.resolve_parent(inside(path)).await.map_err(with_path)?;
+    if attr.kind == FileKind::Directory && !recursive {
+        return Err(RemoveError::Other(CliError::usage(format!(
+            "{path} is a directory: use --recursive"
+        ))));
+    }
+    fs.remove_tree(parent.inode, &name).await.map_err(with_path)
+}

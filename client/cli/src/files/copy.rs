@@ -1,0 +1,541 @@
+//! `ebb cp`: copies local files into and out of the file system, many at a time. Like `cp -a`, it
+//! keeps modes, times and symbolic links; for root it also keeps owners. [`crate::files::local_tree`] says
+//! what a copy to this machine leaves out.
+
+use crate::files::local_tree::{LocalTree, is_sink};
+use ebb_cli::exit::CliError;
+use ebb_cli::output;
+use ebb_client::{
+    Advice, Attr, Copied, FileKind, FileSystem, InodeId, OpenFlags, OpenedFile, Owner, Replace,
+    SetAttr, Time, TimeChange,
+};
+use ebb_metaplane_protocol::FsError;
+use indicatif::ProgressBar;
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::future::Future;
+use std::io::Write;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+/// Bytes read or written at a time.
+const BLOCK_BYTES: usize = 1 << 20;
+/// Files queued ahead of the workers.
+const QUEUE_MAX: usize = 256;
+
+/// One side of a copy.
+#[derive(Clone, Debug)]
+pub(crate) enum Place {
+    /// On this machine.
+    Local(PathBuf),
+    /// In the file system.
+    Ebb(Vec<u8>),
+}
+
+impl Place {
+    /// `ebb:/path` or a local path.
+    pub(crate) fn parse(text: &str) -> Self {
+        match text.strip_prefix("ebb:") {
+            Some(path) => Self::Ebb(path.as_bytes().to_vec()),
+            None => Self::Local(PathBuf::from(text)),
+        }
+    }
+
+    /// The last component, for `cp a/b dir/`.
+    pub(crate) fn name(&self) -> Option<Vec<u8>> {
+        match self {
+            Self::Local(p) => {
+                let p = p.canonicalize().unwrap_or_else(|_| p.clone());
+                p.file_name().map(|n| n.as_bytes().to_vec())
+            }
+            Self::Ebb(p) => {
+                let p = p.strip_suffix(b"/").unwrap_or(p);
+                p.rsplit(|b| *b == b'/').next().filter(|n| !n.is_empty()).map(<[u8]>::to_vec)
+            }
+        }
+    }
+
+    /// This place with one more component.
+    pub(crate) fn join(&self, name: &[u8]) -> Self {
+        match self {
+            Self::Local(p) => Self::Local(p.join(OsStr::from_bytes(name))),
+            Self::Ebb(p) => {
+                let mut p = p.strip_suffix(b"/").unwrap_or(p).to_vec();
+                p.push(b'/');
+                p.extend_from_slice(name);
+                Self::Ebb(p)
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Place {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Local(p) => write!(f, "{}", p.display()),
+            Self::Ebb(p) => write!(f, "ebb:{}", String::from_utf8_lossy(p)),
+        }
+    }
+}
+
+/// Copies files, with a progress bar and a limit on the files in flight.
+pub(crate) struct Copier {
+    fs: FileSystem,
+    bar: ProgressBar,
+    jobs: Arc<Semaphore>,
+    tasks: JoinSet<Result<u64, CliError>>,
+    copied: Copied,
+    keep_owner: bool,
+    /// The numbers of the directories that this copy writes into.
+    targets: HashSet<u64>,
+}
+
+impl Copier {
+    /// Copies at most `jobs` files at a time.
+    pub(crate) fn new(fs: FileSystem, bar: ProgressBar, jobs: usize) -> Self {
+        Self {
+            fs,
+            bar,
+            jobs: Arc::new(Semaphore::new(jobs)),
+            tasks: JoinSet::new(),
+            copied: Copied::default(),
+            keep_owner: nix::unistd::geteuid().is_root(),
+            targets: HashSet::new(),
+        }
+    }
+
+    /// Copies one source to exactly `target`; a directory only if `recursive` is set.
+    pub(crate) async fn copy(
+        mut self,
+        source: &Place,
+        target: &Place,
+        recursive: bool,
+    ) -> Result<Copied, CliError> {
+        let result = match (source, target) {
+            (Place::Local(s), Place::Ebb(t)) => self.inward(s, t, recursive).await,
+            (Place::Ebb(s), Place::Local(t)) => self.outward(s, t, recursive).await,
+            (Place::Local(_), Place::Local(_)) => Err(CliError::usage(
+                "one side must be ebb:/path. For local copies use cp, and for s3:// an S3 tool",
+            )),
+            (Place::Ebb(s), Place::Ebb(t)) => {
+                let failed = |e| CliError::from(e).context(format!("{source} to {target}"));
+                if !recursive
+                    && self.fs.resolve_following(s).await.map_err(failed)?.kind
+                        == FileKind::Directory
+                {
+                    return Err(CliError::usage(format!(
+                        "{source} is a directory: use --recursive"
+                    )));
+                }
+                return self.fs.copy(s, t).await.map_err(failed);
+            }
+        };
+        // Waits for the running copies before it returns a result.
+        let rest = self.drain(0).await;
+        result?;
+        rest?;
+        Ok(self.copied)
+    }
+
+    async fn spawn<F>(&mut self, work: F) -> Result<(), CliError>
+    where
+        F: Future<Output = Result<u64, CliError>> + Send + 'static,
+    {
+        self.drain(QUEUE_MAX).await?;
+        let jobs = Arc::clone(&self.jobs);
+        let bar = self.bar.clone();
+        self.tasks.spawn(async move {
+            let _job = jobs.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
+            let n = work.await?;
+            bar.inc(0);
+            Ok(n)
+        });
+        Ok(())
+    }
+
+    /// Waits until at most `left` files are in flight.
+    async fn drain(&mut self, left: usize) -> Result<(), CliError> {
+        while self.tasks.len() > left {
+            match self.tasks.join_next().await {
+                Some(Ok(Ok(bytes))) => {
+                    self.copied.files += 1;
+                    self.copied.bytes += bytes;
+                }
+                Some(Ok(Err(e))) => return Err(e),
+                Some(Err(e)) => return Err(CliError::new(format!("a copy task failed: {e}"))),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    // --- in ------------------------------------------------------------------
+
+    async fn inward(
+        &mut self,
+        source: &Path,
+        target: &[u8],
+        recursive: bool,
+    ) -> Result<(), CliError> {
+        let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", source.display()));
+        let meta = std::fs::symlink_metadata(source).map_err(failed)?;
+        if meta.is_dir() && !recursive {
+            return Err(CliError::usage(format!(
+                "{} is a directory: use --recursive",
+                source.display()
+            )));
+        }
+        let total = tree_bytes(source).map_err(failed)?;
+        self.bar.set_length(total);
+        let (parent, name) =
+            self.fs.resolve_parent(target).await.map_err(|e| {
+                CliError::new(format!("ebb:{}: {e}", String::from_utf8_lossy(target)))
+            })?;
+        self.entry_in(source.to_owned(), meta, parent.inode, name).await
+    }
+
+    fn entry_in(
+        &mut self,
+        source: PathBuf,
+        meta: std::fs::Metadata,
+        parent: InodeId,
+        name: Vec<u8>,
+    ) -> Pin<Box<dyn Future<Output = Result<(), CliError>> + Send + '_>> {
+        Box::pin(async move {
+            let keep_owner = self.keep_owner;
+            let (fs, bar) = (self.fs.clone(), self.bar.clone());
+            if meta.is_file() {
+                return self
+                    .spawn(async move {
+                        file_in(&fs, &bar, &source, &meta, parent, &name, keep_owner).await
+                    })
+                    .await;
+            }
+            let failed = |e: String| CliError::new(format!("{}: {e}", source.display()));
+            let owner = Owner { uid: meta.uid(), gid: meta.gid() };
+            if meta.is_symlink() {
+                let link = std::fs::read_link(&source).map_err(|e| failed(e.to_string()))?;
+                replace_with_symlink(&fs, parent, &name, link.into_os_string().into_vec(), owner)
+                    .await
+                    .map_err(|e| failed(e.to_string()))?;
+                self.copied.files += 1;
+                return Ok(());
+            }
+            if let Some(special) = special(&meta) {
+                let made = replace_with_special(&fs, parent, &name, special, &meta).await;
+                let made = made.map_err(|e| failed(e.to_string()))?;
+                let set = attributes(&meta, keep_owner);
+                fs.setattr(made.inode, set).await.map_err(|e| failed(e.to_string()))?;
+                self.copied.files += 1;
+                return Ok(());
+            }
+            if self.is_target(&source, &meta) {
+                return Err(failed("a directory can't be copied into itself".into()));
+            }
+            let dir = match fs.mkdir(parent, &name, meta.mode() & 0o7777, owner).await {
+                Ok(attr) => attr.inode,
+                Err(e) if e.errno() == nix::libc::EEXIST => {
+                    let old = fs.lookup(parent, &name).await.map_err(|e| failed(e.to_string()))?;
+                    if old.kind != FileKind::Directory {
+                        return Err(failed("its target exists, and is not a directory".into()));
+                    }
+                    old.inode
+                }
+                Err(e) => return Err(failed(e.to_string())),
+            };
+            self.targets.insert(dir.number());
+            self.copied.directories += 1;
+            let entries = std::fs::read_dir(&source).map_err(|e| failed(e.to_string()))?;
+            for entry in entries {
+                let entry = entry.map_err(|e| failed(e.to_string()))?;
+                let meta = entry.path().symlink_metadata().map_err(|e| failed(e.to_string()))?;
+                self.entry_in(entry.path(), meta, dir, entry.file_name().into_vec()).await?;
+            }
+            // The directory's times are set after all its entries were created.
+            self.drain(0).await?;
+            let set = attributes(&meta, keep_owner);
+            fs.setattr(dir, set).await.map_err(|e| failed(e.to_string()))?;
+            Ok(())
+        })
+    }
+
+    /// Whether a local directory is one that this copy writes into, seen through a mount.
+    fn is_target(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
+        use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
+        self.targets.contains(&meta.ino())
+            && statfs(path).is_ok_and(|of| of.filesystem_type() == FUSE_SUPER_MAGIC)
+    }
+
+    // --- out -----------------------------------------------------------------
+
+    async fn outward(
+        &mut self,
+        source: &[u8],
+        target: &Path,
+        recursive: bool,
+    ) -> Result<(), CliError> {
+        let shown = String::from_utf8_lossy(source).into_owned();
+        let failed = |e: String| CliError::new(format!("ebb:{shown}: {e}"));
+        let root = self.fs.resolve(source).await.map_err(|e| failed(e.to_string()))?;
+        if root.kind == FileKind::Directory && !recursive {
+            return Err(CliError::usage(format!("ebb:{shown} is a directory: use --recursive")));
+        }
+        if root.kind == FileKind::File && is_sink(target) {
+            let sink = std::fs::OpenOptions::new().write(true).open(target);
+            let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
+            self.copied.bytes += file_out(&self.fs, &self.bar, &root, target, sink).await?.0;
+            self.copied.files += 1;
+            return Ok(());
+        }
+        let tree = LocalTree::at(target, self.keep_owner);
+        let tree = Arc::new(tree.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?);
+        let mut entries = Vec::new();
+        self.fs
+            .walk(source, |e| {
+                entries.push(e);
+                Ok(())
+            })
+            .await
+            .map_err(|e| failed(e.to_string()))?;
+        self.bar.set_length(
+            entries.iter().filter(|e| e.attr.kind == FileKind::File).map(|e| e.attr.size).sum(),
+        );
+        let mut directories = Vec::new();
+        for entry in entries {
+            let path = if entry.path.is_empty() {
+                target.to_owned()
+            } else {
+                target.join(OsStr::from_bytes(&entry.path))
+            };
+            let with_path = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
+            match entry.attr.kind {
+                FileKind::Directory => {
+                    tree.directory(&entry.path).map_err(with_path)?;
+                    self.copied.directories += 1;
+                    directories.push((path, entry));
+                }
+                FileKind::Symlink => {
+                    let link = self.fs.readlink(entry.attr.inode).await;
+                    let link = link.map_err(|e| failed(e.to_string()))?;
+                    tree.symlink(&entry.path, &link, &entry.attr).map_err(with_path)?;
+                    self.copied.files += 1;
+                }
+                FileKind::Fifo | FileKind::Socket => {
+                    tree.pipe(&entry.path, &entry.attr).map_err(with_path)?;
+                    self.copied.files += 1;
+                }
+                FileKind::CharDevice | FileKind::BlockDevice => {
+                    let why = "devices are left out; `cp -a` from a mount copies them";
+                    let text = output::harmless(&format!("ebb: {}: {why}", path.display()));
+                    let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
+                }
+                FileKind::File | FileKind::HardLink => {
+                    let (fs, bar, tree) = (self.fs.clone(), self.bar.clone(), Arc::clone(&tree));
+                    self.spawn(async move {
+                        let with_path = |e| CliError::new(format!("{}: {e}", path.display()));
+                        let (draft, file) = tree.draft(&entry.path).map_err(with_path)?;
+                        let (bytes, file) = file_out(&fs, &bar, &entry.attr, &path, file).await?;
+                        tree.finish(&file, &entry.attr).map_err(with_path)?;
+                        draft.replace().map_err(with_path)?;
+                        Ok(bytes)
+                    })
+                    .await?;
+                }
+            }
+        }
+        self.drain(0).await?;
+        for (path, entry) in directories.iter().rev() {
+            tree.finish_directory(&entry.path, &entry.attr)
+                .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
+        }
+        Ok(())
+    }
+}
+
+/// Bytes of all files below a path.
+fn tree_bytes(path: &Path) -> std::io::Result<u64> {
+    let meta = path.symlink_metadata()?;
+    if !meta.is_dir() {
+        return Ok(if meta.is_file() { meta.len() } else { 0 });
+    }
+    let mut sum = 0;
+    for entry in std::fs::read_dir(path)? {
+        sum += tree_bytes(&entry?.path())?;
+    }
+    Ok(sum)
+}
+
+fn attributes(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
+    let time = |s: i64, ns: i64| {
+        Some(TimeChange::At(Time(s.saturating_mul(1_000_000_000).saturating_add(ns))))
+    };
+    SetAttr {
+        mode: Some(meta.mode() & 0o7777),
+        uid: keep_owner.then(|| meta.uid()),
+        gid: keep_owner.then(|| meta.gid()),
+        size: None,
+        atime: time(meta.atime(), meta.atime_nsec()),
+        mtime: time(meta.mtime(), meta.mtime_nsec()),
+    }
+}
+
+/// Whether a local file is this file, seen through a mount. A mount shows the inodes' own numbers.
+fn is_same_file(local: &std::fs::Metadata, file: &Attr) -> bool {
+    let ctime = local.ctime().saturating_mul(1_000_000_000).saturating_add(local.ctime_nsec());
+    local.ino() == file.inode.number() && (local.len() == file.size || ctime == file.ctime.0)
+}
+
+/// Opens the target of a copy. If a file has the name, it stays until the copy is complete: then
+/// this returns a file without a name, and `true`.
+async fn open_target(
+    fs: &FileSystem,
+    (parent, name): (InodeId, &[u8]),
+    source: &std::fs::Metadata,
+    owner: Owner,
+) -> ebb_client::Result<(OpenedFile, bool)> {
+    let flags = OpenFlags { write: true, truncate: true, exclusive: true };
+    match fs.create(parent, name, source.mode() & 0o7777, owner, flags).await {
+        Err(e) if e.errno() == nix::libc::EEXIST => {}
+        made => return Ok((made?, false)),
+    }
+    if fs.lookup(parent, name).await.is_ok_and(|old| is_same_file(source, &old)) {
+        return Err(FsError::Invalid("the target is the same file".into()).into());
+    }
+    let dir = fs.getattr(parent).await?;
+    Ok((fs.begin_file(&dir, name).await?, true))
+}
+
+async fn file_in(
+    fs: &FileSystem,
+    bar: &ProgressBar,
+    source: &Path,
+    meta: &std::fs::Metadata,
+    parent: InodeId,
+    name: &[u8],
+    keep_owner: bool,
+) -> Result<u64, CliError> {
+    use tokio::io::AsyncReadExt;
+    let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", source.display()));
+    let mut local = tokio::fs::File::open(source).await.map_err(|e| with_path(&e))?;
+    let owner = Owner { uid: meta.uid(), gid: meta.gid() };
+    let mode = meta.mode() & 0o7777;
+    let (file, replaces) =
+        open_target(fs, (parent, name), meta, owner).await.map_err(|e| with_path(&e))?;
+    let result: Result<u64, CliError> = async {
+        let mut block = vec![0u8; BLOCK_BYTES.min(meta.len().max(1) as usize)];
+        let mut at = 0u64;
+        loop {
+            let n = local.read(&mut block).await.map_err(|e| with_path(&e))?;
+            if n == 0 {
+                break;
+            }
+            fs.write(file.handle, at, &block[..n]).await.map_err(|e| with_path(&e))?;
+            at += n as u64;
+            bar.inc(n as u64);
+        }
+        let mut inode = file.attr.inode;
+        if replaces {
+            let named = fs.name_file(file.handle, (parent, name), (mode, owner), Replace::Any);
+            inode = named.await.map_err(|e| with_path(&e))?.inode;
+        }
+        // After the data, because writes would change the times. The commit at the close sends
+        // both.
+        fs.setattr(inode, attributes(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
+        fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
+        Ok(at)
+    }
+    .await;
+    let released = fs.release(file.handle).await.map_err(|e| with_path(&e));
+    let bytes = result?;
+    released?;
+    Ok(bytes)
+}
+
+async fn replace_with_symlink(
+    fs: &FileSystem,
+    parent: InodeId,
+    name: &[u8],
+    target: Vec<u8>,
+    owner: Owner,
+) -> ebb_client::Result<Attr> {
+    match fs.symlink(parent, name, &target, owner).await {
+        Err(e) if e.errno() == nix::libc::EEXIST => {
+            fs.unlink(parent, name).await?;
+            fs.symlink(parent, name, &target, owner).await
+        }
+        other => other,
+    }
+}
+
+/// The kind of a special file, and a device's number.
+fn special(meta: &std::fs::Metadata) -> Option<(FileKind, u32)> {
+    // The lower 32 bits of the C library's device number are Linux's number.
+    let (kind, device) = (meta.file_type(), meta.rdev() as u32);
+    match () {
+        () if kind.is_fifo() => Some((FileKind::Fifo, 0)),
+        () if kind.is_socket() => Some((FileKind::Socket, 0)),
+        () if kind.is_char_device() => Some((FileKind::CharDevice, device)),
+        () if kind.is_block_device() => Some((FileKind::BlockDevice, device)),
+        () => None,
+    }
+}
+
+async fn replace_with_special(
+    fs: &FileSystem,
+    parent: InodeId,
+    name: &[u8],
+    special: (FileKind, u32),
+    meta: &std::fs::Metadata,
+) -> ebb_client::Result<Attr> {
+    let owner = Owner { uid: meta.uid(), gid: meta.gid() };
+    match fs.mknod(parent, name, special, meta.mode(), owner).await {
+        Err(e) if e.errno() == nix::libc::EEXIST => {
+            fs.unlink(parent, name).await?;
+            fs.mknod(parent, name, special, meta.mode(), owner).await
+        }
+        other => other,
+    }
+}
+
+/// Copies a file's bytes into a local file. Returns their number, and that file.
+async fn file_out(
+    fs: &FileSystem,
+    bar: &ProgressBar,
+    attr: &Attr,
+    path: &Path,
+    local: std::fs::File,
+) -> Result<(u64, std::fs::File), CliError> {
+    use tokio::io::AsyncWriteExt;
+    let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
+    if path.symlink_metadata().is_ok_and(|target| is_same_file(&target, attr)) {
+        return Err(with_path(&"the source is the same file"));
+    }
+    let of_source = |e| CliError::from(e).context(format!("the source of {}", path.display()));
+    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(of_source)?;
+    let result: Result<_, CliError> = async {
+        fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
+        let mut local = tokio::fs::File::from_std(local);
+        let mut at = 0u64;
+        loop {
+            let block = fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(of_source)?;
+            if block.is_empty() {
+                break;
+            }
+            local.write_all(&block).await.map_err(|e| with_path(&e))?;
+            at += block.len() as u64;
+            bar.inc(block.len() as u64);
+        }
+        local.flush().await.map_err(|e| with_path(&e))?;
+        Ok((at, local.into_std().await))
+    }
+    .await;
+    let released = fs.release(file.handle).await.map_err(|e| with_path(&e));
+    let copied = result?;
+    released?;
+    Ok(copied)
+}

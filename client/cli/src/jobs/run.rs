@@ -1,0 +1,166 @@
+//! `ebb job run`: holds a job for as long as a command runs (docs/JOBS.md).
+//!
+//! The session of this process holds the job. A stopped process renews no session. So before a
+//! terminal stops this process, it holds the job by time.
+
+use crate::args::{Cli, JobRun};
+use crate::files::commands::with_fs_as;
+use ebb_cli::exit::CliError;
+use ebb_client::{ClientError, FileSystem, JobInfo};
+use ebb_metaplane_protocol::FsError;
+use futures::FutureExt;
+use nix::sys::signal::{Signal, kill, raise};
+use nix::unistd::Pid;
+use std::ffi::OsString;
+use std::io::Write;
+use std::os::unix::process::ExitStatusExt;
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::signal::unix::{self, SignalKind};
+
+/// For how long a job outlives the stop of its process. A process that is killed while it is
+/// stopped can't end its job.
+const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
+/// For how long Ctrl-Z waits for the cluster.
+const HOLD_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The signals that would end or stop this process before its job.
+pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    pub(crate) fn catch(which: &[Signal]) -> Result<Self, CliError> {
+        let catch = |signal: &Signal| match unix::signal(SignalKind::from_raw(*signal as i32)) {
+            Ok(stream) => Ok((*signal, stream)),
+            Err(e) => Err(CliError::with_code(format!("cannot catch signals: {e}"), 127)),
+        };
+        which.iter().map(catch).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(crate) async fn next(&mut self) -> Signal {
+        std::future::poll_fn(|context| {
+            let mut streams = self.0.iter_mut();
+            let came =
+                streams.find_map(|(signal, s)| s.poll_recv(context).is_ready().then_some(*signal));
+            came.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
+        })
+        .await
+    }
+}
+
+/// Runs a command in a job, and exits with the command's exit code.
+pub(crate) async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
+    use Signal::{SIGHUP, SIGINT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU};
+    let what = format!("ebb job run {}", args.command[0].to_string_lossy());
+    let (code, ended) = with_fs_as(cli, &what, async |fs| {
+        let cluster = fs.cluster();
+        // From here on, signals don't end this process before its job.
+        let signals = [
+            Signals::catch(&[SIGTERM, SIGHUP, SIGINT])?,
+            Signals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?,
+        ];
+        let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
+        let code = execute(cli, fs, &args.command, &job, signals).await;
+        let ended = crate::jobs::commands::end_and_tell(cli, fs, job.number).await;
+        Ok((code?, ended))
+    })
+    .await?;
+    match ended {
+        Err(ClientError::Fs(FsError::NoJob(number))) => {
+            let why = "a command ended it, this process was stopped for too long, or this machine \
+                       was cut off from the cluster";
+            Err(CliError::with_code(
+                format!("job {number} ended before its command: {why}"),
+                code.max(1),
+            ))
+        }
+        Err(e) => Err(e.into()),
+        Ok(()) if code == 0 => Ok(()),
+        Ok(()) => std::process::exit(code.into()),
+    }
+}
+
+/// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
+/// has it.
+async fn execute(
+    cli: &Cli,
+    fs: &FileSystem,
+    command: &[OsString],
+    job: &JobInfo,
+    [mut ends, mut stops]: [Signals; 2],
+) -> Result<u8, CliError> {
+    let shown = command[0].to_string_lossy();
+    let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {shown}: {e}"), 127);
+    // Calls of `ebb` in the command mean the job's cluster, in any working directory.
+    let paths = [
+        ("EBB_DIR", &cli.dir),
+        ("EBB_KEY_FILE", &cli.key_file),
+        ("EBB_TOKEN_FILE", &cli.token_file),
+    ];
+    let paths = paths
+        .into_iter()
+        .filter_map(|(name, p)| Some((name, std::path::absolute(p.as_ref()?).ok()?)));
+    let mut child = Command::new(&command[0])
+        .args(&command[1..])
+        .envs(paths)
+        .envs(cli.cluster.iter().map(|cluster| ("EBB_CLUSTER", cluster)))
+        .env("EBB_JOB", crate::jobs::paths::directory(fs, &job.path()).await)
+        .env("EBB_JOB_PATH", job.path())
+        .spawn()
+        .map_err(failed)?;
+    loop {
+        let signal = tokio::select! {
+            ended = child.wait() => return ended.map(exit_code).map_err(failed),
+            signal = ends.next() => signal,
+            signal = stops.next() => {
+                stop(fs, job, &mut stops, signal == Signal::SIGTSTP).await?;
+                continue;
+            }
+        };
+        // The terminal has sent SIGINT to the command, too.
+        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
+        if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
+    }
+}
+
+/// A command's exit code, as a shell has it.
+pub(crate) fn exit_code(ended: std::process::ExitStatus) -> u8 {
+    let code = ended.code().or(ended.signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}
+
+/// Stops this process, with the job held. Returns when the process continues. `may_print`: the
+/// process is in the foreground.
+async fn stop(
+    fs: &FileSystem,
+    job: &JobInfo,
+    stops: &mut Signals,
+    may_print: bool,
+) -> Result<(), CliError> {
+    let (cluster, name) = (fs.cluster(), job.name());
+    let say = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
+    let mut continued = Signals::catch(&[Signal::SIGCONT])?;
+    let held =
+        tokio::time::timeout(HOLD_PATIENCE, cluster.hold_job(job.number, STOPPED_HOLD)).await;
+    if may_print {
+        let hours = STOPPED_HOLD.as_secs() / 3_600;
+        say(match held {
+            Ok(Ok(_)) => format!("job {name} waits {hours} hours for its command to continue"),
+            Ok(Err(e)) => format!("cannot hold job {name}: {e}"),
+            Err(_) => format!(
+                "the cluster doesn't answer: job {name} ends in 30 s, unless its command continues"
+            ),
+        });
+    }
+    // A second Ctrl-Z meanwhile counts as the same one.
+    while stops.next().now_or_never().is_some() {}
+    if continued.next().now_or_never().is_none() {
+        let _ = raise(Signal::SIGSTOP);
+    }
+    // The session may have ended. Then a new one holds the job from now on.
+    if let Err(e) = cluster.hold_job(job.number, Duration::ZERO).await {
+        say(format!("cannot hold job {name} again: {e}"));
+    }
+    Ok(())
+}

@@ -1,0 +1,207 @@
+//! `ebb mount` and `ebb umount`.
+
+use crate::args::{Cli, Mount, Umount};
+use crate::mount::options::MountOptions;
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_fuse::{MountError, MountStats};
+use ebb_rpc::awake::Instant;
+use nix::mount::{MntFlags, umount2};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// Time limit for a detached mount to appear.
+const MOUNT_PATIENCE: Duration = Duration::from_secs(30);
+/// How long an unmount waits for the mount's queue. A change of leader takes less.
+const QUEUE_PATIENCE: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Checks the mount point, and removes a mount whose process has died.
+pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
+    ebb_fuse::prepare(dir).map_err(|e| match e {
+        MountError::Missing(_) | MountError::NotDirectory(_) => CliError::usage(e.to_string()),
+        e => CliError::new(e.to_string()),
+    })
+}
+
+/// `ebb mount`
+pub(crate) async fn mount(cli: &Cli, args: &Mount) -> Result<(), CliError> {
+    // `Cli::completed` has moved a SOURCE to `--cluster` or `--dir`.
+    let [dir] = args.target.as_slice() else {
+        return Err(CliError::usage("ebb mount [SOURCE] DIR"));
+    };
+    let (options, dir) = (MountOptions::parse(&args.options)?, Path::new(dir));
+    if args.foreground {
+        return crate::mount::server::serve(cli, dir, args.source.as_deref(), options).await;
+    }
+    if args.upgrade {
+        let failed = |e| CliError::new(format!("cannot upgrade {}: {e}", dir.display()));
+        ebb_fuse::upgrade(dir).map_err(failed)?;
+        let done = format!("{} is served by this program now", dir.display());
+        return if cli.json { Ok(()) } else { output::line(&done) };
+    }
+    let dir = prepare(dir)?;
+    // Reports wrong addresses and keys here, not in the mount's log.
+    find::meta(cli)?;
+    detached(cli, &dir, args.source.as_deref(), &args.options).await?;
+    if !cli.json {
+        output::line(&format!("mounted on {}", dir.display()))?;
+    }
+    Ok(())
+}
+
+/// Mounts in a separate process, for `ebb up --mount`.
+pub(crate) async fn mount_detached(cli: &Cli, dir: &Path) -> Result<(), CliError> {
+    detached(cli, &prepare(dir)?, None, &[]).await
+}
+
+async fn detached(
+    cli: &Cli,
+    dir: &Path,
+    source: Option<&str>,
+    options: &[String],
+) -> Result<(), CliError> {
+    let program = std::env::current_exe()
+        .map_err(|e| CliError::new(format!("cannot find the path of this program: {e}")))?;
+    let layout = find::layout(cli)?;
+    let log_path = if layout.exists() {
+        layout.log("mount")
+    } else {
+        std::env::temp_dir().join(format!("ebb-mount-{}.log", std::process::id()))
+    };
+    let open = || std::fs::OpenOptions::new().create(true).append(true).open(&log_path);
+    let (out, err) = open()
+        .and_then(|f| Ok((f.try_clone()?, f)))
+        .map_err(|e| CliError::new(format!("{}: {e}", log_path.display())))?;
+    let mut command = Command::new(program);
+    command.arg("mount").arg("--foreground").arg("--dir").arg(layout.dir());
+    if let Some(cluster) = &cli.cluster {
+        command.arg("--cluster").arg(cluster);
+    }
+    for (option, file) in [("--key-file", &cli.key_file), ("--token-file", &cli.token_file)] {
+        let Some(file) = file else { continue };
+        let why = || {
+            format!(
+                "{option} {}: a mount needs a file that it can read again, not a pipe",
+                file.display()
+            )
+        };
+        let file = std::path::absolute(file).ok().filter(|file| file.is_file());
+        command.arg(option).arg(file.ok_or_else(|| CliError::usage(why()))?);
+    }
+    // The caller's directory may be on another mount, and would keep that busy.
+    if source.is_none_or(|source| source.starts_with('/') || !source.contains('/')) {
+        command.current_dir("/");
+    }
+    if !options.is_empty() {
+        command.arg("-o").arg(options.join(","));
+    }
+    command.arg("--").args(source).arg(dir);
+    // This is no service of systemd, even if its caller is one.
+    command.env_remove("NOTIFY_SOCKET");
+    if std::env::var_os("EBB_LOG").is_none() {
+        command.env("EBB_LOG", "warn");
+    }
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(out)
+        .stderr(err)
+        .process_group(0)
+        .spawn()
+        .map_err(|e| CliError::new(format!("cannot start the mount: {e}")))?;
+    let deadline = Instant::now() + MOUNT_PATIENCE;
+    while !ebb_fuse::is_mounted(dir) {
+        if let Ok(Some(status)) = child.try_wait() {
+            let text = std::fs::read_to_string(&log_path).unwrap_or_default();
+            let words = text.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or("no message");
+            return Err(CliError::new(format!(
+                "cannot mount ({status}): {}",
+                words.trim_start_matches("ebb: ")
+            )));
+        }
+        if Instant::now() > deadline {
+            let group = nix::unistd::Pid::from_raw(child.id() as i32);
+            let _ = nix::sys::signal::killpg(group, nix::sys::signal::Signal::SIGKILL);
+            return Err(CliError::new(format!(
+                "nothing was mounted within 30 s; see {}",
+                log_path.display()
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(())
+}
+
+/// The mounts of the cluster on this machine, by the labels of their sessions.
+pub(crate) async fn mounts_here(cli: &Cli) -> Vec<String> {
+    let mut mounts: Vec<String> =
+        ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();
+    let Some(meta) = find::meta(cli).ok().filter(|_| !mounts.is_empty()) else { return Vec::new() };
+    let status = ebb_controller::run::status_within(&meta, crate::cluster::scale::PATIENCE).await;
+    let sessions = status.map_or(Vec::new(), |status| status.sessions);
+    mounts.retain(|mount| sessions.iter().any(|s| s.contains(&format!("mount on {mount}, pid"))));
+    mounts
+}
+
+/// `ebb umount`
+pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
+    if !ebb_fuse::is_mounted(&args.target) {
+        return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));
+    }
+    let mut has_lost = false;
+    if !args.lazy {
+        // The kernel doesn't wait until the mount has sent its queue. In a process of its own: a
+        // call that still waits would keep the mount busy.
+        let mut sync = Command::new("timeout");
+        sync.args(["--foreground", "-s", "KILL", "2", "sync", "--"]).arg(&args.target);
+        let (is_synced, began) = (sync.output().is_ok_and(|o| o.status.success()), Instant::now());
+        while !is_synced && let Ok(MountStats { client, .. }) = MountStats::read(&args.target) {
+            if client.queued_batches == 0 {
+                has_lost = client.has_lost_changes;
+                break;
+            }
+            if began.elapsed() > QUEUE_PATIENCE {
+                return Err(CliError::unsafe_to_go_on(format!(
+                    "{0} stays mounted: the cluster has not confirmed its last changes; see \
+                     `ebb status`. After `ebb umount --lazy {0}` they are sent for one more hour",
+                    args.target.display()
+                )));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+    unmount(&args.target, args.lazy)?;
+    match has_lost {
+        true => Err(CliError::new("unmounted, but its last changes are lost: see the mount's log")),
+        false => Ok(()),
+    }
+}
+
+/// Unmounts: as root directly, otherwise with fusermount3.
+pub(crate) fn unmount(dir: &Path, lazy: bool) -> Result<(), CliError> {
+    let dir =
+        std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
+    let busy = || {
+        CliError::new(format!(
+            "{0} is busy: a program uses it (`fuser -vm {0}`), or a call waits for a cluster that \
+             is down. `ebb umount --lazy {0}` detaches it anyway",
+            dir.display()
+        ))
+    };
+    if nix::unistd::geteuid().is_root() {
+        let flags = if lazy { MntFlags::MNT_DETACH } else { MntFlags::empty() };
+        return umount2(&dir, flags).map_err(|e| match e {
+            nix::errno::Errno::EBUSY => busy(),
+            e => CliError::new(format!("cannot unmount {}: {e}", dir.display())),
+        });
+    }
+    let mut command = Command::new("fusermount3");
+    command.arg("-u").args(lazy.then_some("-z")).arg(&dir);
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err(busy()),
+        Err(e) => Err(CliError::new(format!("cannot run fusermount3: {e}"))),
+    }
+}

@@ -1,0 +1,6 @@
+//! Mounts.
+
+pub(crate) mod commands;
+pub(crate) mod helper;
+pub(crate) mod options;
+pub(crate) mod server;

@@ -1,0 +1,203 @@
+//! The doctor's checks of the bucket and of the running cluster.
+
+use super::{Findings, Level, Subject};
+use crate::args::Cli;
+use crate::cluster::scale::{PATIENCE, dead_controller, local_layout};
+use crate::observe::watch::{self, Safety, Watcher};
+use ebb_cli::exit::{CliError, DENIED};
+use ebb_cli::{find, output};
+use ebb_controller::Layout;
+use ebb_controller::run::status_within;
+use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::{ClusterMap, NodeState};
+use ebb_metaplane_protocol::ClusterStatus;
+use ebb_metaplane_protocol::admin::CutOff;
+use ebb_rpc::{Identity, MetaClient};
+use ebb_s3::{Bucket, ErrorKind};
+use std::time::{Duration, SystemTime};
+use tokio::time::timeout;
+
+/// Time for all requests to the bucket.
+const BUCKET_PATIENCE: Duration = Duration::from_secs(30);
+/// S3 tells its time in whole seconds, and refuses a request that is 15 minutes off.
+const CLOCK_OFF_S: u64 = 5;
+const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
+const SEE_PAGE: &str = "docs/TROUBLESHOOTING.md has more, if this doesn't say what to do";
+const SEE_OPERATIONS: &str =
+    "docs/OPERATIONS.md says how to add metadata servers on other machines";
+const SEE_BUCKETS: &str = "docs/BUCKETS.md has the policy, and what each S3 server supports";
+
+/// How a warning of the status begins, and its check, level and advice. Only the beginning counts,
+/// because the rest may have any name of a file.
+const WARNINGS: [(&str, &str, Level, &str); 7] = [
+    ("S3 fails", "bucket", Level::Error, "check the S3 server, and the rights of the servers' key"),
+    ("the S3 server lacks", "bucket", Level::Warning, SEE_BUCKETS),
+    ("the credentials lack", "bucket", Level::Warning, SEE_BUCKETS),
+    ("there is only one metadata server", "copies", Level::Warning, SEE_OPERATIONS),
+    ("the clock of", "clocks", Level::Warning, SET_CLOCK),
+    ("the disk of the metadata has", "disk", Level::Error, "`df` on the leader's machine shows it"),
+    ("the disk of", "disk", Level::Warning, "`ebb doctor` on that machine times its syncs"),
+];
+
+/// Checks credentials, rights, conditions and the clock. `false`: this shell has no credentials
+/// that S3 knows.
+pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> bool {
+    let Some(config) = &subject.bucket else {
+        findings.ok("bucket", format!("not checked: {}", subject.no_bucket));
+        return true;
+    };
+    let is_of_gateway = |key: String| ebb_gateway::is_gateway_key(&key);
+    if config.credentials.is_none() && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_of_gateway) {
+        let found = "the AWS_ variables are those of `ebb env`, not those of the bucket";
+        findings.warning("credentials", found, "run `ebb doctor` in another shell");
+        return false;
+    }
+    let (bucket, name) = (Bucket::connect(config.clone()).await, &config.bucket);
+    let checks = async {
+        match bucket.check().await {
+            Ok(()) => findings.ok("credentials", format!("they may list {name}")),
+            // Those of a server's file are the server's own.
+            Err(e) if e.kind == ErrorKind::Credentials && config.credentials.is_none() => {
+                findings.error("credentials", e, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
+                return false;
+            }
+            Err(e) => {
+                let whose = if config.credentials.is_some() { "the" } else { "this shell's" };
+                let advice = &format!("check the bucket's name, the endpoint, and {whose} key");
+                findings.error("bucket", format!("{name} can't be listed: {e}"), advice);
+                return true;
+            }
+        }
+        if config.read_only {
+            return true;
+        }
+        match ebb_metaplane::lacks_of_bucket(&bucket).await {
+            Ok(lacks) if lacks.is_empty() => {
+                findings.ok("bucket", "all rights are there, and all conditions hold");
+            }
+            Ok(lacks) => lacks.iter().for_each(|l| findings.warning("bucket", l, SEE_BUCKETS)),
+            Err(e) => findings.error("bucket", e, "docs/BUCKETS.md has the policy for the key"),
+        }
+        true
+    };
+    let Ok(has_credentials) = timeout(BUCKET_PATIENCE, checks).await else {
+        let found = format!("S3 gave no answer for {name} within {BUCKET_PATIENCE:?}");
+        findings.error("bucket", found, "check the endpoint, and a proxy or firewall before it");
+        return true;
+    };
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    if let Some(theirs) = bucket.server_time_s() {
+        let (off, side) = (now.abs_diff(theirs), if now > theirs { "ahead of" } else { "behind" });
+        let found = format!("this machine's clock is {} {side} S3's", output::age(off * 1000));
+        match off > CLOCK_OFF_S {
+            true => findings.warning("clocks", found, SET_CLOCK),
+            false => findings.ok("clocks", "this machine and S3 agree"),
+        }
+    }
+    has_credentials
+}
+
+/// The cluster that the command line names, or else a server's file. And the user of its token.
+fn meta(cli: &Cli, subject: &Subject) -> Result<(MetaClient, Option<String>), CliError> {
+    let file = subject.key_files.last().filter(|_| cli.cluster.is_none());
+    let Some(file) = file.filter(|_| !subject.meta.is_empty()) else {
+        let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+        return Ok((find::meta(cli)?, user));
+    };
+    let key = std::fs::read_to_string(file).map_err(|e| e.to_string());
+    let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
+    let key = key.map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
+    Ok((MetaClient::new(subject.meta.clone(), Identity::new(key, Role::Client)), None))
+}
+
+/// Checks the cluster. Returns its status, if it answers and the caller may see that.
+pub(super) async fn check(
+    cli: &Cli,
+    subject: &Subject,
+    findings: &mut Findings,
+) -> Option<ClusterStatus> {
+    if let Some(dir) = subject.stopped.as_ref().map(|dir| dir.display()) {
+        let found = format!("the cluster in {dir} has stopped, and may have files that S3 lacks");
+        let advice = format!("`ebb up --dir {dir}` stores them. Don't delete that directory");
+        findings.warning("cluster", found, &advice);
+        return None;
+    }
+    if !subject.is_running {
+        findings.ok("cluster", "none runs here; `ebb up` starts one");
+        return None;
+    }
+    let (meta, user) = meta(cli, subject)
+        .map_err(|e| {
+            findings.error("cluster", e, "check --dir or --cluster, and the key or the token")
+        })
+        .ok()?;
+    if let Some(dead) = dead_controller(cli).filter(|_| subject.meta.is_empty()) {
+        findings.error("cluster", dead, "run that command");
+    }
+    let local = local_layout(cli).filter(|_| subject.meta.is_empty());
+    ask(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
+        let advice = match e.code() {
+            DENIED => "ask an admin for a new token (docs/USERS.md)",
+            _ => "check the address, the key, and that more than half of the metadata servers run",
+        };
+        findings.error("cluster", e, advice);
+        None
+    })
+}
+
+async fn ask(
+    meta: MetaClient,
+    user: Option<&str>,
+    local: Option<&Layout>,
+    findings: &mut Findings,
+) -> Result<Option<ClusterStatus>, CliError> {
+    let watcher = Watcher::new(meta, user).await?;
+    if let Some(user) = user.filter(|_| !watcher.is_operator()) {
+        if let Some(map) = watcher.map().await? {
+            check_nodes(&map, &[], findings).await;
+        }
+        findings.ok("cluster", format!("it takes the token of {user}; only operators see more"));
+        return Ok(None);
+    }
+    let status = status_within(&watcher.meta, PATIENCE).await?;
+    let voters = crate::cluster::meta::voters(&watcher.meta).await.unwrap_or_default();
+    check_nodes(&status.map, &status.cut_off, findings).await;
+    // The verdict is that of the page.
+    let mut safety = Safety::of(&status, &voters);
+    safety.disk_loss += &watch::of_embedded_bucket(local);
+    let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
+    match safety.level {
+        watch::Level::Danger => {
+            let advice = "the warnings say why. Keep the servers' directories meanwhile";
+            findings.error("data", verdict, advice);
+        }
+        _ => findings.ok("data", verdict),
+    }
+    for warning in safety.warnings.iter().chain(&safety.notes) {
+        match WARNINGS.iter().find(|(begins, ..)| warning.starts_with(begins)) {
+            Some((_, check, level, advice)) => findings.add(*level, check, warning, advice),
+            None => findings.warning("cluster", warning, SEE_PAGE),
+        }
+    }
+    Ok(Some(status))
+}
+
+/// Connects to each core, apart from those that the leader already misses.
+async fn check_nodes(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findings) {
+    let is_cut_off = |id| cut_off.iter().any(|cut| cut.node == id);
+    let nodes = map.nodes.iter();
+    let nodes = nodes.filter(|node| node.state == NodeState::Active && !is_cut_off(node.id));
+    let ports = nodes.flat_map(|node| node.ports.iter().map(move |port| (node, *port)));
+    let tries = ports.map(async |(node, port)| {
+        let tried = timeout(PATIENCE, tokio::net::TcpStream::connect((&*node.host, port))).await;
+        let why = tried.map_or(Some("no answer".into()), |t| t.err().map(|e| e.to_string()))?;
+        Some(format!("data node {} at {}:{port}: {why}", node.id, node.host))
+    });
+    let tries = futures::future::join_all(tries).await;
+    let advice = "start the node, or open the port in the firewall: clients must reach each core";
+    tries.iter().flatten().for_each(|found| findings.error("ports", found, advice));
+    if cut_off.is_empty() && tries.iter().all(Option::is_none) {
+        let ports = watch::count(tries.len() as u64, "port");
+        findings.ok("ports", format!("the leader and {ports} of data nodes are in reach"));
+    }
+}

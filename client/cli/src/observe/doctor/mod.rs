@@ -1,0 +1,263 @@
+//! `ebb doctor`: checks this machine, the bucket and the cluster, and says what to do about each
+//! finding. It changes nothing but a test file on each disk, and test objects below `.ebb/probe/`.
+
+mod bundle;
+mod cluster;
+mod machine;
+
+use crate::args::Cli;
+use clap::Args;
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_controller::process;
+use ebb_s3::BucketConfig;
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+
+/// The configuration files of docs/OPERATIONS.md.
+const USUAL_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
+
+/// `ebb doctor`
+#[derive(Args, Debug)]
+pub(crate) struct Doctor {
+    /// Check this bucket, with the AWS_* environment; default: the cluster's
+    #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
+    bucket: Option<String>,
+    /// The URL of its S3 server, if that isn't AWS
+    #[arg(long, value_name = "URL", requires = "bucket")]
+    s3_endpoint: Option<String>,
+    /// Check only that the bucket can be read
+    #[arg(long, requires = "bucket")]
+    read_only: bool,
+    /// Check the disk, ports and bucket of this server; default: /etc/ebb/meta.toml and data.toml
+    #[arg(long, value_name = "FILE")]
+    config: Vec<PathBuf>,
+    /// Also pack findings, status, settings and logs for a bug report, without secrets
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "ebb-bundle.tar.gz")]
+    bundle: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Level {
+    Ok,
+    /// Ebbtide works, but worse, or only in part.
+    Warning,
+    /// Ebbtide doesn't work, or data waits.
+    Error,
+}
+
+/// The result of one check.
+#[derive(Clone, Debug, Serialize)]
+struct Finding {
+    check: &'static str,
+    level: Level,
+    found: String,
+    /// What to do; empty for [`Level::Ok`].
+    advice: String,
+}
+
+#[derive(Debug, Default)]
+struct Findings(Vec<Finding>);
+
+impl Findings {
+    fn ok(&mut self, check: &'static str, found: impl ToString) {
+        self.add(Level::Ok, check, found, "");
+    }
+    fn warning(&mut self, check: &'static str, found: impl ToString, advice: &str) {
+        self.add(Level::Warning, check, found, advice);
+    }
+    fn error(&mut self, check: &'static str, found: impl ToString, advice: &str) {
+        self.add(Level::Error, check, found, advice);
+    }
+    fn add(&mut self, level: Level, check: &'static str, found: impl ToString, advice: &str) {
+        self.0.push(Finding { check, level, found: found.to_string(), advice: advice.into() });
+    }
+    fn count(&self, level: Level) -> usize {
+        self.0.iter().filter(|finding| finding.level == level).count()
+    }
+
+    fn text(&self) -> String {
+        let mut text = String::new();
+        for Finding { check, level, found, advice } in &self.0 {
+            let level = ["ok", "WARNING", "ERROR"][*level as usize];
+            text += &format!("{level:<8} {check:<11} {found}\n");
+            if !advice.is_empty() {
+                text += &format!("{:21}-> {advice}\n", "");
+            }
+        }
+        let (errors, warnings) = (self.count(Level::Error), self.count(Level::Warning));
+        text + &format!("\nerrors: {errors}, warnings: {warnings}")
+    }
+}
+
+/// What this machine has of a cluster.
+#[derive(Default)]
+struct Subject {
+    /// Directories for data or metadata. They need not exist yet.
+    dirs: Vec<PathBuf>,
+    /// Addresses on which a server will listen, and doesn't yet.
+    ports: Vec<String>,
+    bucket: Option<BucketConfig>,
+    /// Why the bucket isn't checked from here.
+    no_bucket: &'static str,
+    /// Files with settings, and with the cluster's key.
+    settings: Vec<PathBuf>,
+    key_files: Vec<PathBuf>,
+    /// The metadata servers that a server's file names.
+    meta: Vec<String>,
+    /// A cluster should answer.
+    is_running: bool,
+    /// The directory of a cluster that has stopped, and still has its metadata.
+    stopped: Option<PathBuf>,
+}
+
+impl Subject {
+    fn find(cli: &Cli, args: &Doctor, findings: &mut Findings) -> Result<Self, CliError> {
+        let no_bucket = "none is known here; --bucket checks one";
+        let mut it = Self { no_bucket, is_running: cli.cluster.is_some(), ..Self::default() };
+        it.key_files.extend(cli.key_file.clone());
+        let layout = find::layout(cli)?;
+        let is_local = cli.cluster.is_none() && args.config.is_empty() && layout.exists();
+        let mut dirs = vec![layout.dir().to_owned()];
+        let usual = USUAL_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
+        let usual = usual.filter(|_| !is_local && args.config.is_empty());
+        for file in usual.chain(args.config.iter().cloned()) {
+            if let Err(why) = it.add_server(&file) {
+                let advice = "give a server's file (docs/OPERATIONS.md) that this user may read";
+                findings.error("settings", format!("{}: {why}", file.display()), advice);
+            }
+            it.settings.push(file);
+        }
+        if is_local {
+            it.settings.push(layout.config());
+            it.key_files.push(layout.key());
+            match layout.load() {
+                Ok(config) => {
+                    // Each of these may be a link to another disk.
+                    dirs.extend(config.voters().iter().map(|voter| layout.meta(voter.id)));
+                    dirs.extend([layout.nodes(), layout.s3()]);
+                    let mut servers = config.voters().into_iter();
+                    let name = ebb_controller::voters::process_name;
+                    it.is_running = process::living(&layout, "controller").is_some()
+                        || servers.any(|voter| process::living(&layout, &name(voter.id)).is_some());
+                    if !it.is_running {
+                        it.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
+                        it.ports = config.meta_addresses();
+                        let gateway = config.tuning.gateway_address(config.gateway_port);
+                        let page = config.tuning.page_address(config.page_port);
+                        // Unless the settings name a port for metrics, `ebb up` finds a free one.
+                        let of_http = [gateway, page, config.tuning.metrics.parse().ok()];
+                        it.ports.extend(of_http.iter().flatten().map(ToString::to_string));
+                        it.ports.push(format!("{}:{}", config.host, config.s3_port));
+                    }
+                    match config.embedded_s3 && !it.is_running {
+                        true => it.no_bucket = "the embedded S3 server starts with `ebb up`",
+                        false => it.bucket = crate::cluster::launch::bucket(&config).ok(),
+                    }
+                }
+                Err(e) => findings.error("settings", e, "correct the file (docs/CONFIG.md)"),
+            }
+        }
+        if it.meta.is_empty() && cli.cluster.is_none() {
+            match layout.config().try_exists() {
+                Ok(_) => it.dirs.extend(dirs),
+                // It may be another user's cluster. The check of the cluster says what to do.
+                Err(_) => it.is_running = true,
+            }
+        }
+        if let Some(url) = &args.bucket {
+            let bucket = BucketConfig::from_url(url)
+                .ok_or_else(|| CliError::usage("--bucket must be s3://BUCKET[/PREFIX]"))?;
+            let (endpoint, read_only) = (args.s3_endpoint.clone(), args.read_only);
+            it.bucket = Some(BucketConfig { endpoint, read_only, ..bucket });
+        }
+        Ok(it)
+    }
+
+    /// Reads the file of a metadata server, a data node or a gateway.
+    fn add_server(&mut self, file: &Path) -> Result<(), String> {
+        let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
+        // The whole error would quote the line, which may have a secret.
+        let brief = |e: toml::de::Error| e.message().to_owned();
+        let table: toml::Table = toml::from_str(&text).map_err(brief)?;
+        if !table.contains_key("key_file") {
+            return Err("it has no key_file, so it is not the file of a server".into());
+        }
+        if table.get("bucket").is_some_and(toml::Value::is_str) {
+            let gateway: ebb_gateway::GatewayConfig = toml::from_str(&text).map_err(brief)?;
+            self.ports.push(gateway.listen.to_string());
+            self.meta.extend(gateway.meta);
+            self.key_files.push(gateway.key_file);
+        } else if table.contains_key("bucket") {
+            let meta: ebb_metaplane::MetaConfig = toml::from_str(&text).map_err(brief)?;
+            self.meta.extend(meta.members.into_values().chain([meta.listen.clone()]));
+            self.ports.push(meta.listen);
+            self.dirs.push(meta.dir);
+            self.key_files.push(meta.key_file);
+            self.bucket = Some(meta.bucket);
+        } else {
+            let node: ebb_dataplane::NodeConfig = toml::from_str(&text).map_err(brief)?;
+            node.check().map_err(|e| e.to_string())?;
+            self.ports.extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
+            self.meta.extend(node.meta);
+            // The directory of a memory node is meant to be in memory.
+            self.dirs.extend((!node.memory).then_some(node.dir));
+            self.key_files.push(node.key_file);
+        }
+        self.is_running = true;
+        Ok(())
+    }
+}
+
+/// `ebb doctor`. Exits with 1 if a finding is an error.
+pub(crate) async fn doctor(cli: &Cli, args: &Doctor) -> Result<(), CliError> {
+    let mut findings = Findings::default();
+    let subject = Subject::find(cli, args, &mut findings)?;
+    let spinner = output::spinner("checking", cli.json);
+    let (dirs, mut of_bucket) = (subject.dirs.clone(), Findings::default());
+    let machine = tokio::task::spawn_blocking(move || machine::check(&dirs));
+    let mut of_cluster = Findings::default();
+    let (status, is_tried) = tokio::join!(
+        Box::pin(cluster::check(cli, &subject, &mut of_cluster)),
+        Box::pin(cluster::check_bucket(&subject, &mut of_bucket))
+    );
+    if !is_tried && status.is_some() && args.bucket.is_none() {
+        // The servers have credentials of their own, and the status has what S3 says to those.
+        of_bucket.0.clear();
+        of_bucket.ok("bucket", "not checked from here: this shell lacks the servers' credentials");
+    }
+    findings.0.extend(machine.await.map_err(|e| CliError::new(e.to_string()))?.0);
+    if status.is_none() {
+        machine::check_ports(&subject, &mut findings);
+    }
+    findings.0.extend(of_bucket.0);
+    let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);
+    of_cluster.0.retain(is_new);
+    findings.0.extend(of_cluster.0);
+    spinner.finish_and_clear();
+    let mut bundle = None;
+    if let Some(file) = &args.bundle {
+        let name = file.display();
+        match bundle::write(file, cli, &subject, &findings.text(), status.as_ref()) {
+            Ok(()) => {
+                let note = "has no keys and no file data, but names of files and addresses";
+                findings.ok("bundle", format!("{name} {note}"));
+                bundle = Some(file);
+            }
+            Err(e) => findings.error("bundle", format!("{name}: {e}"), "give --bundle a new file"),
+        }
+    }
+    let (errors, text) = (findings.count(Level::Error), findings.text());
+    let (findings, warnings) = (&findings.0, findings.count(Level::Warning));
+    match cli.json {
+        true => output::json(&serde_json::json!({
+            "findings": findings, "errors": errors, "warnings": warnings, "bundle": bundle,
+        }))?,
+        false => output::line(&text)?,
+    }
+    match errors {
+        0 => Ok(()),
+        _ => Err(CliError::new("the doctor has found errors: the arrows say what to do")),
+    }
+}

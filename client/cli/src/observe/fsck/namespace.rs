@@ -1,0 +1,212 @@
+//! `ebb fsck` without a device: checks a running cluster's namespace, and its data nodes against
+//! it.
+
+use crate::args::Cli;
+use crate::cluster::meta::{call, call_shard, shards};
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_metaplane_protocol::check::{
+    BATCH_MAX, CheckProgress, Checked, Finding, Repair, Stray, Strays,
+};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_rpc::MetaClient;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Time limit of a call. The first one also waits until another check has ended.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Findings that are listed one by one in text output.
+const NAMED_MAX: usize = 20;
+/// Repairs can reveal further findings, so checks and repairs alternate, at most this many times.
+const ROUNDS_MAX: usize = 20;
+/// Looks at the data nodes. Data that a node is about to drop is gone by the last one.
+const STRAY_LOOKS: usize = 30;
+const STRAY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The result of a whole check.
+#[derive(Default)]
+struct Outcome {
+    checked: Checked,
+    findings: Vec<Finding>,
+    /// The repairs for each metadata shard, in the order of the shards.
+    repairs: Vec<Vec<Repair>>,
+    unnamed: u64,
+}
+
+/// Checks the namespace, and repairs it if `repair` is set. Fails if something is still wrong.
+pub(crate) async fn fsck(cli: &Cli, repair: bool) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let mut outcome = check(cli, &meta).await?;
+    let first = summary(&outcome);
+    if !cli.json {
+        print(&outcome)?;
+    }
+    let mut repairs = 0;
+    for _ in 0..ROUNDS_MAX {
+        if !repair || outcome.repairs.iter().all(Vec::is_empty) {
+            break;
+        }
+        for (shard, mend) in (0..).zip(&outcome.repairs) {
+            repairs += mend.len();
+            for batch in mend.chunks(BATCH_MAX) {
+                let mend = AdminCall::Repair(batch.to_vec());
+                call_shard(&meta, shard, mend, PATIENCE).await?;
+            }
+        }
+        outcome = check(cli, &meta).await?;
+    }
+    let strays = strays(cli, &meta).await?;
+    let left = outcome.findings.len() as u64 + outcome.unnamed;
+    if cli.json {
+        output::json(&json!({
+            "checked": outcome.checked,
+            "found": first,
+            "repairs": repairs,
+            "left": summary(&outcome),
+            "findings": outcome.findings.iter().map(as_json).collect::<Vec<_>>(),
+            "not_named": outcome.unnamed,
+            "nodes": strays,
+        }))?;
+    } else {
+        if repairs > 0 {
+            output::line(&format!("{repairs} repairs were made"))?;
+            print(&outcome)?;
+        }
+        print_strays(&strays)?;
+        if left == 0 && strays.strays.is_empty() {
+            output::line("sound")?;
+        }
+    }
+    let known = strays.strays.iter().filter(|s| s.known).count();
+    if known > 0 {
+        return Err(CliError::new(format!(
+            "data nodes have dirty data of {known} files that the namespace calls stored in S3: copy them elsewhere \
+             with `ebb cp` before anything writes to them, and please report this bug"
+        )));
+    }
+    if left == 0 && !strays.strays.is_empty() {
+        let gone = strays.strays.len();
+        return Err(CliError::new(format!(
+            "data nodes still have dirty data of {gone} removed files"
+        )));
+    }
+    match (left, repair) {
+        (0, _) => Ok(()),
+        (n, false) => {
+            Err(CliError::new(format!("{n} findings: `ebb fsck --repair` repairs what it can")))
+        }
+        (n, true) => Err(CliError::new(format!("{n} findings are left that can't be repaired"))),
+    }
+}
+
+async fn progress(
+    meta: &MetaClient,
+    shard: u8,
+    check: Option<u64>,
+) -> Result<CheckProgress, CliError> {
+    match call_shard(meta, shard, AdminCall::Check(check), PATIENCE).await? {
+        AdminReply::Check(progress) => Ok(progress),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+async fn check(cli: &Cli, meta: &MetaClient) -> Result<Outcome, CliError> {
+    let bar = output::counter("checking the namespace", cli.json);
+    let mut all = Outcome::default();
+    for shard in 0..shards(meta).await?.0 {
+        let (mut repairs, mut next) = (Vec::new(), None);
+        loop {
+            let p = progress(meta, shard, next).await?;
+            next = Some(p.check);
+            bar.set_length(all.checked.records + p.records.max(p.checked.records));
+            bar.set_position(all.checked.records + p.checked.records);
+            repairs.extend(p.findings.iter().filter_map(|f| f.repair.clone()));
+            all.findings.extend(p.findings);
+            if p.done {
+                all.checked.add(&p.checked);
+                all.unnamed += p.unnamed;
+                break;
+            }
+        }
+        all.repairs.push(repairs);
+    }
+    bar.finish_and_clear();
+    Ok(all)
+}
+
+/// Dirty data on the nodes that the namespace doesn't know. Repeats the look, and keeps only what
+/// every look has found: a node may just be dropping the rest.
+async fn strays(cli: &Cli, meta: &MetaClient) -> Result<Strays, CliError> {
+    let spinner = output::spinner("comparing with the data nodes", cli.json);
+    let mut last: Option<Strays> = None;
+    for _ in 0..STRAY_LOOKS {
+        let AdminReply::Strays(mut now) = call(meta, AdminCall::Strays, PATIENCE).await? else {
+            return Err(CliError::new("unexpected reply to the comparison with the data nodes"));
+        };
+        if let Some(before) = &last {
+            now.strays.retain(|s| before.strays.contains(s));
+        }
+        let over = now.strays.is_empty();
+        last = Some(now);
+        if over {
+            break;
+        }
+        tokio::time::sleep(STRAY_PAUSE).await;
+    }
+    spinner.finish_and_clear();
+    Ok(last.unwrap_or_default())
+}
+
+fn summary(o: &Outcome) -> BTreeMap<String, u64> {
+    let mut rules = BTreeMap::new();
+    for f in &o.findings {
+        *rules.entry(rule(f)).or_default() += 1;
+    }
+    rules
+}
+
+fn rule(f: &Finding) -> String {
+    let name = serde_json::to_value(f.rule).ok().and_then(|v| v.as_str().map(str::to_owned));
+    name.unwrap_or_default()
+}
+
+fn as_json(f: &Finding) -> serde_json::Value {
+    json!({ "rule": f.rule, "what": f.what, "can_be_mended": f.repair.is_some() })
+}
+
+fn print(o: &Outcome) -> Result<(), CliError> {
+    let c = &o.checked;
+    output::line(&format!(
+        "{} records: {} inodes, {} names, {} of files, {} not in S3 yet",
+        c.records,
+        c.inodes,
+        c.names,
+        output::bytes(c.bytes),
+        c.dirty
+    ))?;
+    for f in o.findings.iter().take(NAMED_MAX) {
+        let can = if f.repair.is_some() { "" } else { " (can't be repaired)" };
+        output::line(&format!("  {}: {}{can}", rule(f), f.what))?;
+    }
+    let more = o.findings.len().saturating_sub(NAMED_MAX) as u64 + o.unnamed;
+    if more > 0 {
+        output::line(&format!("  and {more} more"))?;
+    }
+    Ok(())
+}
+
+fn print_strays(s: &Strays) -> Result<(), CliError> {
+    output::line(&format!("{} dirty files on the data nodes compared", s.compared))?;
+    for why in &s.silent {
+        output::line(&format!("  NOT COMPARED: {why}"))?;
+    }
+    for stray in s.strays.iter().take(NAMED_MAX) {
+        let Stray { core, pg, inode, known } = stray;
+        let what =
+            if *known { "which the namespace calls stored in S3" } else { "which was removed" };
+        let (node, core) = (core.node, core.core);
+        output::line(&format!("  core {node}.{core}, group {pg}: data of inode {inode}, {what}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! The file browser: one page of a directory, where each file's data is, and flush, warm and evict.
+
+use super::{PATIENCE, Watcher, count, query};
+use crate::cluster::scale::{call_for_each, flush_subtrees};
+use crate::files::commands::describe;
+use crate::users::user::unexpected;
+use ebb_cli::exit::CliError;
+use ebb_cli::output;
+use ebb_client::path::components;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::roster::is_within;
+use ebb_metaplane_protocol::{AdminCall, Attr, FileKind, FsError, Query, QueryReply};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::Value;
+use std::time::Duration;
+
+/// Names in one page of a directory.
+pub(crate) const PAGE_FILES: usize = 50;
+/// Files whose state is asked for at a time.
+const AT_ONCE: usize = 25;
+/// Time limit of a call that may list the bucket.
+const LIST_PATIENCE: Duration = Duration::from_secs(60);
+/// An action that takes longer goes on without the watcher.
+const ACTION_PATIENCE: Duration = Duration::from_secs(20);
+
+/// What can be done with a subtree.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Action {
+    Flush,
+    Warm,
+    Evict,
+}
+
+/// A name in a directory.
+pub(crate) struct File {
+    pub(crate) name: String,
+    /// `None`: a directory on the way to the token's volumes, which the leader doesn't show.
+    pub(crate) attr: Option<Attr>,
+    /// `None`: a data node doesn't answer.
+    cached_bytes: Option<u64>,
+}
+
+impl File {
+    pub(crate) fn is_directory(&self) -> bool {
+        self.attr.as_ref().is_none_or(|attr| attr.kind == FileKind::Directory)
+    }
+
+    /// Where the data is: as a word for scripts, and in words for people.
+    pub(crate) fn state(&self) -> (&'static str, String) {
+        let Some(attr) = &self.attr else { return ("none", String::new()) };
+        match self.cached_bytes {
+            _ if self.is_directory() => ("none", String::new()),
+            _ if attr.in_job => ("job", "in a job".into()),
+            _ if attr.dirty => ("dirty", "dirty".into()),
+            _ if attr.size == 0 || attr.kind != FileKind::File => ("s3", "in S3".into()),
+            None => ("unknown", "in S3; a node is silent".into()),
+            Some(0) => ("s3", "only in S3".into()),
+            Some(bytes) if bytes == attr.size => ("cached", "cached".into()),
+            Some(bytes) => {
+                let percent = (u128::from(bytes) * 100 / u128::from(attr.size)).max(1);
+                ("partly", format!("{percent} % cached"))
+            }
+        }
+    }
+
+    /// A row of `ebb ls --json`, and where its data is.
+    pub(crate) fn json(&self) -> Value {
+        let Some(attr) = &self.attr else {
+            return serde_json::json!({ "name": self.name, "kind": "directory", "state": "none" });
+        };
+        let (mut row, (state, text)) = (describe(self.name.as_bytes(), attr), self.state());
+        // JavaScript has no numbers of 64 bits.
+        row["id_text"] = attr.inode.0.to_string().into();
+        row["cached_bytes"] = self.cached_bytes.into();
+        row["state"] = state.into();
+        row["state_text"] = text.into();
+        row
+    }
+}
+
+/// The names of a path, and the path without a slash at either end.
+fn names_of(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
+    let names = components(path.as_bytes()).map_err(|e| CliError::usage(e.to_string()))?;
+    let text = String::from_utf8_lossy(&names.join(&b'/')).into_owned();
+    Ok((names, text))
+}
+
+impl Watcher {
+    /// The token's rights, if the path only leads to its volumes.
+    fn above(&self, path: &str) -> Option<&Rights> {
+        let leads = |rights: &&Rights| path.is_empty() || !rights.names_in(path).is_empty();
+        self.rights().filter(|rights| rights.everywhere.is_none()).filter(leads)
+    }
+
+    async fn resolve(&self, path: &str) -> Result<InodeId, CliError> {
+        let (names, text) = names_of(path)?;
+        match query(&self.meta, Query::Resolve { path: names }, LIST_PATIENCE).await? {
+            Ok(QueryReply::Attr(attr)) => Ok(attr.inode),
+            Ok(other) => Err(unexpected(&other)),
+            Err(e) => Err(CliError::from(e).context(format!("/{text}"))),
+        }
+    }
+
+    /// The present state of a file. `None`: it was removed.
+    async fn file(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
+        match query(&self.meta, Query::Held(id), PATIENCE).await? {
+            Ok(QueryReply::Held(attr, cached_bytes)) => {
+                Ok(Some(File { name, attr: Some(attr), cached_bytes }))
+            }
+            Ok(other) => Err(unexpected(&other)),
+            Err(FsError::Stale | FsError::NotFound) => Ok(None),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    /// The same for several files, in their order.
+    pub(crate) async fn files(
+        &self,
+        files: Vec<(String, InodeId)>,
+    ) -> Result<Vec<Option<File>>, CliError> {
+        let asked: Vec<_> = files.into_iter().map(|(name, id)| self.file(name, id)).collect();
+        stream::iter(asked).buffered(AT_ONCE).try_collect().await
+    }
+
+    /// The names after `after`. Only the last page has fewer than [`PAGE_FILES`].
+    pub(crate) async fn list(&self, path: &str, after: &str) -> Result<Vec<File>, CliError> {
+        let (_, text) = names_of(path)?;
+        if let Some(rights) = self.above(&text) {
+            let names = rights.names_in(&text).into_iter().filter(|name| *name > after);
+            let way = |name: &str| File { name: name.into(), attr: None, cached_bytes: None };
+            return Ok(names.take(PAGE_FILES).map(way).collect());
+        }
+        let (inode, mut after) = (self.resolve(path).await?, after.as_bytes().to_vec());
+        let mut found = Vec::new();
+        while found.len() < PAGE_FILES {
+            let limit = (PAGE_FILES - found.len()) as u32;
+            let page = Query::ReadNames { inode, after: after.clone(), limit };
+            let (entries, end) = match query(&self.meta, page, LIST_PATIENCE).await? {
+                Ok(QueryReply::Page { entries, end }) => (entries, end),
+                Ok(other) => return Err(unexpected(&other)),
+                Err(e) => return Err(CliError::from(e).context(format!("/{text}"))),
+            };
+            let Some(last) = entries.last() else { break };
+            after.clone_from(&last.name);
+            let named = entries.iter().map(|e| (String::from_utf8_lossy(&e.name), e.attr.inode));
+            let named = named.map(|(name, inode)| (name.into_owned(), inode)).collect();
+            found.extend(self.files(named).await?.into_iter().flatten());
+            if end {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// The inode at a path. Above a token's volumes: those below the path.
+    async fn subtrees(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
+        let (_, text) = names_of(path)?;
+        let Some(rights) = self.above(&text) else { return Ok(vec![self.resolve(path).await?]) };
+        let mut found = Vec::new();
+        for volume in rights.volumes.iter().filter(|volume| is_within(&volume.path, &text)) {
+            found.push(self.resolve(&volume.path).await?);
+        }
+        Ok(found)
+    }
+
+    /// Does what the command of this name does. Returns a sentence about the outcome.
+    pub(crate) async fn act(&self, action: Action, path: &str) -> Result<String, CliError> {
+        let (subtrees, meta) = (self.subtrees(path).await?, self.meta.clone());
+        let path = format!("/{}", names_of(path)?.1);
+        let going_on = format!("{action:?} of {path} goes on in the background.");
+        // A task, so that the calls for further subtrees follow without the watcher.
+        let turn = self.turn.clone();
+        let work = tokio::spawn(async move {
+            let _turn = turn;
+            match action {
+                Action::Warm => {
+                    call_for_each(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;
+                    Ok(format!("The nodes fetch {path} from S3 now."))
+                }
+                Action::Evict => {
+                    call_for_each(&meta, &subtrees, |inode| AdminCall::Evict { inode }).await?;
+                    Ok(format!("Evicted {path} from the cache. Dirty data stays."))
+                }
+                Action::Flush => {
+                    let report = flush_subtrees(&meta, &subtrees, true).await?;
+                    let Some((file, why)) = report.failed.first() else {
+                        let (files, bytes) = (count(report.flushed, "change"), report.bytes);
+                        return Ok(format!("Flushed {path}: {files}, {}.", output::bytes(bytes)));
+                    };
+                    Err(CliError::s3(format!(
+                        "S3 lacks {}; the cluster keeps trying. {file}: {why}",
+                        count(report.remaining, "change")
+                    )))
+                }
+            }
+        });
+        match tokio::time::timeout(ACTION_PATIENCE, work).await {
+            Ok(done) => done.map_err(|e| CliError::new(e.to_string()))?,
+            Err(_) => Ok(going_on),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! What the web page and `ebb top` show and do. Both only draw what this module returns.
+//!
+//! Each call goes to the leader with the watcher's own credential, so the leader's checks decide
+//! (R116). No call needs a session. [`Watcher::overview`] and [`Watcher::files`] start no node and
+//! send nothing to S3, so they may be repeated for ever.
+
+mod disk_loss;
+mod files;
+mod overview;
+mod safety;
+
+pub(crate) use disk_loss::{disk_loss, of_embedded_bucket};
+pub(crate) use files::{Action, File, PAGE_FILES};
+pub(crate) use overview::{Cluster, Overview, Point};
+pub(crate) use safety::{Level, Safety};
+
+use crate::cluster::scale::{self, call_to_scale, check_room};
+use crate::users::user::{admin_within, unexpected};
+use ebb_cli::exit::CliError;
+use ebb_controller::Layout;
+use ebb_dataplane_protocol::{ClusterMap, MapVersion, SessionId};
+use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::{
+    AdminCall, AdminReply, ClusterStatus, FsError, FsResult, Query, QueryReply, Request, Response,
+};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use std::time::Duration;
+
+/// Time limit of a call that needs only the leader. After it, the cluster is said to be away.
+const PATIENCE: Duration = Duration::from_secs(4);
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// A person who looks at the cluster.
+pub(crate) struct Watcher {
+    pub(crate) meta: MetaClient,
+    /// The user's name and the token's rights. `None`: the cluster key.
+    token: Option<(String, Rights)>,
+    /// The page's limit counts the request as long as this lives, also in an action that goes on.
+    pub(crate) turn: Option<std::sync::Arc<tokio::sync::OwnedSemaphorePermit>>,
+}
+
+/// Sends a query without a session, until the reply isn't `Again`.
+async fn query(
+    meta: &MetaClient,
+    query: Query,
+    patience: Duration,
+) -> Result<FsResult<QueryReply>, CliError> {
+    let request = Request::Query { session: SessionId(0), query };
+    let deadline = Instant::now() + patience;
+    loop {
+        match meta.call(&request, deadline.left().max(PAUSE)).await? {
+            Response::Query(Err(FsError::Again { .. })) if Instant::now() < deadline => {
+                tokio::time::sleep(PAUSE).await;
+            }
+            Response::Query(reply) => return Ok(reply),
+            other => return Err(unexpected(&other)),
+        }
+    }
+}
+
+impl Watcher {
+    /// `user`: the name in the token that `meta` calls with. Fails if that token is dead.
+    pub(crate) async fn new(meta: MetaClient, user: Option<&str>) -> Result<Self, CliError> {
+        let Some(user) = user else { return Ok(Self { meta, token: None, turn: None }) };
+        match query(&meta, Query::Rights(None), PATIENCE).await?? {
+            QueryReply::Rights(rights) => {
+                Ok(Self { meta, token: Some((user.into(), rights)), turn: None })
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    fn rights(&self) -> Option<&Rights> {
+        self.token.as_ref().map(|(_, rights)| rights)
+    }
+
+    pub(crate) fn is_operator(&self) -> bool {
+        self.rights().is_none_or(Rights::is_operator)
+    }
+
+    /// The cluster map, which each user may see. `None`: there is none yet.
+    pub(crate) async fn map(&self) -> Result<Option<ClusterMap>, CliError> {
+        match query(&self.meta, Query::Map { have: MapVersion(0), wake: false }, PATIENCE).await?? {
+            QueryReply::Map(map) => Ok(map),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn admin(&self, call: AdminCall) -> Result<AdminReply, CliError> {
+        admin_within(&self.meta, call, PATIENCE).await
+    }
+
+    async fn status(&self) -> Result<ClusterStatus, CliError> {
+        // The leader first waits for metadata shards that are silent.
+        match admin_within(&self.meta, AdminCall::Status, scale::PATIENCE).await? {
+            AdminReply::Status(status) => Ok(*status),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Sets the number of nodes, as `ebb scale` does. `None`: the load decides. Returns a sentence
+    /// about the outcome.
+    pub(crate) async fn scale(
+        &self,
+        nodes: Option<u32>,
+        local: Option<&Layout>,
+    ) -> Result<String, CliError> {
+        let status = self.status().await?;
+        nodes.map_or(Ok(()), |nodes| check_room(local, nodes))?;
+        let limits = status.sizing.as_ref().map(|(limits, _)| *limits).unwrap_or_default();
+        let automatic = ebb_metaplane_protocol::admin::Sizing { dry_run: false, ..limits };
+        let call = nodes.map_or(AdminCall::Size(automatic), |nodes| call_to_scale(&status, nodes));
+        self.admin(call).await?;
+        Ok(match nodes {
+            None => "The load decides the number of nodes from now on.".into(),
+            Some(0) => "The nodes stop after a flush. The next read or write starts them.".into(),
+            Some(nodes) => format!("Scaling to {}.", count(nodes.into(), "node")),
+        })
+    }
+}
+
+/// "1 file", "2 files"
+pub(crate) fn count(n: u64, noun: &str) -> String {
+    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
+}

@@ -1,0 +1,269 @@
+//! All that the page and `ebb top` show apart from files. It is also `ebb top --json`.
+
+use super::safety::Safety;
+use super::{PATIENCE, Watcher, query};
+use crate::cluster::scale::state_text;
+use crate::users::user::{unexpected, user_json, volume_json};
+use ebb_cli::exit::CliError;
+use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::{NodeId, NodeInfo};
+use ebb_metaplane_protocol::admin::{Sizing, Totals, VoterRole, VoterStatus};
+use ebb_metaplane_protocol::history::{Decision, History, Sample};
+use ebb_metaplane_protocol::job::JobInfo;
+use ebb_metaplane_protocol::roster::{User, VolumeStatus};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Query, QueryReply};
+use serde::Serialize;
+use serde_json::Value;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+/// Jobs, users and volumes that are shown, each. Their commands list all.
+const ROWS_MAX: usize = 50;
+/// A shorter history says too little about a month.
+const PACE_MS_MIN: u64 = 300_000;
+const MONTH_MS: f64 = 30.0 * 86_400_000.0;
+
+/// US dollars for a million requests, as AWS asks for S3 Standard in us-east-1.
+fn price(kind: &str) -> f64 {
+    match kind {
+        "get" | "head" => 0.4,
+        "delete" => 0.0,
+        _ => 5.0,
+    }
+}
+
+/// The cluster between a sample and the one before it.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Point {
+    pub(crate) at_ms: u64,
+    pub(crate) nodes: u32,
+    pub(crate) dirty_bytes: u64,
+    pub(crate) read_bytes_per_s: u64,
+    pub(crate) write_bytes_per_s: u64,
+    pub(crate) requests_per_s: u64,
+    pub(crate) s3_failing: bool,
+}
+
+impl Point {
+    fn between(before: &Sample, sample: &Sample) -> Self {
+        let grown = sample.totals.zip(before.totals, u64::saturating_sub);
+        let ms = sample.at_ms.saturating_sub(before.at_ms).max(1);
+        let per_s = |n: u64| n.saturating_mul(1_000).div_ceil(ms);
+        Self {
+            at_ms: sample.at_ms,
+            nodes: sample.nodes,
+            dirty_bytes: sample.dirty_bytes,
+            read_bytes_per_s: per_s(grown.read_bytes),
+            write_bytes_per_s: per_s(grown.write_bytes),
+            requests_per_s: per_s(grown.reads.saturating_add(grown.writes)),
+            s3_failing: sample.s3_failing,
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Node {
+    pub(crate) id: NodeId,
+    pub(crate) state: String,
+    pub(crate) host: String,
+    pub(crate) in_memory: bool,
+    pub(crate) groups: usize,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) dirty_bytes: u64,
+    pub(crate) clean_bytes: u64,
+}
+
+impl Node {
+    fn of(s: &ClusterStatus, node: &NodeInfo) -> Self {
+        let cores = s.nodes.iter().find(|n| n.node == node.id).map_or(&[][..], |n| &n.cores);
+        let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).sum::<u64>();
+        let is_cut_off = s.cut_off.iter().any(|cut| cut.node == node.id);
+        Self {
+            id: node.id,
+            state: if is_cut_off { "cut off".into() } else { state_text(s, node) },
+            host: node.host.clone(),
+            in_memory: s.map.is_in_memory(node.id),
+            groups: s.map.groups_of(node.id).count(),
+            capacity_bytes: node.capacity_bytes,
+            dirty_bytes: sum(|core| core.dirty_bytes),
+            clean_bytes: sum(|core| core.clean_bytes),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Requests {
+    pub(crate) kind: &'static str,
+    pub(crate) requests: u64,
+    pub(crate) usd: f64,
+}
+
+/// Sums over the history.
+#[derive(Debug, Serialize)]
+pub(crate) struct Traffic {
+    pub(crate) span_ms: u64,
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
+    pub(crate) s3: Vec<Requests>,
+    pub(crate) s3_errors: u64,
+    pub(crate) usd: f64,
+    /// If it went on like this. `None`: the history is too short.
+    pub(crate) usd_per_month: Option<f64>,
+}
+
+impl Traffic {
+    fn of(history: &History) -> Self {
+        let kinds = Totals::default().s3.by_kind().into_iter().enumerate();
+        let of_kind = |(at, (kind, _)): (usize, (&'static str, u64))| {
+            let requests = history.growth(|totals| totals.s3.by_kind()[at].1);
+            Requests { kind, requests, usd: requests as f64 * price(kind) / 1e6 }
+        };
+        let s3: Vec<Requests> = kinds.map(of_kind).collect();
+        let ends = history.samples.first().zip(history.samples.last());
+        let span_ms = ends.map_or(0, |(first, last)| last.at_ms.saturating_sub(first.at_ms));
+        let usd = s3.iter().map(|kind| kind.usd).sum();
+        Self {
+            span_ms,
+            hits: history.growth(|totals| totals.hits),
+            misses: history.growth(|totals| totals.misses),
+            s3,
+            s3_errors: history.growth(|totals| totals.s3.errors),
+            usd,
+            usd_per_month: (span_ms >= PACE_MS_MIN).then(|| usd * MONTH_MS / span_ms as f64),
+        }
+    }
+}
+
+/// The part that only operators see.
+#[derive(Debug, Serialize)]
+pub(crate) struct Cluster {
+    pub(crate) bucket: String,
+    /// The leader's clock, which also stamps the points and the decisions.
+    pub(crate) now_ms: u64,
+    pub(crate) leader: Option<u64>,
+    pub(crate) voters: usize,
+    pub(crate) safety: Safety,
+    pub(crate) points: Vec<Point>,
+    pub(crate) decisions: Vec<Decision>,
+    pub(crate) desired_nodes: u32,
+    /// As in `ebb status --json`.
+    pub(crate) sizing: Option<(Sizing, String)>,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) traffic: Traffic,
+}
+
+impl Cluster {
+    fn of(status: ClusterStatus, voters: &[VoterStatus], history: History) -> Self {
+        let samples = &history.samples;
+        let before = samples.iter().take(1).chain(samples);
+        Self {
+            now_ms: history.now_ms,
+            leader: voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id),
+            voters: voters.len(),
+            safety: Safety::of(&status, voters),
+            points: before.zip(samples).map(|(a, b)| Point::between(a, b)).collect(),
+            traffic: Traffic::of(&history),
+            decisions: history.decisions,
+            desired_nodes: status.desired_nodes,
+            nodes: status.map.nodes.iter().map(|node| Node::of(&status, node)).collect(),
+            sizing: status.sizing,
+            bucket: status.bucket,
+        }
+    }
+}
+
+/// The first rows of a list, in the form of its command's `--json`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Rows {
+    pub(crate) count: usize,
+    pub(crate) rows: Vec<Value>,
+}
+
+impl Rows {
+    fn of<T>(all: &[T], json: impl Fn(&T) -> Value) -> Self {
+        Self { count: all.len(), rows: all.iter().take(ROWS_MAX).map(json).collect() }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Overview {
+    /// `None`: the cluster key.
+    pub(crate) user: Option<String>,
+    /// `None`: the watcher is no operator.
+    pub(crate) cluster: Option<Cluster>,
+    /// The newest first.
+    pub(crate) jobs: Rows,
+    /// These two have the largest first. Each user also has the `bytes` of its volumes.
+    pub(crate) users: Rows,
+    pub(crate) volumes: Rows,
+}
+
+fn job_json(job: &JobInfo) -> Value {
+    let mut row = crate::jobs::commands::describe(job);
+    row["state_text"] = crate::jobs::commands::state(job).into();
+    row
+}
+
+fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> Rows {
+    let mut owned: HashMap<&str, u64> = HashMap::new();
+    for volume in volumes {
+        *owned.entry(volume.owner.as_deref().unwrap_or_default()).or_default() += volume.bytes;
+    }
+    let bytes = |user: &User| owned.get(user.name.as_str()).copied().unwrap_or(0);
+    users.sort_by_key(|user| Reverse(bytes(user)));
+    Rows::of(&users, |user| {
+        let mut row = user_json(user);
+        row["bytes"] = bytes(user).into();
+        row
+    })
+}
+
+impl Watcher {
+    async fn of_operators(&self) -> Result<(Option<Cluster>, Vec<User>), CliError> {
+        // Each refused call would be a line of the audit trail.
+        if !self.is_operator() {
+            return Ok((None, Vec::new()));
+        }
+        let (status, voters, history, users) = tokio::try_join!(
+            self.status(),
+            self.admin(AdminCall::Voters),
+            self.admin(AdminCall::History),
+            self.admin(AdminCall::Users),
+        )?;
+        match (voters, history, users) {
+            (AdminReply::Voters(voters), AdminReply::History(hour), AdminReply::Users(users)) => {
+                Ok((Some(Cluster::of(status, &voters, hour)), users))
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(crate) async fn overview(&self) -> Result<Overview, CliError> {
+        let (of_operators, jobs, volumes) = tokio::join!(
+            self.of_operators(),
+            query(&self.meta, Query::Jobs, PATIENCE),
+            self.admin(AdminCall::Volumes),
+        );
+        let (mut cluster, users) = of_operators?;
+        // These two need other metadata shards. An operator must see the rest without them.
+        let lists = jobs.and_then(|jobs| Ok((jobs?, volumes?)));
+        let (mut jobs, mut volumes) = match (lists, &mut cluster) {
+            (Ok((QueryReply::Jobs(jobs), AdminReply::Volumes(volumes))), _) => (jobs, volumes),
+            (Ok(other), _) => return Err(unexpected(&other)),
+            (Err(e), None) => return Err(e),
+            (Err(e), Some(cluster)) => {
+                cluster.safety.warn([format!("jobs and volumes are not shown: {e}")]);
+                Default::default()
+            }
+        };
+        jobs.reverse();
+        volumes.sort_by_key(|volume| Reverse(volume.bytes));
+        Ok(Overview {
+            user: self.token.as_ref().map(|(user, _)| user.clone()),
+            cluster,
+            jobs: Rows::of(&jobs, job_json),
+            users: user_rows(users, &volumes),
+            volumes: Rows::of(&volumes, volume_json),
+        })
+    }
+}

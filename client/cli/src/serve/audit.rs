@@ -1,0 +1,141 @@
+//! Writes a server's audit trail: a JSON object on each line (docs/PROTOCOL.md, R125).
+//!
+//! Logins and operators' calls have a file of their own, so that no flood of other lines rotates
+//! them away. No request waits for a line: one that finds no room is dropped and counted, and the
+//! next line of that file names the number.
+
+use ebb_rpc::{AUDIT, AUDIT_ADMIN};
+use std::fs::{File, OpenOptions};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use tracing::field::{Field, Visit};
+
+/// Lines that wait for a file.
+const WAITING_MAX: usize = 16_384;
+/// Bytes of one value. The rest is cut off.
+const VALUE_BYTES_MAX: usize = 2_048;
+/// Size of a file at which a new one begins.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+/// Lines gather for this long, and then share a write.
+const GATHER: Duration = Duration::from_millis(20);
+
+/// Whether events of this target belong to the audit trail.
+pub(crate) fn is_audit(target: &str) -> bool {
+    target == AUDIT || target == AUDIT_ADMIN
+}
+
+/// An event's fields, as JSON.
+struct Fields(Vec<u8>);
+
+impl Visit for Fields {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        let _ = write!(self.0, ",\"{}\":", field.name());
+        let _ = serde_json::to_writer(
+            &mut self.0,
+            &value[..value.floor_char_boundary(VALUE_BYTES_MAX)],
+        );
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+}
+
+type Line = (OffsetDateTime, Fields);
+
+/// One file of the trail. Its thread and the file begin with the first line.
+struct Trail {
+    /// `None`: standard error.
+    path: Option<PathBuf>,
+    lines: OnceLock<SyncSender<Line>>,
+    lost: Arc<AtomicU64>,
+}
+
+impl Trail {
+    fn add(&self, line: Line) {
+        let lines = self.lines.get_or_init(|| {
+            let (lines, waiting) = sync_channel(WAITING_MAX);
+            let (path, lost) = (self.path.clone(), Arc::clone(&self.lost));
+            let _ = std::thread::Builder::new()
+                .spawn(move || write_all(path.as_deref(), &waiting, &lost));
+            lines
+        });
+        if lines.try_send(line).is_err() {
+            self.lost.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+fn write_all(path: Option<&Path>, waiting: &Receiver<Line>, lost: &AtomicU64) {
+    let time = |at: OffsetDateTime| at.format(&Rfc3339).unwrap_or_default();
+    while let Ok(first) = waiting.recv() {
+        let (missing, mut text, mut lines) = (lost.swap(0, Ordering::Relaxed), Vec::new(), 0);
+        if missing > 0 {
+            let _ = writeln!(text, "{{\"time\":\"{}\",\"lost\":{missing}}}", time(first.0));
+        }
+        for (at, Fields(fields)) in [first].into_iter().chain(waiting.try_iter()).take(WAITING_MAX)
+        {
+            let _ = write!(text, "{{\"time\":\"{}\"", time(at));
+            text.extend(fields.iter().chain(b"}\n"));
+            lines += 1;
+        }
+        let written = match path {
+            Some(path) => append(path, &text),
+            None => std::io::stderr().write_all(&text),
+        };
+        if let Err(error) = written
+            && lost.fetch_add(missing + lines, Ordering::Relaxed) + missing == 0
+        {
+            // This module's own target is that of the trail.
+            tracing::warn!(target: "ebb", %error, ?path, "the audit trail loses lines until its file can be written");
+        }
+        std::thread::sleep(GATHER);
+    }
+}
+
+/// Appends all lines, or none.
+fn append(path: &Path, text: &[u8]) -> std::io::Result<()> {
+    if path.metadata().is_ok_and(|file| file.len() >= FILE_BYTES_MAX) {
+        ebb_cli::log::rotate(path)?;
+    }
+    let mut file: File = OpenOptions::new().create(true).append(true).open(path)?;
+    let before = file.metadata()?.len();
+    file.write_all(text).inspect_err(|_| drop(file.set_len(before)))
+}
+
+/// The layer of `tracing` that takes the events of the audit trail.
+pub(crate) struct Audit {
+    all: Trail,
+    admin: Trail,
+}
+
+impl Audit {
+    /// The files are NAME.audit.jsonl and NAME.admin.jsonl beside the log NAME.log, or in
+    /// `EBB_AUDIT_DIR`. Without either the lines go to standard error.
+    pub(crate) fn beside(log: Option<&Path>, server: &str) -> Self {
+        let dir = std::env::var_os("EBB_AUDIT_DIR").filter(|dir| !dir.is_empty());
+        let name = log.and_then(Path::file_name).unwrap_or(server.as_ref());
+        let base = dir.map(|dir| Path::new(&dir).join(name)).or(log.map(Path::to_owned));
+        let trail = |ending| Trail {
+            path: base.as_ref().map(|base| base.with_extension(ending)),
+            lines: OnceLock::new(),
+            lost: Arc::default(),
+        };
+        Self { all: trail("audit.jsonl"), admin: trail("admin.jsonl") }
+    }
+}
+
+impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Audit {
+    fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
+        let mut fields = Fields(Vec::with_capacity(192));
+        event.record(&mut fields);
+        let trail = if event.metadata().target() == AUDIT_ADMIN { &self.admin } else { &self.all };
+        trail.add((OffsetDateTime::now_utc(), fields));
+    }
+}

@@ -1,0 +1,229 @@
+//! `ebb serve …`: runs one server of a cluster. `ebb up` starts these; in production systemd does.
+
+pub(crate) mod audit;
+pub(crate) mod metrics;
+mod panics;
+pub(crate) mod permissions;
+
+use crate::args::{ConfigFile, Serve, ServeWhat};
+use crate::cluster::launch::{LocalLaunch, S3Config};
+use ebb_cli::exit::CliError;
+use ebb_controller::Layout;
+use ebb_controller::layout::write_atomically;
+use ebb_dataplane::{HeartbeatError, NodeError};
+use ebb_metrics::Monitor;
+use ebb_metrics::memory_limit;
+use panics::Then;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Runs a server until SIGTERM or SIGINT.
+pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
+    panics::end_the_process(match args.what {
+        ServeWhat::Controller { .. } => Then::BeginAnew,
+        ServeWhat::Gateway(_) => Then::EndUnlessInS3s,
+        _ => Then::End,
+    });
+    // The kernel names a process after its file, and that may have been /proc/self/exe.
+    let _ = nix::sys::prctl::set_name(c"ebb");
+    allow_connections();
+    match &args.what {
+        ServeWhat::S3(file) => {
+            let config: S3Config = read(file)?;
+            permissions::close(&config.server.dir)?;
+            record_failure(config.ready_file.clone(), s3(config).await)
+        }
+        ServeWhat::Meta(file) => {
+            ebb_rpc::awake::follow_runtime();
+            let mut config: ebb_metaplane::MetaConfig = read(file)?;
+            config.planner = Some(ebb_controller::plan::plan_elsewhere);
+            permissions::check_secret(&config.key_file)?;
+            permissions::close_servers(&config.dir)?;
+            let ready = config.ready_file.clone();
+            if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
+                return record_failure(ready, Err(of_meta(e)));
+            }
+            let result = ebb_metaplane::run(config, stop()?).await;
+            record_failure(ready, result.map_err(of_meta))
+        }
+        ServeWhat::Data(file) => {
+            let mut config: ebb_dataplane::NodeConfig = read(file)?;
+            permissions::check_secret(&config.key_file)?;
+            permissions::close_servers(&config.dir)?;
+            let ready = config.ready_file.clone();
+            if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
+                return record_failure(ready, Err(CliError::new(e.to_string())));
+            }
+            let result = ebb_dataplane::run(config, stop_and_then_exit()?).await;
+            if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
+                // This is the normal end of a replaced node, and must not cause a restart.
+                tracing::info!(%why, "another process has replaced this node, which ends now");
+                return Ok(());
+            }
+            record_failure(ready, result.map_err(|e| CliError::new(e.to_string())))
+        }
+        ServeWhat::Gateway(file) => {
+            let config: ebb_gateway::GatewayConfig = read(file)?;
+            permissions::check_secret(&config.key_file)?;
+            record_failure(config.ready_file.clone(), gateway(config).await)
+        }
+        ServeWhat::Controller { directory } => {
+            permissions::close(directory)?;
+            let layout = Layout::new(directory);
+            tokio::spawn(metrics::watch_cluster(layout.clone()));
+            Ok(ebb_controller::run(layout, LocalLaunch, stop()?).await?)
+        }
+    }
+}
+
+/// Errors of S3 have their own exit code.
+fn of_meta(e: ebb_metaplane::MetaError) -> CliError {
+    use ebb_metaplane::MetaError;
+    let text = e.to_string();
+    match e {
+        MetaError::NoBucket { .. }
+        | MetaError::Denied { .. }
+        | MetaError::Refused { .. }
+        | MetaError::S3Down { .. } => CliError::s3(text),
+        MetaError::Owned { .. } => CliError::unsafe_to_go_on(text),
+        _ => CliError::new(text),
+    }
+}
+
+/// Writes the error of a failed start beside the ready file, where `ebb up` looks for it.
+fn record_failure(ready: Option<PathBuf>, result: Result<(), CliError>) -> Result<(), CliError> {
+    if let (Some(ready), Err(e)) = (ready, &result) {
+        // Atomically, because `ebb up` reads the file as soon as it exists.
+        let words = format!("{}\n{e}", e.code());
+        let _ = write_atomically(&ready.with_extension("failed"), words.as_bytes());
+    }
+    result
+}
+
+/// Raises the limit of open files as far as allowed. The usual limit is too low for a server with
+/// many connections.
+fn allow_connections() {
+    use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
+    let raised =
+        getrlimit(RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(RLIMIT_NOFILE, most, most));
+    if let Err(error) = raised {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
+}
+
+fn read<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {
+    let text = std::fs::read_to_string(&file.config)
+        .map_err(|e| CliError::usage(format!("{}: {e}", file.config.display())))?;
+    permissions::check_secret(&file.config)?;
+    let wrong = |why: String| CliError::usage(format!("{}: {why}", file.config.display()));
+    let text = with_variables(&text, |name| std::env::var(name).ok()).map_err(wrong)?;
+    toml::from_str(&text).map_err(|e| wrong(e.to_string()))
+}
+
+/// Replaces each `${NAME}` outside of comment lines by a variable, escaped as for a string of TOML.
+/// `$${` stands for `${`.
+fn with_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+    let mut done = String::new();
+    for mut line in text.split_inclusive('\n') {
+        let is_comment = line.trim_start().starts_with('#');
+        while let Some((before, after)) = line.split_once("${").filter(|_| !is_comment) {
+            done += before;
+            if before.ends_with('$') {
+                done.push('{');
+                line = after;
+                continue;
+            }
+            let (name, rest) = after.split_once('}').ok_or("a `${` has no `}`; write `$${`")?;
+            let value = variable(name).ok_or(format!("the variable {name} is not set"))?;
+            done += &value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            line = rest;
+        }
+        done += line;
+    }
+    Ok(done)
+}
+
+/// Like [`stop`]. A second signal ends the process, which loses no acknowledged write.
+fn stop_and_then_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+    let first = stop()?;
+    Ok(async {
+        first.await;
+        let Ok(second) = stop() else { return };
+        tokio::spawn(async {
+            second.await;
+            std::process::exit(0);
+        });
+    })
+}
+
+/// Resolves at SIGTERM or SIGINT.
+pub(crate) fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+    let failed = |e: std::io::Error| CliError::new(format!("cannot wait for signals: {e}"));
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+async fn s3(config: S3Config) -> Result<(), CliError> {
+    let failed = |e: ebb_s3::server::ServerError| CliError::s3(e.to_string());
+    let stopped = stop()?;
+    let monitor = Monitor::open("s3", config.metrics).await;
+    let monitor = monitor.map_err(|e| CliError::new(e.to_string()))?;
+    let server = ebb_s3::server::EmbeddedServer::start(config.server).await.map_err(failed)?;
+    monitor.watch(metrics::WatchedS3(server.replies()));
+    if let Some(path) = &config.ready_file {
+        write_ready(path, server.local_addr(), monitor.address(), None)?;
+    }
+    tracing::info!(address = %server.local_addr(), "serving S3");
+    stopped.await;
+    server.shutdown().await;
+    Ok(())
+}
+
+async fn gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
+    let (stopped, ready) = (stop()?, config.ready_file.clone());
+    let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
+    let mut server = ebb_gateway::Server::start(config.clone()).await.map_err(failed)?;
+    let page = crate::page::start(&mut server, config).map_err(failed)?;
+    if let Some(path) = &ready {
+        write_ready(path, server.address(), server.metrics_address(), page)?;
+    }
+    tracing::info!(address = %server.address(), "serving the files as objects");
+    stopped.await;
+    server.shutdown().await;
+    Ok(())
+}
+
+fn write_ready(
+    path: &Path,
+    address: SocketAddr,
+    metrics: Option<SocketAddr>,
+    page: Option<SocketAddr>,
+) -> Result<(), CliError> {
+    let value = serde_json::json!({ "address": address, "metrics": metrics, "page": page });
+    Ok(write_atomically(path, value.to_string().as_bytes())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_become_values_also_with_quotes() {
+        let odd = "a\"b\\c\n${D}";
+        let variable =
+            |name: &str| Some([("A", odd), ("N", "7")].iter().find(|v| v.0 == name)?.1.to_owned());
+        let text = "# ${NONE}\na = \"<${A}>\"\nn = ${N}${N}\nb = \"$${A}$\"";
+        let table: toml::Table =
+            with_variables(text, variable).expect("set").parse().expect("TOML");
+        assert_eq!(table["a"].as_str(), Some(&*format!("<{odd}>")));
+        assert_eq!((table["n"].as_integer(), table["b"].as_str()), (Some(77), Some("${A}$")));
+        assert!(with_variables("a = \"${B}\"", variable).expect_err("not set").contains("B is"));
+    }
+}

@@ -1,0 +1,100 @@
+//! A panic ends the whole server process. Otherwise other tasks could wait for ever for the task
+//! that panicked. The controller or systemd then restarts the process. Nothing restarts the
+//! controller, so it restarts itself; it has no state.
+
+use ebb_controller::program;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::time::Duration;
+
+/// Pause before the controller restarts, so that a panic at each start doesn't use up a CPU.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// What happens after a panic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Then {
+    /// The process ends; the controller or systemd starts a new one.
+    End,
+    /// The same process runs the program from its start.
+    BeginAnew,
+    /// Like `End`. But a panic in s3s, which parses what any stranger sends, ends only its
+    /// connection: a gateway would lose all its uploads.
+    EndUnlessInS3s,
+}
+
+/// Sets the hook for panics in any thread.
+pub(crate) fn end_the_process(then: Then) {
+    let say = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        say(panic);
+        if then == Then::EndUnlessInS3s
+            && panic.location().is_some_and(|at| at.file().contains("/s3s"))
+        {
+            return;
+        }
+        if then == Then::BeginAnew {
+            std::thread::sleep(PAUSE);
+            let mut command = program::command(program::OWN);
+            let error = command.args(std::env::args_os().skip(1)).exec();
+            let _ = writeln!(std::io::stderr(), "cannot restart: {error}");
+        }
+        std::process::abort();
+    }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::process::ExitStatusExt;
+    use std::path::PathBuf;
+    use std::process::{Command, Output};
+
+    const MARK: &str = "EBB_TEST_PANICS";
+
+    /// Runs one test of this program in a new process, which may panic.
+    fn again(test: &str, mark: PathBuf) -> Output {
+        let mut command = Command::new(std::env::current_exe().expect("this program"));
+        command.args(["--exact", &format!("serve::panics::tests::{test}"), "--nocapture"]);
+        command.env(MARK, mark).output().expect("it runs")
+    }
+
+    /// Panics in a task whose result is never read.
+    fn panic_in_a_task() {
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        runtime.spawn(async { panic!("a bug") });
+        std::thread::sleep(Duration::from_secs(60));
+    }
+
+    #[test]
+    fn a_panic_in_a_task_ends_its_server() {
+        if std::env::var_os(MARK).is_some() {
+            end_the_process(Then::End);
+            return panic_in_a_task();
+        }
+        let ended = again("a_panic_in_a_task_ends_its_server", PathBuf::new());
+        assert_eq!(ended.status.signal(), Some(nix::libc::SIGABRT), "{ended:?}");
+        assert!(String::from_utf8_lossy(&ended.stderr).contains("a bug"), "{ended:?}");
+    }
+
+    #[test]
+    fn a_controller_begins_anew_after_a_panic() {
+        if let Some(mark) = std::env::var_os(MARK) {
+            if std::fs::exists(&mark).expect("a look") {
+                return println!("here again, as {}", std::process::id());
+            }
+            std::fs::write(&mark, "").expect("written");
+            println!("first, as {}", std::process::id());
+            end_the_process(Then::BeginAnew);
+            return panic_in_a_task();
+        }
+        let dir = tempfile::tempdir().expect("a directory");
+        let ended = again("a_controller_begins_anew_after_a_panic", dir.path().join("mark"));
+        let said = String::from_utf8_lossy(&ended.stdout);
+        let pid = |before: &str| {
+            let (_, rest) = said.split_once(before).unwrap_or_else(|| panic!("{ended:?}"));
+            rest.lines().next().map(str::to_owned)
+        };
+        assert!(ended.status.success(), "{ended:?}");
+        assert_eq!(pid("first, as "), pid("here again, as "), "the controller keeps its pid");
+    }
+}

@@ -1,0 +1,92 @@
+//! `ebb page`: the link to the page. Its token is in the fragment, which browsers don't send.
+//!
+//! An operator has the cluster key, and no token. So the link gets a *page token*: a token of
+//! epoch 0, which no user has. Only the page takes it, and it needs no roster (R130).
+
+use crate::args::Cli;
+use crate::users::user::now_s;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::parse_seconds;
+use ebb_cli::{find, output};
+use ebb_controller::{Layout, process};
+use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
+use ebb_rpc::Credential;
+use std::net::{Ipv4Addr, SocketAddr};
+
+/// How long a page token is valid, in seconds, without `--for`.
+const VALID_S: u64 = 7 * 86_400;
+
+/// Arguments of `ebb page`.
+#[derive(clap::Args, Debug)]
+pub(crate) struct Link {
+    /// The page's address; default: that of the cluster in --dir
+    #[arg(long, env = "EBB_PAGE", value_name = "URL")]
+    url: Option<String>,
+    /// How long the link works, such as 15m, 8h or 30d
+    #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = parse_seconds)]
+    seconds: u64,
+}
+
+pub(crate) fn is_page_token(claims: &Claims) -> bool {
+    claims.epoch == 0
+}
+
+fn page_token(key: &ClusterKey) -> Token {
+    Token::new(key, ebb_rpc::tls::public_key(key), "operator", 0)
+}
+
+fn link(url: &str, token: Token, seconds: u64) -> Result<String, CliError> {
+    let token = token.narrow(Caveat::Until(now_s().saturating_add(seconds)));
+    let token = token.map_err(|e| CliError::usage(e.to_string()))?;
+    Ok(format!("{}/#token={}", url.trim_end_matches('/'), token.text()))
+}
+
+/// The address of the page of a local cluster, for a browser on this machine.
+fn local_url(layout: &Layout) -> Result<String, CliError> {
+    if layout.load()?.tuning.page_address(0).is_none() {
+        return Err(CliError::usage(
+            "this cluster has no page, because its settings say page = \"\" or gateway = \"\": \
+             `ebb top` shows the same",
+        ));
+    }
+    // The gateway may have just chosen the port, and the controller stores it a moment later.
+    let ready = std::fs::read(layout.run("gateway.ready")).unwrap_or_default();
+    let ready: serde_json::Value = serde_json::from_slice(&ready).unwrap_or_default();
+    let address = ready["page"].as_str().and_then(|text| text.parse::<SocketAddr>().ok());
+    let mut address = address
+        .filter(|_| process::living(layout, "gateway").is_some())
+        .ok_or_else(|| CliError::no_cluster("the page is not running: `ebb up`"))?;
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    Ok(format!("http://{address}"))
+}
+
+/// The link that `ebb up` prints. `None`: the cluster has no page.
+pub(crate) fn of_operator(layout: &Layout) -> Option<String> {
+    link(&local_url(layout).ok()?, page_token(&layout.load_key().ok()?), VALID_S).ok()
+}
+
+/// `ebb page`
+pub(crate) fn print(cli: &Cli, args: &Link) -> Result<(), CliError> {
+    let credential = match find::token(cli)? {
+        Some(token) => token,
+        None => find::cluster(cli)?.1,
+    };
+    let url = match args.url.as_deref().filter(|url| !url.is_empty()) {
+        Some(url) if url.starts_with("http://") || url.starts_with("https://") => url.to_owned(),
+        None if cli.cluster.is_none() => local_url(&find::layout(cli)?)?,
+        _ => {
+            return Err(CliError::usage(
+                "give the page's address with --url or EBB_PAGE: http://HOST:PORT or https://HOST",
+            ));
+        }
+    };
+    let token = match &credential {
+        Credential::Key(key) => page_token(key),
+        other => other.token().cloned().ok_or_else(|| CliError::usage("give a token"))?,
+    };
+    let link = link(&url, token, args.seconds)?;
+    if cli.json { output::json(&serde_json::json!({ "page": link })) } else { output::line(&link) }
+}

@@ -1,0 +1,125 @@
+//! `ebb usage` and `ebb cache clear` (docs/USERS.md).
+
+use crate::args::Cli;
+use crate::users::args::{Cache, Usage};
+use crate::users::user::{admin, admin_within, now_s, unexpected, volumes};
+use ebb_cli::exit::CliError;
+use ebb_cli::{find, output};
+use ebb_client::{JobInfo, Time};
+use ebb_metaplane_protocol::bill::{Line, Used};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use std::time::Duration;
+
+/// A flush of terabytes takes hours.
+const CLEAR_PATIENCE: Duration = Duration::from_secs(24 * 3_600);
+
+/// Stored, cached on devices, cached in memory: in byte-seconds.
+fn byte_seconds(used: Used) -> [f64; 3] {
+    [used.stored, used.device, used.memory].map(|byte_ms| (byte_ms / 1_000) as f64)
+}
+
+/// "1.5 GiB·h", "12 MiB·s"
+fn amount(byte_seconds: f64) -> String {
+    match byte_seconds < 3_600.0 * f64::from(1 << 30) {
+        true => format!("{}·s", output::bytes(byte_seconds as u64)),
+        false => format!("{}·h", output::bytes((byte_seconds / 3_600.0) as u64)),
+    }
+}
+
+/// The same numbers for scripts.
+pub(crate) fn used_json(used: Used) -> serde_json::Value {
+    let [stored, device, memory] = byte_seconds(used);
+    serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
+}
+
+pub(crate) fn line_json(line: &Line) -> serde_json::Value {
+    let user = Some(&line.user).filter(|user| !user.is_empty());
+    serde_json::json!({ "user": user, "path": line.path, "byte_seconds": used_json(line.used) })
+}
+
+/// What a job has used so far.
+pub(crate) fn of_job(job: &JobInfo) -> String {
+    let [stored, device, memory] = byte_seconds(job.used);
+    let (most, cached) = (output::bytes(job.peak_bytes), amount(device + memory));
+    format!(
+        "{} used {} stored and {cached} cached, with {most} at most",
+        job.name(),
+        amount(stored)
+    )
+}
+
+fn csv_field(text: &str) -> String {
+    if text.contains([',', '"']) {
+        format!("\"{}\"", text.replace('"', "\"\""))
+    } else {
+        text.into()
+    }
+}
+
+/// The lines of the bill since a time, in seconds since 1970.
+pub(crate) async fn bill(
+    meta: &ebb_rpc::MetaClient,
+    since: u64,
+    user: Option<String>,
+) -> Result<Vec<Line>, CliError> {
+    let since = Time(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
+    match admin(meta, AdminCall::Usage { since, user }).await? {
+        AdminReply::Usage(lines) => Ok(lines),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// `ebb usage`
+pub(crate) async fn usage(cli: &Cli, args: &Usage) -> Result<(), CliError> {
+    let lines = bill(&find::meta(cli)?, args.since.seconds_at(now_s()), args.user.clone()).await?;
+    if cli.json {
+        return output::json(&lines.iter().map(line_json).collect::<Vec<_>>());
+    }
+    if args.csv {
+        output::line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;
+        return lines.iter().try_for_each(|Line { user, path, used, .. }| {
+            let [stored, device, memory] = byte_seconds(*used);
+            output::line(&format!("{user},{},{stored},{device},{memory}", csv_field(path)))
+        });
+    }
+    let width = lines.iter().map(|line| line.path.chars().count() + 2).fold(16, usize::max);
+    let row = |name: &str, [a, b, c]: [String; 3]| {
+        output::line(&format!("{name:<width$} {a:>14} {b:>14} {c:>14}"))
+    };
+    row("", ["stored", "on devices", "in memory"].map(String::from))?;
+    for own in lines.chunk_by(|a, b| a.user == b.user) {
+        let user = own.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
+        let sum = own.iter().fold(Used::default(), |sum, line| sum.plus(line.used));
+        row(user.unwrap_or("(operators)"), byte_seconds(sum).map(amount))?;
+        for line in own {
+            row(&format!("  {}", line.path), byte_seconds(line.used).map(amount))?;
+        }
+    }
+    Ok(())
+}
+
+/// `ebb cache`
+pub(crate) async fn cache(cli: &Cli, Cache::Clear { user }: &Cache) -> Result<(), CliError> {
+    let own = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let user = user.clone().or(own).ok_or_else(|| {
+        CliError::usage("give --user; `ebb evict PATH` drops the cache of any directory")
+    })?;
+    let meta = find::meta(cli)?;
+    let mut paths = Vec::new();
+    let spinner = output::spinner("clearing the cache", cli.json);
+    for volume in volumes(&meta).await?.into_iter().filter(|v| v.owner.as_ref() == Some(&user)) {
+        let path = format!("/{}", volume.path);
+        spinner.set_message(format!("clearing the cache of {path}"));
+        for inode in crate::files::commands::subtrees(cli, &path).await? {
+            let cleared = admin_within(&meta, AdminCall::Clear { inode }, CLEAR_PATIENCE).await;
+            cleared.map_err(|e| e.context(&path))?;
+        }
+        paths.push(path);
+    }
+    spinner.finish_and_clear();
+    match paths.as_slice() {
+        [] => Err(CliError::new(format!("{user} owns none of the volumes of `ebb volume list`"))),
+        _ if cli.json => output::json(&serde_json::json!({ "cleared": paths })),
+        _ => output::line(&format!("cleared the cache of {}", paths.join(", "))),
+    }
+}
