@@ -1,16 +1,26 @@
 //! `ebb bench`: starts `ebb-bench`, a separate program that a user who only stores files doesn't
 //! need.
 
-use crate::args::{Bench, Cli};
+use clap::Args;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 const PROGRAM: &str = "ebb-bench";
 
+/// `ebb bench`
+#[derive(Args, Debug)]
+pub(crate) struct Bench {
+    /// Arguments of `ebb-bench`
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    pub args: Vec<OsString>,
+}
+
 /// Replaces this process by `ebb-bench`. Returns only if that fails.
-pub(crate) fn run(cli: &Cli, args: &Bench) -> Result<(), CliError> {
+pub(crate) fn run(cli: &Target, args: &Bench) -> Result<(), CliError> {
     let beside = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(PROGRAM));
     let program = beside.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into());
     let mut command = Command::new(&program);

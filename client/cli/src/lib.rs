@@ -3,4 +3,4 @@
 
 mod base;
 
-pub use base::{exit, find, log, output, runtime, signals, target};
+pub use base::{admin, child, clock, exit, find, log, output, runtime, signals, target};

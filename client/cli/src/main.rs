@@ -15,10 +15,11 @@ mod page;
 mod serve;
 mod users;
 
-use args::{Cli, Command, JobWhat};
+use args::{Cli, Command};
 use clap::Parser;
 use ebb_cli::exit::{self, CliError};
 use ebb_cli::log;
+use jobs::commands::JobWhat;
 use std::sync::Mutex;
 
 #[global_allocator]
@@ -29,7 +30,7 @@ fn main() -> std::process::ExitCode {
         return mount::server::keep();
     }
     let cli = if mount::helper::is_called() {
-        mount::helper::command()
+        mount::helper::command_line().map(|line| line.map(|line| Cli::parse_from(line).completed()))
     } else {
         Ok(Some(Cli::parse().completed()))
     };
@@ -47,7 +48,7 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
         && mount.foreground
         && ebb_fuse::Role::own() == ebb_fuse::Role::First
     {
-        return Err(mount::server::become_keeper(mount));
+        return Err(mount::server::become_keeper(&mount.fd));
     }
     let has_own_handlers = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
@@ -56,7 +57,13 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
         _ => false,
     };
     let command = Box::pin(async {
-        jobs::paths::translate(&mut cli).await?;
+        // A relative path of `ebb cp` is a local one.
+        let takes_local_paths = matches!(cli.command, Command::Cp(_));
+        let paths = cli.command.paths_mut();
+        if !takes_local_paths {
+            paths.iter().try_for_each(|path| jobs::paths::refuse_if_ambiguous(path))?;
+        }
+        jobs::paths::translate(&cli.target, paths).await?;
         run(&cli).await
     });
     match has_own_handlers {
@@ -103,8 +110,8 @@ fn init_logging(cli: &Cli) {
 async fn run(cli: &Cli) -> Result<(), CliError> {
     match &cli.command {
         Command::Up(a) => cluster::up::up(cli, a).await,
-        Command::Down(a) => cluster::up::down_command(cli, a).await,
-        Command::Status => cluster::scale::status(cli).await,
+        Command::Down(a) => cluster::down::down_command(cli, a).await,
+        Command::Status => observe::status::print::status(cli).await,
         Command::Top(a) => observe::status::top(cli, a).await,
         Command::Page(a) => users::page_link::print(cli, a),
         Command::Node(a) => cluster::node::node(cli, a).await,
@@ -112,17 +119,17 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
         Command::Scale(a) => cluster::scale::scale(cli, a).await,
         Command::Job(a) => jobs::commands::job(cli, a).await,
         Command::User(a) => users::user::user(cli, a).await,
-        Command::Volume(a) => users::user::volume(cli, a).await,
-        Command::Token(a) => users::user::token(cli, a).await,
+        Command::Volume(a) => users::volume::volume(cli, a).await,
+        Command::Token(a) => users::token::token(cli, a).await,
         Command::Usage(a) => users::usage::usage(cli, a).await,
         Command::Cache(a) => users::usage::cache(cli, a).await,
-        Command::Flush(a) => cluster::scale::flush(cli, a).await,
-        Command::Revert => cluster::scale::revert(cli).await,
-        Command::Evict(a) => cluster::scale::evict(cli, a).await,
-        Command::Warm(a) => cluster::scale::warm(cli, a).await,
+        Command::Flush(a) => files::flush::flush(cli, a).await,
+        Command::Revert => files::flush::revert(cli).await,
+        Command::Evict(a) => files::flush::evict(cli, a).await,
+        Command::Warm(a) => files::flush::warm(cli, a).await,
         Command::Fsck(a) => observe::fsck::fsck(cli, a).await,
-        Command::Env { bucket, gateway } => users::env::env(cli, *bucket, gateway.as_deref()),
-        Command::Login { gateway, jwt_file } => users::env::login(cli, gateway, jwt_file).await,
+        Command::Env(a) => users::env::env(cli, a),
+        Command::Login(a) => users::env::login(cli, a).await,
         Command::Mount(a) => mount::commands::mount(cli, a).await,
         Command::Umount(a) => mount::commands::umount(a).await,
         Command::Stats(a) => observe::stats::stats(cli, a).await,

@@ -1,5 +1,8 @@
 //! Code that all commands use.
 
+pub mod admin;
+pub mod child;
+pub mod clock;
 pub mod exit;
 pub mod find;
 pub mod log;

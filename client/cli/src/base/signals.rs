@@ -48,3 +48,16 @@ fn is_ignored(number: i32) -> bool {
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     mask.is_some_and(|mask| mask >> (number - 1) & 1 == 1)
 }
+
+/// Resolves at SIGTERM or SIGINT.
+pub fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+    let failed = |e: std::io::Error| CliError::new(format!("cannot wait for signals: {e}"));
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}

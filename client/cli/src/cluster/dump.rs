@@ -1,9 +1,10 @@
 //! `ebb meta dump` and `ebb meta load`: a cluster's namespace as a file, and back into a new
 //! cluster.
 
-use crate::args::{Cli, MetaDump, MetaLoad};
-use crate::cluster::meta::{call_shard, shards};
+use super::meta::{call_shard, shards};
+use clap::Args;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::crc32c_append;
 use ebb_metaplane_protocol::dump::{
@@ -21,6 +22,26 @@ use std::time::Duration;
 const MOMENTS_MAX: usize = 20;
 /// Time limit of one call.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// `ebb meta dump`
+#[derive(Args, Debug)]
+pub(crate) struct MetaDump {
+    /// A new file, or `-` for standard output
+    pub file: PathBuf,
+    /// Replace an existing file
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// `ebb meta load`
+#[derive(Args, Debug)]
+pub(crate) struct MetaLoad {
+    /// A file from `ebb meta dump`
+    pub file: PathBuf,
+    /// Accept that files with data only on data nodes go back to their last object, or are lost
+    #[arg(long)]
+    pub give_up_unstored: bool,
+}
 
 fn cannot(what: &str, path: &Path, e: impl std::fmt::Display) -> CliError {
     CliError::new(format!("cannot {what} {}: {e}", path.display()))
@@ -42,12 +63,12 @@ impl<W: Write> Lines<W> {
 }
 
 /// Where a dump goes. A file gets its name only when it is complete.
-enum Target {
+enum Destination {
     Stdout,
     File { temporary: PathBuf, path: PathBuf },
 }
 
-impl Target {
+impl Destination {
     fn open(to: &MetaDump) -> Result<(Self, Box<dyn Write>), CliError> {
         let path = to.file.clone();
         if path.as_os_str() == "-" {
@@ -85,9 +106,9 @@ impl Target {
 }
 
 /// `ebb meta dump`
-pub(crate) async fn dump(cli: &Cli, to: &MetaDump) -> Result<(), CliError> {
+pub(crate) async fn dump(cli: &Target, to: &MetaDump) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let (target, out) = Target::open(to)?;
+    let (target, out) = Destination::open(to)?;
     let end = match write(cli, &meta, out, &to.file).await {
         Ok(end) => end,
         Err(e) => {
@@ -95,7 +116,7 @@ pub(crate) async fn dump(cli: &Cli, to: &MetaDump) -> Result<(), CliError> {
             return Err(e);
         }
     };
-    let to_stdout = matches!(target, Target::Stdout);
+    let to_stdout = matches!(target, Destination::Stdout);
     target.finish()?;
     match (to_stdout, cli.json) {
         (true, _) => Ok(()),
@@ -114,7 +135,7 @@ pub(crate) async fn dump(cli: &Cli, to: &MetaDump) -> Result<(), CliError> {
 }
 
 async fn write(
-    cli: &Cli,
+    cli: &Target,
     meta: &MetaClient,
     out: Box<dyn Write>,
     path: &Path,
@@ -265,7 +286,7 @@ fn look(path: &Path) -> Result<Content, CliError> {
 }
 
 /// `ebb meta load`
-pub(crate) async fn load(cli: &Cli, from: &MetaLoad) -> Result<(), CliError> {
+pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> {
     let spinner = output::spinner(&format!("reading {}", from.file.display()), cli.json);
     let path = from.file.clone();
     let looked = tokio::task::spawn_blocking(move || look(&path)).await;

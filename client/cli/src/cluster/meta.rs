@@ -4,9 +4,11 @@
 //! controller runs. A new server is started, then added: it catches up, then votes. An old one is
 //! removed from the group first, then stopped.
 
-use crate::args::{Cli, Meta, MetaAdd, MetaId, MetaWhat};
-use crate::cluster::dump;
+use super::dump;
+use super::ports::free_ports;
+use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::Layout;
 use ebb_controller::voters::{Voters, process_name};
@@ -28,7 +30,57 @@ const START_PATIENCE: Duration = Duration::from_secs(30);
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(3600);
 
 /// `ebb meta`
-pub(crate) async fn meta(cli: &Cli, args: &Meta) -> Result<(), CliError> {
+#[derive(Args, Debug)]
+pub(crate) struct Meta {
+    /// What to do
+    #[command(subcommand)]
+    pub what: MetaWhat,
+}
+
+/// What to do with the metadata plane.
+#[derive(Subcommand, Debug)]
+pub(crate) enum MetaWhat {
+    /// List the voters: number, address, role, and how far each is behind
+    List,
+    /// Start a metadata server and make it a voter; or add one that runs elsewhere
+    Add(MetaAdd),
+    /// Remove a voter; a server that `ebb up` started is stopped, and its directory removed
+    Remove(MetaId),
+    /// Replace a voter that never comes back, for example because its disk is gone
+    Replace(MetaId),
+    /// Write all names, attributes and object keys to a file, while the cluster serves
+    Dump(dump::MetaDump),
+    /// Load a dump into a new cluster on the same bucket, before its first mount
+    #[command(
+        long_about = "Makes the namespace from a dump, in a new cluster on the same bucket, before its first mount. \
+        Use it when all metadata servers are lost, or to start without listing a large bucket. It deletes and \
+        overwrites nothing in the bucket. If an object has changed since the dump, the cluster notices that when the \
+        file is used. A dump doesn't contain data that only data nodes had: such a file goes back to its last object, or \
+        is lost if it has none. Then the load needs --give-up-unstored. Repeat an interrupted load to continue it."
+    )]
+    Load(dump::MetaLoad),
+}
+
+/// `ebb meta add`
+#[derive(Args, Debug)]
+pub(crate) struct MetaAdd {
+    /// Address of a server that runs elsewhere (`ebb serve meta` with `join = true`)
+    #[arg(long, value_name = "HOST:PORT", requires = "id")]
+    pub address: Option<String>,
+    /// That server's `node_id`; a number can't be used twice
+    #[arg(long, value_name = "N", requires = "address")]
+    pub id: Option<u64>,
+}
+
+/// A voter.
+#[derive(Args, Debug)]
+pub(crate) struct MetaId {
+    /// The voter's number in `ebb meta list`
+    pub voter: u64,
+}
+
+/// `ebb meta`
+pub(crate) async fn meta(cli: &Target, args: &Meta) -> Result<(), CliError> {
     match &args.what {
         MetaWhat::List => list(cli).await,
         MetaWhat::Dump(to) => dump::dump(cli, to).await,
@@ -59,7 +111,7 @@ pub(crate) async fn meta(cli: &Cli, args: &Meta) -> Result<(), CliError> {
     }
 }
 
-fn said(cli: &Cli, what: &str, id: u64) -> Result<(), CliError> {
+fn said(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
     if cli.json {
         return output::json(&serde_json::json!({ "voter": id, "done": what }));
     }
@@ -229,7 +281,7 @@ pub(crate) fn describe(v: &VoterStatus) -> String {
     format!("voter {:<3} {role:<8} {}{state}", v.id, v.address)
 }
 
-async fn list(cli: &Cli) -> Result<(), CliError> {
+async fn list(cli: &Target) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let seats = seats(&meta).await?;
     if cli.json {
@@ -260,7 +312,7 @@ fn load(layout: &Layout) -> Result<Voters, CliError> {
 }
 
 /// Starts a server and makes it a voter.
-async fn add_here(cli: &Cli) -> Result<u64, CliError> {
+async fn add_here(cli: &Target) -> Result<u64, CliError> {
     if cli.cluster.is_some() {
         return Err(CliError::usage(
             "only the cluster in --dir can start a server here: run `ebb serve meta` with `join = true` on \
@@ -271,7 +323,7 @@ async fn add_here(cli: &Cli) -> Result<u64, CliError> {
     let meta = find::meta(cli)?;
     let used = seats(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
     let host = layout.load()?.host;
-    let port = crate::cluster::up::free_ports(&host, 1)?[0];
+    let port = free_ports(&host, 1)?[0];
     let mut all = load(&layout)?;
     all.are_founded();
     let new = all.add(port, used);
@@ -321,7 +373,7 @@ fn forget(layout: &Layout, id: u64) -> Result<(), CliError> {
     Ok(all.save(layout)?)
 }
 
-async fn remove(cli: &Cli, id: u64) -> Result<(), CliError> {
+async fn remove(cli: &Target, id: u64) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     call(&meta, AdminCall::RemoveVoter { id }, PATIENCE).await?;
     if cli.cluster.is_none() {

@@ -1,7 +1,9 @@
 //! `ebb node`: lists and drains data nodes, and gives up one that never comes back (PROTOCOL R24).
 
-use crate::args::{Cli, Node, NodeAbandon, NodeWhat};
+use clap::{Args, Subcommand};
+use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::run::status_within;
 use ebb_dataplane_protocol::{NodeId, NodeState};
@@ -14,6 +16,41 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Pause between two looks at a node that drains.
 const POLL: Duration = Duration::from_millis(100);
+
+/// `ebb node`
+#[derive(Args, Debug)]
+pub(crate) struct Node {
+    /// What to do
+    #[command(subcommand)]
+    pub what: NodeWhat,
+}
+
+/// What to do with nodes.
+#[derive(Subcommand, Debug)]
+pub(crate) enum NodeWhat {
+    /// List the nodes: state, groups, dirty data, and how long each has been cut off
+    List,
+    /// Move a node's groups to other nodes, or to S3, and remove it; then its process ends
+    Drain {
+        /// The node's name or number in `ebb node list`
+        node: String,
+        /// Return when the node has left
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Show the files at risk on a node that never comes back; with --yes, give the node up
+    Abandon(NodeAbandon),
+}
+
+/// `ebb node abandon`
+#[derive(Args, Debug)]
+pub(crate) struct NodeAbandon {
+    /// The node's number in `ebb node list`; the node must be cut off
+    pub node: u32,
+    /// GIVE UP data that only this node has: its files go back to their objects in S3, or are lost
+    #[arg(long)]
+    pub yes: bool,
+}
 
 /// A node in the JSON output.
 #[derive(Serialize)]
@@ -32,7 +69,7 @@ struct Listed {
 }
 
 /// `ebb node`
-pub(crate) async fn node(cli: &Cli, args: &Node) -> Result<(), CliError> {
+pub(crate) async fn node(cli: &Target, args: &Node) -> Result<(), CliError> {
     match &args.what {
         NodeWhat::List => list(cli).await,
         NodeWhat::Drain { node, wait } => drain(cli, node, *wait).await,
@@ -66,8 +103,8 @@ fn listed(s: &ClusterStatus) -> Vec<Listed> {
     nodes
 }
 
-async fn list(cli: &Cli) -> Result<(), CliError> {
-    let nodes = listed(&status_within(&find::meta(cli)?, crate::cluster::scale::PATIENCE).await?);
+async fn list(cli: &Target) -> Result<(), CliError> {
+    let nodes = listed(&status_within(&find::meta(cli)?, STATUS_TIMEOUT).await?);
     if cli.json {
         return output::json(&nodes);
     }
@@ -93,9 +130,9 @@ async fn list(cli: &Cli) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn drain(cli: &Cli, name: &str, wait: bool) -> Result<(), CliError> {
+async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let mut status = status_within(&meta, crate::cluster::scale::PATIENCE).await?;
+    let mut status = status_within(&meta, STATUS_TIMEOUT).await?;
     let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
     let Some(node) = status.named(name).pop().or_else(by_number) else {
         return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
@@ -113,7 +150,7 @@ async fn drain(cli: &Cli, name: &str, wait: bool) -> Result<(), CliError> {
         }
         if own.state != NodeState::Leaving {
             let call = AdminCall::SetNodeState { node, state: NodeState::Leaving };
-            crate::users::user::admin(&meta, call).await?;
+            ebb_cli::admin::admin(&meta, call).await?;
         }
         if !wait {
             break;
@@ -132,7 +169,7 @@ async fn drain(cli: &Cli, name: &str, wait: bool) -> Result<(), CliError> {
     }
 }
 
-async fn abandon(cli: &Cli, args: &NodeAbandon) -> Result<(), CliError> {
+async fn abandon(cli: &Target, args: &NodeAbandon) -> Result<(), CliError> {
     let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
     let report = match find::meta(cli)?.call(&Request::Admin(call), PATIENCE).await {
         Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,

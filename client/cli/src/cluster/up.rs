@@ -1,31 +1,29 @@
 //! `ebb up` and `ebb down`: start and stop a whole cluster on this machine.
 
-use crate::args::{Cli, Down, Up};
+use super::down::{Down, down};
+use super::local::check_room;
+use super::ports::free_ports;
+use clap::Args;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::{Target, maybe_empty, parse_bytes};
 use ebb_cli::{find, output};
-use ebb_controller::layout::medium_of;
-use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout};
-use ebb_controller::room::Room;
-use ebb_controller::run::{DOWN_FILE, admin, admin_within, status};
-use ebb_controller::size::Limit;
+use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout, medium_of};
+use ebb_controller::run::{admin, status};
 use ebb_controller::tuning::Tuning;
 use ebb_controller::voters::{Voters, process_name};
 use ebb_controller::{ControllerError, process, program};
-use ebb_dataplane_protocol::ClusterId;
-use ebb_dataplane_protocol::Medium;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_metaplane_protocol::admin::{FlushReport, SHUTDOWN_LEASE};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
+use ebb_dataplane_protocol::{ClusterId, Medium};
+use ebb_gateway::is_gateway_key;
+use ebb_metaplane_protocol::admin::SHUTDOWN_LEASE;
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Identity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Time limit for the start of a cluster. Formatting the devices takes most of it.
 const START_PATIENCE: Duration = Duration::from_secs(180);
@@ -35,8 +33,57 @@ const NODE_CAPACITY_MIN: u64 = 256 << 20;
 /// Default of `--size`, the device space of a node.
 const NODE_CAPACITY: u64 = 2 << 30;
 
+/// `ebb up`
+#[derive(Args, Debug)]
+pub(crate) struct Up {
+    /// s3://BUCKET[/PREFIX]; default: an embedded S3 server
+    #[arg(long, value_name = "S3-URL")]
+    pub bucket: Option<String>,
+    /// The bucket's S3 server; default: AWS_ENDPOINT_URL, else AWS
+    #[arg(long, value_name = "URL", requires = "bucket")]
+    pub s3_endpoint: Option<String>,
+    /// Data nodes; default: the load decides
+    #[arg(long, value_name = "N")]
+    pub nodes: Option<u32>,
+    /// Metadata servers: with 3, one may fail; with 5, two; default: 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
+    pub meta: Option<u8>,
+    /// Copies of dirty data, each on another node; default: 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
+    pub replicas: Option<u8>,
+    /// Device space of each data node; default: 2GiB
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub size: Option<u64>,
+    /// Where servers listen; PORT is for metadata; default: 127.0.0.1
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub address: Option<String>,
+    /// File with more settings: see docs/CONFIG.md
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Also mount the file system on this directory
+    #[arg(long, value_name = "DIR")]
+    pub mount: Option<PathBuf>,
+    /// Return when the cluster serves, and leave it running
+    #[arg(long)]
+    pub detach: bool,
+    /// Take the bucket of a cluster that is gone; its unflushed data is lost
+    #[arg(long)]
+    pub steal_bucket: bool,
+    #[command(flatten)]
+    pub access: crate::cluster::bucket_options::BucketOptions,
+    /// Takes the place of the global option in the help: `ebb up` refuses it.
+    #[arg(long, hide = true, global = true, env = "EBB_CLUSTER")]
+    cluster: Option<String>,
+    /// The same.
+    #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty())]
+    key_file: Option<PathBuf>,
+    /// The same.
+    #[arg(long, hide = true, global = true, env = "EBB_TOKEN_FILE", value_parser = maybe_empty())]
+    token_file: Option<PathBuf>,
+}
+
 /// Starts a cluster, or takes over a running one.
-pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
+pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
     // Else `--mount` would mount that cluster, and Ctrl-C would shut it down.
     if cli.cluster.is_some() || cli.key_file.is_some() || ebb_cli::find::token(cli)?.is_some() {
         return Err(CliError::usage(
@@ -58,7 +105,7 @@ pub(crate) async fn up(cli: &Cli, args: &Up) -> Result<(), CliError> {
         crate::mount::commands::prepare(dir)?;
     }
     let layout = find::layout(cli)?;
-    crate::users::env::check_not_the_gateways(args, &layout)?;
+    check_not_the_gateways(args, &layout)?;
     let (config, fresh) = configure(args, &layout)?;
     let spinner = output::spinner("starting", cli.json);
     let mut started = start_controller(&layout)?;
@@ -165,7 +212,7 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
     }
     if process::living(layout, "controller").is_none() {
         let ports: Vec<u16> = config.voters().iter().map(|voter| voter.port).collect();
-        crate::serve::metrics::choose_port(&mut config, &ports)?;
+        super::ports::choose_metrics_port(&mut config, &ports)?;
     }
     if config != before {
         layout.save(&config)?;
@@ -200,30 +247,6 @@ fn check(args: &Up, config: &ClusterConfig, servers: usize) -> Result<(), CliErr
         return Ok(());
     };
     Err(CliError::usage(why))
-}
-
-/// Checks that the disk and the memory have room for so many data nodes.
-pub(crate) fn check_room(
-    layout: &Layout,
-    config: &ClusterConfig,
-    nodes: u32,
-) -> Result<(), CliError> {
-    let (room, limit) = Room::measure(layout).most(config);
-    if nodes <= room || config.tuning.nodes_elsewhere {
-        return Ok(());
-    }
-    Err(CliError::usage(match limit {
-        Limit::Memory => format!(
-            "{nodes} data nodes that use up to {} each: {}. docs/CONFIG.md has smaller settings",
-            output::bytes(config.tuning.node_memory_bytes()),
-            limit.clause(room),
-        ),
-        _ => format!(
-            "{nodes} data nodes of {}: the disk of {} has room for {room}, beside a reserve for the metadata",
-            output::bytes(config.node_capacity_bytes),
-            layout.dir().display(),
-        ),
-    }))
 }
 
 /// Makes the directory of a new cluster.
@@ -291,7 +314,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         )));
     }
     check_room(layout, &config, config.nodes)?;
-    crate::serve::metrics::choose_port(&mut config, &ports)?;
+    super::ports::choose_metrics_port(&mut config, &ports)?;
     layout.create(&config)?;
     if voters > 1 {
         Voters::found(&ports).save(layout)?;
@@ -314,36 +337,6 @@ fn address(args: &Up) -> Result<(String, u16), CliError> {
     let usage = |why: String| CliError::usage(format!("--address {address}: {why}"));
     let port: u16 = port.parse().map_err(|_| usage(format!("{port:?} is not a port")))?;
     Ok((host.to_owned(), port))
-}
-
-/// Where free ports for servers are searched: below the ports that systems assign to outgoing
-/// connections and to port 0 (Linux: from 32768, IANA: from 49152). Another program could get one
-/// of those before the server listens, or while the cluster is down.
-const SERVER_PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// Tries for each port.
-const PORT_TRIES: usize = 1_000;
-
-/// Ports on which no process listens. Voters must know each other's ports before they start.
-pub(crate) fn free_ports(host: &str, n: usize) -> Result<Vec<u16>, CliError> {
-    let failed = |e: std::io::Error| CliError::usage(format!("--address {host}: {e}"));
-    let mut random = [0; 2];
-    getrandom::fill(&mut random).map_err(|e| CliError::usage(format!("random numbers: {e}")))?;
-    let first = usize::from(u16::from_le_bytes(random));
-    // All listeners stay open until the end, so that the ports differ.
-    let mut listeners: Vec<std::net::TcpListener> = Vec::new();
-    let mut tries = (0..PORT_TRIES * n).map(|i| {
-        let port = SERVER_PORTS.start + ((first + i) % SERVER_PORTS.len()) as u16;
-        std::net::TcpListener::bind((host, port))
-    });
-    while listeners.len() < n {
-        match tries.next() {
-            Some(Ok(listener)) => listeners.push(listener),
-            Some(Err(e)) if e.kind() == std::io::ErrorKind::AddrInUse => {}
-            Some(Err(e)) => return Err(failed(e)),
-            None => return Err(CliError::usage(format!("--address {host}: no port is free"))),
-        }
-    }
-    listeners.iter().map(|l| Ok(l.local_addr().map_err(failed)?.port())).collect()
 }
 
 /// Stops the servers that a failed start left running. If this start made the directory, its
@@ -502,7 +495,7 @@ fn trouble(layout: &Layout, name: &str, words: &str) -> CliError {
 }
 
 fn announce(
-    cli: &Cli,
+    cli: &Target,
     layout: &Layout,
     config: &ClusterConfig,
     status: &ClusterStatus,
@@ -514,7 +507,7 @@ fn announce(
         return output::json(&serde_json::json!({
             "dir": layout.dir(), "started": started, "meta": layout.load_endpoints()?.meta,
             "bucket": status.bucket, "nodes": status.map.nodes.len(),
-            "metrics": crate::serve::metrics::url(config), "page": page,
+            "metrics": crate::cluster::ports::metrics_url(config), "page": page,
         }));
     }
     let verb = if started { "up" } else { "was already up" };
@@ -527,7 +520,7 @@ fn announce(
         layout.load_endpoints()?.meta.join(","),
     ))?;
     page.map_or(Ok(()), |link| output::line(&format!("watch it: {link}")))?;
-    if let Some(url) = crate::serve::metrics::url(config) {
+    if let Some(url) = crate::cluster::ports::metrics_url(config) {
         output::line(&format!("metrics: {url}"))?;
     }
     if program::of_cluster(layout).is_some() {
@@ -560,235 +553,16 @@ fn announce(
     Ok(())
 }
 
-/// Time limit of one shutdown call. A call works for about a second, then reports its progress.
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(30);
-/// Lower limit, however short `--patience` is: the call must be able to report progress.
-const SHUTDOWN_PATIENCE_MIN: Duration = Duration::from_secs(5);
-/// Time limit for the controller to stop all machines and servers.
-const STOP_PATIENCE: Duration = Duration::from_secs(120);
-
-/// `ebb down`. The program that the cluster runs does the work: this one may have another wire
-/// version.
-pub(crate) async fn down_command(cli: &Cli, args: &Down) -> Result<(), CliError> {
-    let local = crate::cluster::scale::local_layout(cli);
-    let Some(program) = local.as_ref().and_then(program::of_cluster) else {
-        return down(cli, args).await;
-    };
-    let error = program::command(&program).args(std::env::args_os().skip(1)).exec();
-    Err(CliError::new(format!("cannot run the cluster's program, {}: {error}", program.display())))
-}
-
-/// Flushes everything, then stops.
-async fn down(cli: &Cli, args: &Down) -> Result<(), CliError> {
-    if cli.cluster.is_some() {
-        return down_elsewhere(cli, args).await;
-    }
-    let layout = find::layout(cli)?;
-    if !layout.exists() {
-        return Err(CliError::no_cluster(format!(
-            "there is no cluster in {}",
-            layout.dir().display()
-        )));
-    }
-    let Some(pid) = process::living(&layout, "controller") else {
-        let voters = layout.load()?.voters();
-        let servers = voters.iter().map(|v| process_name(v.id)).chain(["s3".to_owned()]);
-        if servers.into_iter().any(|n| process::living(&layout, &n).is_some()) {
-            return Err(CliError::new(
-                "the controller is dead, but servers still run: run `ebb up`, which takes them over, then `ebb down`",
-            ));
-        }
-        return Err(CliError::no_cluster(format!(
-            "the cluster in {} is not running",
-            layout.dir().display()
-        )));
-    };
-    let mounts = crate::mount::commands::mounts_here(cli).await;
-    if args.keep {
-        kill(pid, Signal::SIGTERM)
-            .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
-    } else {
-        shut_down(cli, args, Some(&layout.run(DOWN_FILE))).await?;
-    }
-    let spinner = output::spinner("stopping the servers", cli.json);
-    let deadline = Instant::now() + STOP_PATIENCE;
-    let log = layout.log("controller");
-    while process::living(&layout, "controller") == Some(pid) {
-        if Instant::now() > deadline {
-            let log = log.display();
-            return Err(CliError::new(format!(
-                "the controller (pid {pid}) does not stop: see {log}"
-            )));
-        }
-        tokio::time::sleep(POLL).await;
-    }
-    spinner.finish_and_clear();
-    // Unless an `ebb up` has started the next controller.
-    if !args.keep && process::living(&layout, "controller").is_none() {
-        let machines = ebb_controller::exec::load(&layout)?.names();
-        let left = match (layout.has_metadata(), machines.is_empty()) {
-            (true, _) => {
-                Some("the controller has ended before it cleared its directory".to_owned())
-            }
-            (_, false) => Some(format!("{} could not be stopped", machines.join(", "))),
-            _ => None,
-        };
-        if let Some(left) = left {
-            return Err(CliError::new(format!(
-                "the cluster is shut down, but {left}: see {}. `ebb up` and `ebb down` try again",
-                log.display()
-            )));
-        }
-    }
-    for mount in mounts {
-        eprintln!("ebb: {mount} is still mounted, and its calls wait: run `ebb umount {mount}`");
-    }
-    if cli.json {
-        return output::json(&serde_json::json!({ "down": true, "kept": args.keep }));
-    }
-    output::line(if args.keep {
-        "the cluster is down; dirty data stays in its directory for the next `ebb up`"
-    } else if layout.load()?.read_only {
-        "the cluster is down"
-    } else if args.abandon {
-        "the cluster is down; data that the bucket didn't have was dropped"
-    } else {
-        "the cluster is down; everything is in the bucket"
-    })
-}
-
-/// Like [`down`], for a cluster whose servers are not started by a controller here.
-async fn down_elsewhere(cli: &Cli, args: &Down) -> Result<(), CliError> {
-    if args.keep {
+/// Refuses to start servers that would take the variables of `ebb env` for those of their bucket.
+fn check_not_the_gateways(args: &Up, layout: &Layout) -> Result<(), CliError> {
+    let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
+    if is_elsewhere
+        && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))
+        && process::living(layout, "controller").is_none()
+    {
         return Err(CliError::usage(
-            "--keep needs no command for this cluster: just stop the servers on their machines",
+            "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",
         ));
     }
-    shut_down(cli, args, None).await?;
-    if cli.json {
-        return output::json(&serde_json::json!({ "down": false, "flushed": true }));
-    }
-    let state =
-        if args.abandon { "dirty data was given up" } else { "everything is in the bucket" };
-    output::line(&format!("{state}; now stop the servers on their machines"))
-}
-
-/// Stops all writers, and flushes. If that fails or is interrupted, the writers go on. Else
-/// it makes the file `for_controller`, and then the shutdown final (R102).
-async fn shut_down(cli: &Cli, args: &Down, for_controller: Option<&Path>) -> Result<(), CliError> {
-    crate::jobs::commands::before_down(cli, args).await?;
-    let meta = find::meta(cli)?;
-    if !args.abandon {
-        crate::cluster::scale::retry_refused(&meta).await?;
-    }
-    // A closed terminal doesn't end the shutdown halfway.
-    let _hangup = signal(SignalKind::hangup());
-    let first = crate::serve::stop()?;
-    let interrupted = Arc::new(AtomicBool::new(false));
-    let flag = Arc::clone(&interrupted);
-    tokio::spawn(async move {
-        first.await;
-        flag.store(true, Ordering::Relaxed);
-        eprintln!("ebb: finishing the current step; Ctrl-C again exits at once");
-        if let Ok(second) = crate::serve::stop() {
-            second.await;
-        }
-        std::process::exit(130);
-    });
-    let spinner = output::spinner("flushing to S3", cli.json);
-    let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
-    spinner.finish_and_clear();
-    // The file is empty, so that a full disk takes it.
-    let make = |file: &Path| {
-        std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
-    };
-    if let Err(error) = flushed.and_then(|()| for_controller.map_or(Ok(()), make)) {
-        if let Err(e) = admin(&meta, AdminCall::Resume).await {
-            eprintln!("ebb: writers go on when the metadata servers can undo the shutdown: {e}");
-        }
-        return Err(error);
-    }
-    let patience = Duration::from_secs(args.patience).max(SHUTDOWN_PATIENCE_MIN);
-    admin_within(&meta, AdminCall::ConfirmShutdown, patience).await.map_err(|e| {
-        CliError::unsafe_to_go_on(format!("the cluster may still run, see `ebb status`: {e}"))
-    })?;
     Ok(())
-}
-
-/// The S3 errors of metadata servers and data nodes, for the message of a failure.
-async fn s3_errors(meta: &MetaClient) -> String {
-    let Ok(status) = status(meta).await else { return String::new() };
-    let nodes = status.nodes.into_iter().filter_map(|n| n.s3_error);
-    let mut errors: Vec<String> =
-        status.s3_error.into_iter().chain(nodes).map(|(error, _)| error).collect();
-    errors.sort();
-    errors.dedup();
-    errors.iter().map(|error| format!("S3: {error}\n")).collect()
-}
-
-/// Repeats the shutdown call until nothing is dirty, or `--patience` passes without progress.
-async fn flush_all(
-    meta: &MetaClient,
-    args: &Down,
-    interrupted: &AtomicBool,
-    progress: impl Fn(String),
-) -> Result<(), CliError> {
-    let patience = Duration::from_secs(args.patience);
-    // The last call has little time, so its error says less.
-    let (mut best, mut first_error) = (u64::MAX, None);
-    let mut since = Instant::now();
-    loop {
-        let call = AdminCall::Shutdown { abandon: args.abandon };
-        let rest = patience.saturating_sub(since.elapsed());
-        let rest = rest.clamp(SHUTDOWN_PATIENCE_MIN, SHUTDOWN_PATIENCE);
-        let report = match admin_within(meta, call, rest).await {
-            Ok(AdminReply::Flushed(report)) => {
-                first_error = None;
-                report
-            }
-            Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-            // A new leader will be elected soon.
-            Err(e) if since.elapsed() < patience => {
-                tracing::debug!(error = %e, "the shutdown call failed, trying again");
-                first_error.get_or_insert(e);
-                FlushReport { remaining: best, ..FlushReport::default() }
-            }
-            Err(e) => {
-                return Err(CliError::unsafe_to_go_on(format!(
-                    "the cluster did not shut down within {} s: {}\n{}`ebb down --keep` stops it \
-                     without S3. It then still owns the bucket, so another cluster needs \
-                     --steal-bucket",
-                    args.patience,
-                    first_error.unwrap_or(e),
-                    s3_errors(meta).await
-                )));
-            }
-        };
-        // Only between two calls: a running call could release the bucket after the resume.
-        if interrupted.load(Ordering::Relaxed) {
-            return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
-        }
-        if report.remaining == 0 {
-            return Ok(());
-        }
-        progress(format!("flushing to S3: {} left", report.remaining));
-        if report.remaining < best || report.flushed > 0 || report.is_uploading {
-            best = report.remaining;
-            since = Instant::now();
-        }
-        if since.elapsed() >= patience {
-            let failed: Vec<String> =
-                report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
-            return Err(CliError::unsafe_to_go_on(format!(
-                "{} files are not in S3, and none was written for {} s; the cluster still runs.\n{}{}\n\
-                 `ebb down --keep` stops it and keeps these files for the next `ebb up`; \
-                 `ebb down --abandon` drops them.",
-                report.remaining,
-                args.patience,
-                s3_errors(meta).await,
-                failed.join("\n")
-            )));
-        }
-        tokio::time::sleep(POLL).await;
-    }
 }

@@ -1,85 +1,87 @@
 //! Commands on files. They use the client library, so no mount is needed.
 
-use crate::args::{Cli, Cp, Ls, Mkdir, Mv, Paths, Rm};
-use crate::files::copy::{Copier, Place};
+use super::copy::{Copier, Place};
+use super::session::{inside, on, with_fs};
+use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::{find, output};
-use ebb_client::{
-    Advice, Attr, ClientError, Cluster, Config, FileKind, FileSystem, InodeId, Owner, Time,
-};
+use ebb_cli::output;
+use ebb_cli::target::Target;
+use ebb_client::{Advice, Attr, ClientError, FileKind, FileSystem, Owner, Time};
 use std::io::Write;
 
-/// Connects to the cluster with a session for this command.
-async fn connect(cli: &Cli, what: &str) -> Result<FileSystem, CliError> {
-    let (addresses, key) = find::cluster(cli)?;
-    let label = format!("{what}, pid {}", std::process::id());
-    let patience = std::time::Duration::from_secs(30);
-    let config = Config { patience, queues_changes: true, ..Config::default() };
-    let cluster = Cluster::connect(addresses, key, &label, config).await?;
-    Ok(FileSystem::new(&cluster))
+/// `ebb cp`
+#[derive(Args, Debug)]
+pub(crate) struct Cp {
+    /// Copy directories with their contents
+    #[arg(short, long)]
+    pub recursive: bool,
+    /// Files that are copied at the same time
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub jobs: u16,
+    /// Sources, then the target
+    #[arg(num_args = 2.., required = true, value_names = ["SOURCE", "TARGET"])]
+    pub paths: Vec<String>,
 }
 
-/// Runs `work` in a session, and closes the session also after an error.
-pub(crate) async fn with_fs<T>(
-    cli: &Cli,
-    work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
-) -> Result<T, CliError> {
-    with_fs_as(cli, "ebb command", work).await
+/// `ebb ls`
+#[derive(Args, Debug)]
+pub(crate) struct Ls {
+    /// Show modes, owners, sizes and times
+    #[arg(short, long)]
+    pub long: bool,
+    /// Directory or file
+    #[arg(default_value = "/")]
+    pub path: String,
 }
 
-/// The same. `ebb status` shows `what` for the session.
-pub(crate) async fn with_fs_as<T>(
-    cli: &Cli,
-    what: &str,
-    work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
-) -> Result<T, CliError> {
-    let fs = connect(cli, what).await?;
-    let result = work(&fs).await;
-    let closed = fs.close().await;
-    let value = result?;
-    closed?;
-    Ok(value)
+/// Commands on several paths.
+#[derive(Args, Debug)]
+pub(crate) struct Paths {
+    /// Paths in the file system (ebb:/path or /path)
+    #[arg(required = true)]
+    pub paths: Vec<String>,
 }
 
-/// A path argument without its prefix `ebb:`.
-pub(crate) fn inside(path: &str) -> &[u8] {
-    path.strip_prefix("ebb:").unwrap_or(path).as_bytes()
+/// `ebb mkdir`
+#[derive(Args, Debug)]
+pub(crate) struct Mkdir {
+    /// Create missing parents; no error if the directory exists
+    #[arg(short, long)]
+    pub parents: bool,
+    /// Directories
+    #[arg(required = true)]
+    pub paths: Vec<String>,
 }
 
-pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
-    move |e| match crate::jobs::paths::below_mount(path.as_ref()) {
-        Some(below) if e.errno() == nix::libc::ENOENT => CliError::new(format!(
-            "{path}: {e}; paths begin at the cluster's root, not at a mount: write /{}",
-            below.display()
-        )),
-        _ => CliError::from(e).context(path),
-    }
+/// `ebb mv`
+#[derive(Args, Debug)]
+pub(crate) struct Mv {
+    /// Old path
+    pub source: String,
+    /// New path, or a directory to move into
+    pub target: String,
+}
+
+/// `ebb rm`
+#[derive(Args, Debug)]
+pub(crate) struct Rm {
+    /// Remove directories with their contents
+    #[arg(short, long)]
+    pub recursive: bool,
+    /// No error if a path doesn't exist
+    #[arg(short, long)]
+    pub force: bool,
+    /// Paths
+    #[arg(required = true)]
+    pub paths: Vec<String>,
 }
 
 fn me() -> Owner {
     Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
 }
 
-/// The inode at a path, for commands on subtrees. Above a token's volumes: those below the path.
-pub(crate) async fn subtrees(cli: &Cli, path: &str) -> Result<Vec<InodeId>, CliError> {
-    with_fs(cli, async |fs| {
-        let mut todo = vec![fs.resolve(inside(path)).await.map_err(on(path))?.inode];
-        let mut found = Vec::new();
-        while let Some(inode) = todo.pop() {
-            if fs.cluster().is_made_up(inode) {
-                let (entries, _) = fs.readdir(inode, b"", u32::MAX).await.map_err(on(path))?;
-                todo.extend(entries.iter().map(|entry| entry.attr.inode));
-            } else {
-                found.push(inode);
-            }
-        }
-        Ok(found)
-    })
-    .await
-}
-
 /// `ebb cp`
-pub(crate) async fn cp(cli: &Cli, args: &Cp) -> Result<(), CliError> {
+pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
     let Some((target, sources)) = args.paths.split_last() else {
         return Err(CliError::usage("ebb cp SOURCE… TARGET"));
     };
@@ -144,7 +146,7 @@ async fn is_directory(fs: &FileSystem, place: &Place) -> bool {
 }
 
 /// `ebb ls`
-pub(crate) async fn ls(cli: &Cli, args: &Ls) -> Result<(), CliError> {
+pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let attr = fs.resolve_following(inside(&args.path)).await.map_err(on(&args.path))?;
         if attr.kind == FileKind::Directory && !args.long && !cli.json {
@@ -185,7 +187,7 @@ pub(crate) async fn ls(cli: &Cli, args: &Ls) -> Result<(), CliError> {
 }
 
 /// `ebb cat`
-pub(crate) async fn cat(cli: &Cli, args: &Paths) -> Result<(), CliError> {
+pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {
             let file = fs.open_path(inside(path)).await.map_err(on(path))?;
@@ -212,7 +214,7 @@ pub(crate) async fn cat(cli: &Cli, args: &Paths) -> Result<(), CliError> {
 }
 
 /// `ebb stat`
-pub(crate) async fn stat(cli: &Cli, args: &Paths) -> Result<(), CliError> {
+pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let mut rows = Vec::new();
         for path in &args.paths {
@@ -287,7 +289,7 @@ fn date(t: Time) -> String {
 }
 
 /// `ebb mkdir`
-pub(crate) async fn mkdir(cli: &Cli, args: &Mkdir) -> Result<(), CliError> {
+pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {
             if !args.parents {
@@ -323,7 +325,7 @@ pub(crate) async fn mkdir(cli: &Cli, args: &Mkdir) -> Result<(), CliError> {
 }
 
 /// `ebb mv`
-pub(crate) async fn mv(cli: &Cli, args: &Mv) -> Result<(), CliError> {
+pub(crate) async fn mv(cli: &Target, args: &Mv) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let (parent, name) =
             fs.resolve_parent(inside(&args.source)).await.map_err(on(&args.source))?;
@@ -341,7 +343,7 @@ pub(crate) async fn mv(cli: &Cli, args: &Mv) -> Result<(), CliError> {
 }
 
 /// `ebb rm`
-pub(crate) async fn rm(cli: &Cli, args: &Rm) -> Result<(), CliError> {
+pub(crate) async fn rm(cli: &Target, args: &Rm) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {
             match remove(fs, path, args.recursive).await {

@@ -2,7 +2,7 @@
 //! keeps modes, times and symbolic links; for root it also keeps owners. [`crate::files::local_tree`] says
 //! what a copy to this machine leaves out.
 
-use crate::files::local_tree::{LocalTree, is_sink};
+use super::local_tree::{LocalTree, is_sink};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_client::{

@@ -2,4 +2,6 @@
 
 pub(crate) mod commands;
 pub(crate) mod copy;
+pub(crate) mod flush;
 pub(crate) mod local_tree;
+pub(crate) mod session;

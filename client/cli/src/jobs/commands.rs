@@ -1,11 +1,12 @@
 //! `ebb job`: directories that live as long as they are held (docs/JOBS.md).
 
-use crate::args::{Cli, Down, Hints, Job, JobBegin, JobHold, JobKeep, JobWhat};
-use crate::files::commands::{inside, on, with_fs};
+use super::run::JobRun;
+use crate::files::session::{inside, on, with_fs};
+use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
+use ebb_cli::target::{Target, parse_bytes};
 use ebb_cli::{find, output};
 use ebb_client::{FileKind, InodeId, JobHints, JobInfo};
-use ebb_controller::run::status;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use std::io::Write;
@@ -13,6 +14,102 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Time limit of a request without a session.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// `ebb job`
+#[derive(Args, Debug)]
+pub(crate) struct Job {
+    /// What to do
+    #[command(subcommand)]
+    pub what: JobWhat,
+}
+
+/// What to do with jobs.
+#[derive(Subcommand, Debug)]
+pub(crate) enum JobWhat {
+    /// Begin a job, run a command in it, and end it with the command
+    #[command(
+        long_about = "Begins a job, runs a command, and ends the job with it. EBB_JOB has the job's directory: below a \
+        writable mount of the cluster on this machine, or, without one, as ebb:/path. All commands of `ebb` take both. EBB_JOB_PATH has its path in \
+        the cluster. The exit code is that of the command."
+    )]
+    Run(JobRun),
+    /// Begin a job, and print the path of its directory
+    Begin(JobBegin),
+    /// Keep a job alive for longer
+    Hold(JobHold),
+    /// End jobs, and remove their files
+    End(JobEnd),
+    /// List the jobs and their holders
+    List,
+    /// Show a job's files, bytes, holder and hints
+    Show(OneJob),
+    /// Copy a file or directory of a job to an ordinary path
+    Keep(JobKeep),
+}
+
+/// The probable needs of a job. Hints limit nothing.
+#[derive(Args, Debug)]
+pub(crate) struct Hints {
+    /// Keep the job's files in memory while there is room; a reboot loses them
+    #[arg(long)]
+    pub latency_sensitive: bool,
+    /// Number of its workers
+    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    pub concurrency: u32,
+    /// Space for its files
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
+    pub capacity: u64,
+    /// Bytes that it reads and writes in a second
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
+    pub peak: u64,
+}
+
+/// `ebb job begin`
+#[derive(Args, Debug)]
+pub(crate) struct JobBegin {
+    /// First part of the directory's name
+    #[arg(long, value_name = "LABEL", default_value = "job")]
+    pub label: String,
+    /// The job ends after S seconds, unless `ebb job hold` extends it
+    #[arg(long, value_name = "S", default_value_t = 3600)]
+    pub hold: u64,
+    #[command(flatten)]
+    pub hints: Hints,
+}
+
+/// `ebb job hold`
+#[derive(Args, Debug)]
+pub(crate) struct JobHold {
+    /// Number or name of the job in `ebb job list`, or its label
+    pub job: String,
+    /// The job ends S seconds from now, unless it is held for longer
+    #[arg(long, value_name = "S", default_value_t = 3600)]
+    pub hold: u64,
+}
+
+/// `ebb job end`
+#[derive(Args, Debug)]
+pub(crate) struct JobEnd {
+    /// Numbers or names of jobs in `ebb job list`, or their labels
+    #[arg(required = true, value_name = "JOB")]
+    pub jobs: Vec<String>,
+}
+
+/// A job.
+#[derive(Args, Debug)]
+pub(crate) struct OneJob {
+    /// Number or name of the job in `ebb job list`, or its label
+    pub job: String,
+}
+
+/// `ebb job keep`
+#[derive(Args, Debug)]
+pub(crate) struct JobKeep {
+    /// Path in the file system (ebb:/path or /path) of a file or directory in a job
+    pub source: String,
+    /// New path outside of jobs, or a directory to copy into
+    pub target: String,
+}
 
 impl From<&Hints> for JobHints {
     fn from(hints: &Hints) -> Self {
@@ -26,7 +123,7 @@ impl From<&Hints> for JobHints {
 }
 
 /// `ebb job`
-pub(crate) async fn job(cli: &Cli, args: &Job) -> Result<(), CliError> {
+pub(crate) async fn job(cli: &Target, args: &Job) -> Result<(), CliError> {
     match &args.what {
         JobWhat::Run(args) => crate::jobs::run::run(cli, args).await,
         JobWhat::Begin(args) => begin(cli, args).await,
@@ -38,7 +135,7 @@ pub(crate) async fn job(cli: &Cli, args: &Job) -> Result<(), CliError> {
     }
 }
 
-async fn begin(cli: &Cli, args: &JobBegin) -> Result<(), CliError> {
+async fn begin(cli: &Target, args: &JobBegin) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
     let job = with_fs(cli, async |fs| {
         Ok(fs.cluster().begin_job(&args.label, (&args.hints).into(), hold).await?)
@@ -47,7 +144,7 @@ async fn begin(cli: &Cli, args: &JobBegin) -> Result<(), CliError> {
     if cli.json { output::json(&describe(&job)) } else { output::line(&job.path()) }
 }
 
-async fn hold(cli: &Cli, args: &JobHold) -> Result<(), CliError> {
+async fn hold(cli: &Target, args: &JobHold) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
     let job = with_fs(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
@@ -57,7 +154,7 @@ async fn hold(cli: &Cli, args: &JobHold) -> Result<(), CliError> {
     if cli.json { output::json(&describe(&job)) } else { Ok(()) }
 }
 
-async fn end(cli: &Cli, names: &[String]) -> Result<(), CliError> {
+pub(crate) async fn end(cli: &Target, names: &[String]) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
         let asked: Result<Vec<_>, _> = names.iter().map(|name| named(&jobs, name)).collect();
@@ -71,7 +168,7 @@ async fn end(cli: &Cli, names: &[String]) -> Result<(), CliError> {
 
 /// Ends a job, and tells what it has used, on standard error: standard output is its command's.
 pub(crate) async fn end_and_tell(
-    cli: &Cli,
+    cli: &Target,
     fs: &ebb_client::FileSystem,
     number: u64,
 ) -> Result<(), ebb_client::ClientError> {
@@ -87,7 +184,7 @@ pub(crate) async fn end_and_tell(
     Ok(())
 }
 
-async fn list(cli: &Cli) -> Result<(), CliError> {
+async fn list(cli: &Target) -> Result<(), CliError> {
     let jobs = all(cli).await?;
     if cli.json {
         return output::json(&jobs.iter().map(describe).collect::<Vec<_>>());
@@ -98,7 +195,7 @@ async fn list(cli: &Cli) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn show(cli: &Cli, name: &str) -> Result<(), CliError> {
+async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
         let job = named(&jobs, name)?;
@@ -147,7 +244,7 @@ async fn show(cli: &Cli, name: &str) -> Result<(), CliError> {
     .await
 }
 
-async fn keep(cli: &Cli, args: &JobKeep) -> Result<(), CliError> {
+async fn keep(cli: &Target, args: &JobKeep) -> Result<(), CliError> {
     let bytes = with_fs(cli, async |fs| {
         let target = crate::jobs::paths::target(fs, &args.target).await;
         let (from, mut to) = (inside(in_jobs(&args.source)), inside(&target).to_vec());
@@ -226,7 +323,7 @@ pub(crate) fn describe(job: &JobInfo) -> serde_json::Value {
 }
 
 /// All jobs. Needs no session, so it works during a shutdown.
-async fn all(cli: &Cli) -> Result<Vec<JobInfo>, CliError> {
+pub(crate) async fn all(cli: &Target) -> Result<Vec<JobInfo>, CliError> {
     let query = Request::Query { session: SessionId(0), query: Query::Jobs };
     match find::meta(cli)?.call(&query, PATIENCE).await? {
         Response::Query(reply) => match reply? {
@@ -235,28 +332,4 @@ async fn all(cli: &Cli) -> Result<Vec<JobInfo>, CliError> {
         },
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
-}
-
-/// Before a shutdown: refuses if there are jobs, or ends them with `--end-jobs`.
-pub(crate) async fn before_down(cli: &Cli, args: &Down) -> Result<(), CliError> {
-    // A cluster that doesn't reply now gets more time for the shutdown itself, which checks again.
-    let is_free = status(&find::meta(cli)?).await.map_or(true, |s| s.jobs.jobs == 0);
-    if is_free || args.abandon {
-        return Ok(());
-    }
-    let jobs = all(cli).await?;
-    let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
-    if live.is_empty() {
-        return Ok(());
-    }
-    if args.end_jobs {
-        return end(cli, &live.iter().map(|job| job.name()).collect::<Vec<_>>()).await;
-    }
-    let lines: Vec<String> =
-        live.iter().map(|job| format!("  {} {}", job.name(), state(job))).collect();
-    Err(CliError::unsafe_to_go_on(format!(
-        "there are jobs, and S3 doesn't get their files:\n{}\n`ebb down --end-jobs` ends them and \
-         removes their files; `ebb down --keep` keeps both for the next `ebb up`",
-        lines.join("\n")
-    )))
 }

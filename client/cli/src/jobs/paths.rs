@@ -4,9 +4,9 @@
 //! would remove everything as soon as the cluster is mounted on `/data`. Inside a mount a
 //! relative path could mean either, so it is refused there.
 
-use crate::args::{Cli, Command};
-use crate::files::commands::with_fs;
+use crate::files::session::{below_mount, with_fs};
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_client::FileSystem;
 use nix::unistd::{AccessFlags, access};
 use std::os::unix::fs::MetadataExt;
@@ -81,15 +81,9 @@ pub(crate) async fn target(fs: &FileSystem, path: &str) -> String {
     below_mount.unwrap_or_else(|| path.to_owned())
 }
 
-/// The path below a mount's root, if a local path is in a mount.
-pub(crate) fn below_mount(path: &Path) -> Option<PathBuf> {
-    let mounts = ebb_fuse::mounts();
-    mounts.iter().rev().find_map(|mount| path.strip_prefix(mount).ok()).map(Path::to_owned)
-}
-
 /// Refuses a relative path while the working directory is a folder in a mount. The command would
 /// begin at the root, and might remove another file than the user means.
-fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
+pub(crate) fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
     if path.starts_with('/') || path.starts_with("ebb:") {
         return Ok(());
     }
@@ -103,37 +97,17 @@ fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
 }
 
 /// Replaces each argument that names a job's file below a mount by its `ebb:/path`.
-pub(crate) async fn translate(cli: &mut Cli) -> Result<(), CliError> {
-    let given: Vec<String> = paths(&mut cli.command).into_iter().map(|path| path.clone()).collect();
-    if !matches!(cli.command, Command::Cp(_)) {
-        given.iter().try_for_each(|path| refuse_if_ambiguous(path))?;
-    }
-    if given.iter().all(|path| !path.contains(JOBS) || mounts_of(path, JOBS).is_empty()) {
+pub(crate) async fn translate(cli: &Target, paths: Vec<&mut String>) -> Result<(), CliError> {
+    if paths.iter().all(|path| !path.contains(JOBS) || mounts_of(path, JOBS).is_empty()) {
         return Ok(());
     }
-    let translated = with_fs(cli, async |fs| {
-        let mut all = Vec::new();
-        for path in given {
-            all.push(in_cluster(fs, &path, JOBS).await.unwrap_or(path));
+    with_fs(cli, async |fs| {
+        for path in paths {
+            if let Some(translated) = in_cluster(fs, path, JOBS).await {
+                *path = translated;
+            }
         }
-        Ok(all)
+        Ok(())
     })
-    .await?;
-    paths(&mut cli.command).into_iter().zip(translated).for_each(|(path, new)| *path = new);
-    Ok(())
-}
-
-/// The arguments of a command that are paths of files.
-fn paths(command: &mut Command) -> Vec<&mut String> {
-    match command {
-        Command::Cp(args) => args.paths.iter_mut().collect(),
-        Command::Cat(args) | Command::Stat(args) => args.paths.iter_mut().collect(),
-        Command::Mkdir(args) => args.paths.iter_mut().collect(),
-        Command::Rm(args) => args.paths.iter_mut().collect(),
-        Command::Mv(args) => vec![&mut args.source, &mut args.target],
-        Command::Ls(args) => vec![&mut args.path],
-        Command::Flush(args) => vec![&mut args.path],
-        Command::Evict(args) | Command::Warm(args) => vec![&mut args.path],
-        _ => Vec::new(),
-    }
+    .await
 }

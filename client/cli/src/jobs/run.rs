@@ -3,9 +3,12 @@
 //! The session of this process holds the job. A stopped process renews no session. So before a
 //! terminal stops this process, it holds the job by time.
 
-use crate::args::{Cli, JobRun};
-use crate::files::commands::with_fs_as;
+use super::commands::Hints;
+use crate::files::session::with_fs_as;
+use clap::Args;
+use ebb_cli::child::{Signals, exit_code};
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_client::{ClientError, FileSystem, JobInfo};
 use ebb_metaplane_protocol::FsError;
 use futures::FutureExt;
@@ -13,10 +16,8 @@ use nix::sys::signal::{Signal, kill, raise};
 use nix::unistd::Pid;
 use std::ffi::OsString;
 use std::io::Write;
-use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 use tokio::process::Command;
-use tokio::signal::unix::{self, SignalKind};
 
 /// For how long a job outlives the stop of its process. A process that is killed while it is
 /// stopped can't end its job.
@@ -24,31 +25,21 @@ const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
 /// For how long Ctrl-Z waits for the cluster.
 const HOLD_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The signals that would end or stop this process before its job.
-pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
-
-impl Signals {
-    pub(crate) fn catch(which: &[Signal]) -> Result<Self, CliError> {
-        let catch = |signal: &Signal| match unix::signal(SignalKind::from_raw(*signal as i32)) {
-            Ok(stream) => Ok((*signal, stream)),
-            Err(e) => Err(CliError::with_code(format!("cannot catch signals: {e}"), 127)),
-        };
-        which.iter().map(catch).collect::<Result<_, _>>().map(Self)
-    }
-
-    pub(crate) async fn next(&mut self) -> Signal {
-        std::future::poll_fn(|context| {
-            let mut streams = self.0.iter_mut();
-            let came =
-                streams.find_map(|(signal, s)| s.poll_recv(context).is_ready().then_some(*signal));
-            came.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
-        })
-        .await
-    }
+/// `ebb job run`
+#[derive(Args, Debug)]
+pub(crate) struct JobRun {
+    /// First part of the directory's name
+    #[arg(long, value_name = "LABEL", default_value = "job")]
+    pub label: String,
+    #[command(flatten)]
+    pub hints: Hints,
+    /// The command
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<OsString>,
 }
 
 /// Runs a command in a job, and exits with the command's exit code.
-pub(crate) async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
+pub(crate) async fn run(cli: &Target, args: &JobRun) -> Result<(), CliError> {
     use Signal::{SIGHUP, SIGINT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU};
     let what = format!("ebb job run {}", args.command[0].to_string_lossy());
     let (code, ended) = with_fs_as(cli, &what, async |fs| {
@@ -82,7 +73,7 @@ pub(crate) async fn run(cli: &Cli, args: &JobRun) -> Result<(), CliError> {
 /// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
 /// has it.
 async fn execute(
-    cli: &Cli,
+    cli: &Target,
     fs: &FileSystem,
     command: &[OsString],
     job: &JobInfo,
@@ -122,12 +113,6 @@ async fn execute(
             let _ = kill(Pid::from_raw(pid), signal);
         }
     }
-}
-
-/// A command's exit code, as a shell has it.
-pub(crate) fn exit_code(ended: std::process::ExitStatus) -> u8 {
-    let code = ended.code().or(ended.signal().map(|signal| 128 + signal));
-    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
 /// Stops this process, with the job held. Returns when the process continues. `may_print`: the

@@ -1,8 +1,10 @@
 //! `ebb mount` and `ebb umount`.
 
-use crate::args::{Cli, Mount, Umount};
-use crate::mount::options::MountOptions;
+use super::options::MountOptions;
+use clap::Args;
+use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_fuse::{MountError, MountStats};
 use ebb_rpc::awake::Instant;
@@ -18,6 +20,41 @@ const MOUNT_PATIENCE: Duration = Duration::from_secs(30);
 const QUEUE_PATIENCE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 
+/// `ebb mount`
+#[derive(Args, Debug)]
+pub(crate) struct Mount {
+    /// Where to mount; SOURCE is HOST:PORT[,…] of metadata servers, or a local cluster's directory
+    #[arg(num_args = 1..=2, required = true, value_name = "[SOURCE] DIR")]
+    pub target: Vec<String>,
+    /// Stay in the foreground
+    #[arg(long, short)]
+    pub foreground: bool,
+    /// Have this program serve the mount at DIR from now on; programs on it notice nothing
+    #[arg(long, conflicts_with_all = ["foreground", "options", "fd"])]
+    pub upgrade: bool,
+    /// Serve a descriptor of /dev/fuse that the caller has mounted at DIR, in the foreground. With
+    /// that of a file for the journal, a later `ebb mount` goes on where this one ends
+    #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
+    pub fd: Vec<i32>,
+    /// Mount options, separated by commas: ro, allow_other, local_locks, metrics=IP:PORT,
+    /// token_file=FILE, …
+    #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
+    pub options: Vec<String>,
+    /// SOURCE, if it was given.
+    #[arg(skip)]
+    pub source: Option<String>,
+}
+
+/// `ebb umount`
+#[derive(Args, Debug)]
+pub(crate) struct Umount {
+    /// Mount point
+    pub target: PathBuf,
+    /// Detach the mount even if it is busy
+    #[arg(long, short)]
+    pub lazy: bool,
+}
+
 /// Checks the mount point, and removes a mount whose process has died.
 pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
     ebb_fuse::prepare(dir).map_err(|e| match e {
@@ -27,7 +64,7 @@ pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
 }
 
 /// `ebb mount`
-pub(crate) async fn mount(cli: &Cli, args: &Mount) -> Result<(), CliError> {
+pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
     // `Cli::completed` has moved a SOURCE to `--cluster` or `--dir`.
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
@@ -53,12 +90,12 @@ pub(crate) async fn mount(cli: &Cli, args: &Mount) -> Result<(), CliError> {
 }
 
 /// Mounts in a separate process, for `ebb up --mount`.
-pub(crate) async fn mount_detached(cli: &Cli, dir: &Path) -> Result<(), CliError> {
+pub(crate) async fn mount_detached(cli: &Target, dir: &Path) -> Result<(), CliError> {
     detached(cli, &prepare(dir)?, None, &[]).await
 }
 
 async fn detached(
-    cli: &Cli,
+    cli: &Target,
     dir: &Path,
     source: Option<&str>,
     options: &[String],
@@ -135,11 +172,11 @@ async fn detached(
 }
 
 /// The mounts of the cluster on this machine, by the labels of their sessions.
-pub(crate) async fn mounts_here(cli: &Cli) -> Vec<String> {
+pub(crate) async fn mounts_here(cli: &Target) -> Vec<String> {
     let mut mounts: Vec<String> =
         ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();
     let Some(meta) = find::meta(cli).ok().filter(|_| !mounts.is_empty()) else { return Vec::new() };
-    let status = ebb_controller::run::status_within(&meta, crate::cluster::scale::PATIENCE).await;
+    let status = ebb_controller::run::status_within(&meta, STATUS_TIMEOUT).await;
     let sessions = status.map_or(Vec::new(), |status| status.sessions);
     mounts.retain(|mount| sessions.iter().any(|s| s.contains(&format!("mount on {mount}, pid"))));
     mounts

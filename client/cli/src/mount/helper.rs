@@ -2,9 +2,9 @@
 //! `/sbin/mount.fuse.ebb` for a remount. Both are links to `ebb`. mount(8) lists the arguments
 //! under "External helpers".
 
-use crate::args::Cli;
 use clap::Parser;
 use ebb_cli::exit::CliError;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// The names of the links.
@@ -44,8 +44,8 @@ pub(crate) fn is_called() -> bool {
     name.is_some_and(|n| NAMES.iter().any(|known| n == *known))
 }
 
-/// The command for mount(8)'s arguments, or `None` if nothing is left to do.
-pub(crate) fn command() -> Result<Option<Cli>, CliError> {
+/// The command line of `ebb` for mount(8)'s arguments, or `None` if nothing is left to do.
+pub(crate) fn command_line() -> Result<Option<Vec<OsString>>, CliError> {
     let helper = Helper::parse();
     if helper.fake {
         return Ok(None);
@@ -57,10 +57,10 @@ pub(crate) fn command() -> Result<Option<Cli>, CliError> {
         return Ok(None);
     }
     // With `--json` a successful mount prints nothing.
-    let mut line: Vec<std::ffi::OsString> = vec!["ebb".into(), "mount".into(), "--json".into()];
+    let mut line: Vec<OsString> = vec!["ebb".into(), "mount".into(), "--json".into()];
     if !helper.options.is_empty() {
         line.extend(["-o".into(), helper.options.join(",").into()]);
     }
     line.extend(["--".into(), helper.source.into(), helper.dir.into()]);
-    Ok(Some(Cli::parse_from(line).completed()))
+    Ok(Some(line))
 }

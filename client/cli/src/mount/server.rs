@@ -1,11 +1,10 @@
 //! The two processes of `ebb mount --foreground`: the keeper, and the server that it starts.
 
-use crate::args::{Cli, Mount};
-use crate::mount::options::MountOptions;
-use crate::serve::metrics::WatchedMount;
+use super::metrics::WatchedMount;
+use super::options::MountOptions;
 use ebb_cli::exit::CliError;
-use ebb_cli::find;
-use ebb_cli::log;
+use ebb_cli::target::Target;
+use ebb_cli::{find, log};
 use ebb_client::{Cluster, Config, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
@@ -43,7 +42,7 @@ impl Memo {
 }
 
 /// The cluster of the memo, or else that of the arguments.
-fn cluster(cli: &Cli, memo: Option<&Memo>) -> Result<(Vec<String>, Credential), CliError> {
+fn cluster(cli: &Target, memo: Option<&Memo>) -> Result<(Vec<String>, Credential), CliError> {
     let Some(memo) = memo else { return find::cluster(cli) };
     let key = memo.key.as_deref().and_then(|key| ClusterKey::from_hex(key).ok());
     let token = memo.token.as_deref().and_then(|token| Token::of_text(token).ok());
@@ -62,11 +61,11 @@ fn cluster(cli: &Cli, memo: Option<&Memo>) -> Result<(Vec<String>, Credential), 
 }
 
 /// Returns only if this process can't become the keeper.
-pub(crate) fn become_keeper(args: &Mount) -> CliError {
-    if args.fd.len() > 2 || args.fd.first().is_some_and(|device| args.fd[1..].contains(device)) {
+pub(crate) fn become_keeper(fds: &[i32]) -> CliError {
+    if fds.len() > 2 || fds.first().is_some_and(|device| fds[1..].contains(device)) {
         return CliError::usage("--fd takes the descriptor of /dev/fuse, and at most one other");
     }
-    CliError::new(format!("cannot start the mount's keeper: {}", ebb_fuse::become_keeper(&args.fd)))
+    CliError::new(format!("cannot start the mount's keeper: {}", ebb_fuse::become_keeper(fds)))
 }
 
 /// Runs the keeper. It logs only warnings and errors, whatever `EBB_LOG` says.
@@ -88,7 +87,7 @@ pub(crate) fn keep() -> ExitCode {
 
 /// Runs the server, until the file system is unmounted or a signal comes.
 pub(crate) async fn serve(
-    cli: &Cli,
+    cli: &Target,
     dir: &Path,
     source: Option<&str>,
     options: MountOptions,
@@ -153,7 +152,7 @@ pub(crate) async fn serve(
 }
 
 /// Checks that this program and the cluster understand each other.
-async fn try_cluster(cli: &Cli, memo: Option<&Memo>) -> Result<(), CliError> {
+async fn try_cluster(cli: &Target, memo: Option<&Memo>) -> Result<(), CliError> {
     let (addresses, credential) = cluster(cli, memo)?;
     let config = Config { patience: UPGRADE_PATIENCE, ..Config::default() };
     Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)

@@ -1,9 +1,9 @@
 //! `ebb stats`: the calls, requests and memory of a mount, live or for one command.
 
-use crate::args::Cli;
-use crate::jobs::run::{Signals, exit_code};
+use ebb_cli::child::{Signals, exit_code};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
+use ebb_cli::target::Target;
 use ebb_fuse::{BOUNDS_US, MountStats};
 use nix::sys::signal::{Signal, kill};
 use std::ffi::OsString;
@@ -35,7 +35,7 @@ pub(crate) struct Stats {
 }
 
 /// `ebb stats`
-pub(crate) async fn stats(cli: &Cli, args: &Stats) -> Result<(), CliError> {
+pub(crate) async fn stats(cli: &Target, args: &Stats) -> Result<(), CliError> {
     let mount = mount_point(&args.mount)?;
     let first = read(&mount)?;
     if !args.command.is_empty() {
@@ -97,7 +97,7 @@ fn read_again(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError
 
 /// Prints after each period, until a signal ends the process.
 async fn live(
-    cli: &Cli,
+    cli: &Target,
     mount: &Path,
     mut last: MountStats,
     period: Duration,
@@ -125,7 +125,7 @@ async fn live(
 
 /// Runs a command, prints the figures of its time, and exits with the command's exit code.
 async fn of_command(
-    cli: &Cli,
+    cli: &Target,
     mount: &Path,
     before: &MountStats,
     command: &[OsString],

@@ -2,10 +2,11 @@
 
 use super::callers::Caller;
 use super::{Refusal, StatusCode};
-use crate::cluster::scale::{Said, dead_controller_of};
+use crate::cluster::local::dead_controller_of;
+use crate::observe::status::print::Said;
 use crate::observe::watch::{Action, File, PAGE_FILES};
 use crate::users::usage;
-use crate::users::user::now_s;
+use ebb_cli::clock::now_s;
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::Sizing;

@@ -6,7 +6,7 @@
 use super::{Refusal, StatusCode};
 use crate::observe::watch::Watcher;
 use crate::users::page_link::is_page_token;
-use crate::users::user::now_s;
+use ebb_cli::clock::now_s;
 use ebb_cli::exit::DENIED;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};

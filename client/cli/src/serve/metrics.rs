@@ -1,51 +1,17 @@
 //! The metrics and the readiness of the processes that only this program puts together: the
 //! controller, the embedded S3 server, and a mount.
 
-use ebb_cli::exit::CliError;
-use ebb_client::FileSystem;
-use ebb_controller::{ClusterConfig, Layout};
+use ebb_controller::Layout;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_fuse::{BOUNDS_US, Meter};
-use ebb_metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Value, Watched};
+use ebb_metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Watched};
 use ebb_rpc::{Identity, LeaderClient};
 use ebb_s3::server::port::Replies;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// The pause before the controller tries a port again that is in use.
 const BIND_PAUSE: Duration = Duration::from_secs(1);
-
-/// The address of the whole cluster's metrics, for people.
-pub(crate) fn url(config: &ClusterConfig) -> Option<String> {
-    let address = config.metrics_address().filter(|address| address.port() != 0)?;
-    Some(format!("http://{address}/metrics"))
-}
-
-/// Makes sure that a controller that starts now has a port for metrics. A port that the settings
-/// don't name is kept, unless another program has taken it.
-pub(crate) fn choose_port(config: &mut ClusterConfig, of_voters: &[u16]) -> Result<(), CliError> {
-    let Some(address) = config.metrics_address() else { return Ok(()) };
-    let is_named = config.tuning.metrics.parse::<SocketAddr>().is_ok();
-    match std::net::TcpListener::bind(address) {
-        Err(e) if is_named || e.kind() != std::io::ErrorKind::AddrInUse => {
-            return Err(CliError::usage(format!(
-                "metrics = {:?}: {e}: give an address of this machine, and a free port or none",
-                config.tuning.metrics
-            )));
-        }
-        Ok(_) if address.port() != 0 => {}
-        _ => {
-            // The cluster's servers don't listen yet, so their ports look free.
-            let taken =
-                [of_voters, &[config.s3_port, config.gateway_port, config.page_port]].concat();
-            let free = crate::cluster::up::free_ports(&address.ip().to_string(), taken.len() + 1)?;
-            config.metrics_port = free.into_iter().find(|p| !taken.contains(p)).unwrap_or(0);
-        }
-    }
-    Ok(())
-}
 
 /// Keeps the controller's port open. The controller must run without it, too: only it restarts the
 /// servers.
@@ -143,51 +109,5 @@ impl Watched for WatchedS3 {
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
-    }
-}
-
-/// A mount with the option `metrics`.
-pub(crate) struct WatchedMount {
-    pub(crate) fs: FileSystem,
-    pub(crate) meter: Arc<Meter>,
-    pub(crate) mount_point: PathBuf,
-}
-
-impl Watched for WatchedMount {
-    fn write(&self, sheet: &mut Sheet) {
-        let stats = self.meter.stats(&self.fs);
-        let seconds = |us: u64| us as f64 / 1e6;
-        let calls = stats.calls.iter().map(|(name, calls)| {
-            let bounds = BOUNDS_US.map(seconds).into_iter().chain([f64::INFINITY]);
-            (name, Value::Buckets(seconds(calls.total_us), bounds.zip(calls.buckets).collect()))
-        });
-        sheet.histogram("ebb_mount_call_seconds", "Time of the kernel's calls.").by("call", calls);
-        let c = &stats.client;
-        let family = sheet.counter("ebb_mount_requests", "Requests of the mount.");
-        for (to, kind, sent) in c.requests() {
-            family.with(&[("to", to), ("kind", kind)], sent.count);
-        }
-        let family = sheet.counter("ebb_mount_wait_seconds", "Time until their replies, summed.");
-        for (to, kind, sent) in c.requests() {
-            family.with(&[("to", to), ("kind", kind)], seconds(sent.total_us));
-        }
-        sheet
-            .counter("ebb_mount_io_bytes", "Bytes read from the nodes and written to them.")
-            .by("op", [("read", c.node_reads.bytes), ("write", c.node_writes.bytes)]);
-        sheet
-            .counter("ebb_mount_lookups", "Look-ups in the mount's cache of names and attributes.")
-            .by("result", [("hit", c.metadata_hits), ("miss", c.metadata_misses)]);
-        sheet
-            .gauge("ebb_mount_buffer_bytes", "Bytes that were read ahead, or wait to be written.")
-            .by("op", [("read", c.read_buffer_bytes), ("write", c.write_buffer_bytes)]);
-    }
-
-    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async {
-            if !ebb_fuse::mounts().contains(&self.mount_point) {
-                return Err("the file system is not mounted".into());
-            }
-            self.fs.cluster().refresh_map().await.map(drop).map_err(|_| NO_LEADER.into())
-        })
     }
 }

@@ -5,18 +5,51 @@ pub(crate) mod metrics;
 mod panics;
 pub(crate) mod permissions;
 
-use crate::args::{ConfigFile, Serve, ServeWhat};
 use crate::cluster::launch::{LocalLaunch, S3Config};
+use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
+use ebb_cli::signals::stop;
 use ebb_controller::Layout;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
-use ebb_metrics::Monitor;
-use ebb_metrics::memory_limit;
+use ebb_metrics::{Monitor, memory_limit};
 use panics::Then;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use tokio::signal::unix::{SignalKind, signal};
+
+/// `ebb serve`
+#[derive(Args, Debug)]
+pub(crate) struct Serve {
+    /// Which server
+    #[command(subcommand)]
+    pub what: ServeWhat,
+}
+
+/// A server.
+#[derive(Subcommand, Debug)]
+pub(crate) enum ServeWhat {
+    /// The embedded S3 server
+    S3(ConfigFile),
+    /// A metadata server
+    Meta(ConfigFile),
+    /// A data node
+    Data(ConfigFile),
+    /// An S3 gateway
+    Gateway(ConfigFile),
+    /// The controller of a local cluster
+    Controller {
+        /// The cluster's directory
+        directory: PathBuf,
+    },
+}
+
+/// A server's configuration.
+#[derive(Args, Debug)]
+pub(crate) struct ConfigFile {
+    /// TOML file
+    #[arg(long)]
+    pub config: PathBuf,
+}
 
 /// Runs a server until SIGTERM or SIGINT.
 pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
@@ -154,19 +187,6 @@ fn stop_and_then_exit() -> Result<impl Future<Output = ()> + Send + 'static, Cli
             second.await;
             std::process::exit(0);
         });
-    })
-}
-
-/// Resolves at SIGTERM or SIGINT.
-pub(crate) fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
-    let failed = |e: std::io::Error| CliError::new(format!("cannot wait for signals: {e}"));
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
     })
 }
 

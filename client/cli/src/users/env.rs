@@ -1,20 +1,44 @@
 //! `ebb env`: the variables by which S3 tools find the gateway, or the bucket itself. And
 //! `ebb login`, which gets a token from a gateway.
 
-use crate::args::{Cli, Up};
+use clap::Args;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
+use ebb_controller::Layout;
 use ebb_controller::layout::write_atomically;
-use ebb_controller::{Layout, process};
-use ebb_gateway::{S3Key, is_gateway_key};
-use std::path::Path;
+use ebb_gateway::S3Key;
+use std::path::PathBuf;
+
+/// `ebb env`
+#[derive(Args, Debug)]
+pub(crate) struct Env {
+    /// Those of the bucket itself, which has a change only after its flush
+    #[arg(long)]
+    bucket: bool,
+    /// The gateway, if it isn't that of the local cluster
+    #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+    gateway: Option<String>,
+}
+
+/// `ebb login`
+#[derive(Args, Debug)]
+pub(crate) struct Login {
+    /// A gateway that trusts the provider
+    #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+    gateway: String,
+    /// File with the JWT
+    #[arg(long, env = "AWS_WEB_IDENTITY_TOKEN_FILE", value_name = "FILE")]
+    jwt_file: PathBuf,
+}
 
 type Variables = Vec<(&'static str, String)>;
 
 /// `ebb env`
-pub(crate) fn env(cli: &Cli, of_bucket: bool, url: Option<&str>) -> Result<(), CliError> {
+pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
+    let url = args.gateway.as_deref();
     let layout = find::layout(cli)?;
-    let vars = if of_bucket { bucket(&layout)? } else { gateway(cli, &layout, url)? };
+    let vars = if args.bucket { bucket(&layout)? } else { gateway(cli, &layout, url)? };
     if cli.json {
         let map: serde_json::Map<String, serde_json::Value> =
             vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
@@ -48,7 +72,7 @@ fn bucket(layout: &Layout) -> Result<Variables, CliError> {
     Ok([endpoint(url), credentials(key)].concat())
 }
 
-fn gateway(cli: &Cli, layout: &Layout, url: Option<&str>) -> Result<Variables, CliError> {
+fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables, CliError> {
     let url = match url {
         Some(url) => url.trim_end_matches('/').to_owned(),
         None if cli.cluster.is_none() => format!("http://{}", find::gateway(layout)?),
@@ -84,7 +108,8 @@ fn gateway(cli: &Cli, layout: &Layout, url: Option<&str>) -> Result<Variables, C
 }
 
 /// `ebb login`
-pub(crate) async fn login(cli: &Cli, url: &str, jwt_file: &Path) -> Result<(), CliError> {
+pub(crate) async fn login(cli: &Target, args: &Login) -> Result<(), CliError> {
+    let Login { gateway: url, jwt_file } = args;
     let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
     let file = file.ok_or_else(|| {
         CliError::usage("say where the token goes: --token-file, or EBB_TOKEN_FILE")
@@ -99,18 +124,4 @@ pub(crate) async fn login(cli: &Cli, url: &str, jwt_file: &Path) -> Result<(), C
         return output::json(&serde_json::json!({ "user": user, "until": until }));
     }
     output::line(&format!("the token of {user} is in {}", file.display()))
-}
-
-/// Refuses to start servers that would take the variables of `ebb env` for those of their bucket.
-pub(crate) fn check_not_the_gateways(args: &Up, layout: &Layout) -> Result<(), CliError> {
-    let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
-    if is_elsewhere
-        && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))
-        && process::living(layout, "controller").is_none()
-    {
-        return Err(CliError::usage(
-            "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",
-        ));
-    }
-    Ok(())
 }

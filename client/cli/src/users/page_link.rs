@@ -3,10 +3,9 @@
 //! An operator has the cluster key, and no token. So the link gets a *page token*: a token of
 //! epoch 0, which no user has. Only the page takes it, and it needs no roster (R130).
 
-use crate::args::Cli;
-use crate::users::user::now_s;
+use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::parse_seconds;
+use ebb_cli::target::{Target, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_controller::{Layout, process};
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -69,7 +68,7 @@ pub(crate) fn of_operator(layout: &Layout) -> Option<String> {
 }
 
 /// `ebb page`
-pub(crate) fn print(cli: &Cli, args: &Link) -> Result<(), CliError> {
+pub(crate) fn print(cli: &Target, args: &Link) -> Result<(), CliError> {
     let credential = match find::token(cli)? {
         Some(token) => token,
         None => find::cluster(cli)?.1,

@@ -1,9 +1,12 @@
 //! `ebb usage` and `ebb cache clear` (docs/USERS.md).
 
-use crate::args::Cli;
-use crate::users::args::{Cache, Usage};
-use crate::users::user::{admin, admin_within, now_s, unexpected, volumes};
+use super::volume::volumes;
+use crate::files::session::subtrees;
+use clap::{Args, Subcommand};
+use ebb_cli::admin::{admin, admin_within, unexpected};
+use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::{Target, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_client::{JobInfo, Time};
 use ebb_metaplane_protocol::bill::{Line, Used};
@@ -12,6 +15,56 @@ use std::time::Duration;
 
 /// A flush of terabytes takes hours.
 const CLEAR_PATIENCE: Duration = Duration::from_secs(24 * 3_600);
+
+/// `ebb usage`
+#[derive(Args, Debug)]
+pub(crate) struct Usage {
+    /// Only this user's; with a token, always its user's
+    #[arg(long, value_name = "USER")]
+    pub user: Option<String>,
+    /// From this time's hour on: 8h or 30d ago, or a day in UTC, such as 2026-12-01
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_since)]
+    pub since: Since,
+    /// Print CSV, in byte-seconds
+    #[arg(long, conflicts_with = "json")]
+    pub csv: bool,
+}
+
+/// A time in the past, in seconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Since {
+    /// Before now.
+    Ago(u64),
+    /// After 1970.
+    At(u64),
+}
+
+impl Since {
+    pub(crate) fn seconds_at(self, now: u64) -> u64 {
+        match self {
+            Self::Ago(seconds) => now.saturating_sub(seconds),
+            Self::At(seconds) => seconds,
+        }
+    }
+}
+
+fn parse_since(text: &str) -> Result<Since, String> {
+    match time::Date::parse(text, time::macros::format_description!("[year]-[month]-[day]")) {
+        Ok(day) => Ok(Since::At(day.midnight().assume_utc().unix_timestamp().max(0) as u64)),
+        Err(_) => parse_seconds(text).map(Since::Ago).map_err(|e| e + ", or a day: 2026-12-01"),
+    }
+}
+
+/// `ebb cache`
+#[derive(Subcommand, Debug)]
+pub(crate) enum Cache {
+    /// Flush a user's volumes, compare them with the bucket, and drop their data from the nodes
+    Clear {
+        /// Default: the token's user
+        #[arg(long, value_name = "USER")]
+        user: Option<String>,
+    },
+}
 
 /// Stored, cached on devices, cached in memory: in byte-seconds.
 fn byte_seconds(used: Used) -> [f64; 3] {
@@ -70,7 +123,7 @@ pub(crate) async fn bill(
 }
 
 /// `ebb usage`
-pub(crate) async fn usage(cli: &Cli, args: &Usage) -> Result<(), CliError> {
+pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
     let lines = bill(&find::meta(cli)?, args.since.seconds_at(now_s()), args.user.clone()).await?;
     if cli.json {
         return output::json(&lines.iter().map(line_json).collect::<Vec<_>>());
@@ -99,7 +152,7 @@ pub(crate) async fn usage(cli: &Cli, args: &Usage) -> Result<(), CliError> {
 }
 
 /// `ebb cache`
-pub(crate) async fn cache(cli: &Cli, Cache::Clear { user }: &Cache) -> Result<(), CliError> {
+pub(crate) async fn cache(cli: &Target, Cache::Clear { user }: &Cache) -> Result<(), CliError> {
     let own = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
     let user = user.clone().or(own).ok_or_else(|| {
         CliError::usage("give --user; `ebb evict PATH` drops the cache of any directory")
@@ -110,7 +163,7 @@ pub(crate) async fn cache(cli: &Cli, Cache::Clear { user }: &Cache) -> Result<()
     for volume in volumes(&meta).await?.into_iter().filter(|v| v.owner.as_ref() == Some(&user)) {
         let path = format!("/{}", volume.path);
         spinner.set_message(format!("clearing the cache of {path}"));
-        for inode in crate::files::commands::subtrees(cli, &path).await? {
+        for inode in subtrees(cli, &path).await? {
             let cleared = admin_within(&meta, AdminCall::Clear { inode }, CLEAR_PATIENCE).await;
             cleared.map_err(|e| e.context(&path))?;
         }

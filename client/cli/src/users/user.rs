@@ -1,55 +1,52 @@
-//! `ebb user`, `ebb volume` and `ebb token` (docs/USERS.md).
+//! `ebb user`: adds, lists and revokes users (docs/USERS.md).
 
-use crate::args::Cli;
-use crate::files::commands::{on, with_fs};
-use crate::users::args::{self as args, Caveats};
+use super::limit::{limit, parse_count, parse_limit};
+use super::volume::volumes;
+use clap::Subcommand;
+use ebb_cli::admin::{admin, unexpected};
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
-use ebb_client::{ClientError, Owner};
-use ebb_dataplane_protocol::token::{Caveat, Token};
-use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::roster::{Change, Limits, Right, User, VolumeStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_metaplane_protocol::roster::{Change, Limits, Login, User};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
-use ebb_rpc::awake::Instant;
-use std::time::{Duration, SystemTime};
 
-/// How long a call waits for a leader that can answer it.
-const PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(100);
-
-/// Sends an operator's call until the reply isn't `Again`.
-pub(crate) async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
-    admin_within(meta, call, PATIENCE).await
+/// `ebb user`
+#[derive(Subcommand, Debug)]
+pub(crate) enum UserCommand {
+    /// Add a user, or change one
+    Add {
+        /// Letters, digits, '.', '_', '-' and '@'
+        name: String,
+        /// May do all that an operator may; --admin=false takes that back
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        admin: Option<bool>,
+        /// An identity of an OpenID Connect provider that gets tokens of this user
+        #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_login)]
+        login: Vec<Login>,
+        /// Space for all jobs of this user together, or "none"; it also limits their names
+        #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+        job_quota: Option<u64>,
+        /// Most files and directories in those jobs, or "none"; default: one for each 64 KiB, at
+        /// least 10,000 and at most 1,000,000
+        #[arg(long, value_name = "N", value_parser = parse_count, requires = "job_quota")]
+        job_names: Option<u64>,
+    },
+    /// List the users
+    List,
+    /// End all tokens, logins and sessions of a user; the files stay
+    Revoke {
+        /// The user
+        name: String,
+    },
 }
 
-/// The same with another time limit.
-pub(crate) async fn admin_within(
-    meta: &MetaClient,
-    call: AdminCall,
-    patience: Duration,
-) -> Result<AdminReply, CliError> {
-    let (request, deadline) = (Request::Admin(call), Instant::now() + patience);
-    loop {
-        match meta.call(&request, deadline.left().max(PAUSE)).await? {
-            Response::Admin(Err(FsError::Again { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(PAUSE).await;
-            }
-            Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
-            Response::Admin(reply) => return Ok(reply?),
-            other => return Err(unexpected(&other)),
+fn parse_login(text: &str) -> Result<Login, String> {
+    match text.split_once('=') {
+        Some((issuer, subject)) if !issuer.is_empty() && !subject.is_empty() => {
+            Ok(Login { issuer: issuer.into(), subject: subject.into() })
         }
-    }
-}
-
-pub(crate) fn unexpected(reply: &impl std::fmt::Debug) -> CliError {
-    CliError::new(format!("unexpected reply {reply:?}"))
-}
-
-pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
-    match admin(meta, AdminCall::Volumes).await? {
-        AdminReply::Volumes(all) => Ok(all),
-        other => Err(unexpected(&other)),
+        _ => Err("the provider's URL, '=', and the claim `sub` of the identity".into()),
     }
 }
 
@@ -60,10 +57,10 @@ fn default_job_names(bytes: u64) -> u64 {
 }
 
 /// `ebb user`
-pub(crate) async fn user(cli: &Cli, what: &args::User) -> Result<(), CliError> {
+pub(crate) async fn user(cli: &Target, what: &UserCommand) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let change = match what {
-        args::User::Add { name, admin, login, job_quota, job_names } => Change::AddUser {
+        UserCommand::Add { name, admin, login, job_quota, job_names } => Change::AddUser {
             name: name.clone(),
             is_admin: *admin,
             logins: login.clone(),
@@ -72,11 +69,11 @@ pub(crate) async fn user(cli: &Cli, what: &args::User) -> Result<(), CliError> {
                 names: job_names.unwrap_or(default_job_names(bytes)),
             }),
         },
-        args::User::Revoke { name } => Change::Revoke(name.clone()),
-        args::User::List => return list_users(cli, &meta).await,
+        UserCommand::Revoke { name } => Change::Revoke(name.clone()),
+        UserCommand::List => return list_users(cli, &meta).await,
     };
     admin(&meta, AdminCall::Change(change)).await?;
-    let args::User::Revoke { name } = what else { return Ok(()) };
+    let UserCommand::Revoke { name } = what else { return Ok(()) };
     // A token that has leaked may have shared them.
     for volume in volumes(&meta).await? {
         if volume.owner.as_ref() == Some(name) && !volume.shares.is_empty() {
@@ -87,7 +84,7 @@ pub(crate) async fn user(cli: &Cli, what: &args::User) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn list_users(cli: &Cli, meta: &MetaClient) -> Result<(), CliError> {
+async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
     let users = match admin(meta, AdminCall::Users).await? {
         AdminReply::Users(users) => users,
         other => return Err(unexpected(&other)),
@@ -114,189 +111,4 @@ pub(crate) fn user_json(user: &User) -> serde_json::Value {
         "logins": user.logins, "job_quota": limit(user.job_limits.bytes),
         "job_names": limit(user.job_limits.names),
     })
-}
-
-pub(crate) fn limit(most: u64) -> Option<u64> {
-    (most != u64::MAX).then_some(most)
-}
-
-/// `ebb volume`
-pub(crate) async fn volume(cli: &Cli, what: &args::Volume) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
-    let change = match what {
-        args::Volume::Create { path, owner, quota } => {
-            let [bytes, names] = [quota.bytes, quota.names].map(|most| most.unwrap_or(u64::MAX));
-            let (limits, owner) = (Limits { bytes, names }, owner.clone());
-            Change::CreateVolume { path: path.clone(), owner, limits }
-        }
-        args::Volume::Share { path, user, write, remove } => {
-            let right = (!remove).then_some(if *write { Right::Write } else { Right::Read });
-            Change::Share { path: path.clone(), user: user.clone(), right }
-        }
-        args::Volume::Quota { path, quota } => {
-            Change::Limit { path: path.clone(), bytes: quota.bytes, names: quota.names }
-        }
-        args::Volume::Remove { path } => Change::RemoveVolume(path.clone()),
-        args::Volume::List => return list_volumes(cli, &volumes(&meta).await?),
-    };
-    admin(&meta, AdminCall::Change(change)).await?;
-    let args::Volume::Create { path, .. } = what else { return Ok(()) };
-    make_directory(cli, path).await?;
-    let spinner = output::spinner("counting the volume's files", cli.json);
-    while let Some(volume) = volumes(&meta).await?.iter().find(|v| v.path == *path && !v.counted) {
-        spinner.set_message(format!("counting the volume's files: {}", volume.names));
-        tokio::time::sleep(PAUSE).await;
-    }
-    spinner.finish_and_clear();
-    Ok(())
-}
-
-/// Makes a volume's directory, and puts it into the bucket. Tokens can't make it.
-async fn make_directory(cli: &Cli, path: &str) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
-        let mut dir = ebb_client::InodeId::ROOT;
-        let depth = path.split('/').count();
-        for (at, name) in path.split('/').map(str::as_bytes).enumerate() {
-            // The token decides who may write, whatever their uid is on their machine.
-            let mode = if at + 1 == depth { 0o777 } else { 0o755 };
-            dir = match fs.mkdir(dir, name, mode, Owner::default()).await {
-                Err(ClientError::Fs(FsError::Exists)) => fs.lookup(dir, name).await,
-                made => made,
-            }
-            .map_err(on(path))?
-            .inode;
-        }
-        Ok(())
-    })
-    .await
-}
-
-pub(crate) fn volume_json(v: &VolumeStatus) -> serde_json::Value {
-    let shares: serde_json::Map<_, _> =
-        v.shares.iter().map(|(user, right)| (user.clone(), serde_json::json!(right))).collect();
-    serde_json::json!({
-        "path": format!("/{}", v.path), "owner": v.owner, "shares": shares,
-        "bytes": v.bytes, "names": v.names, "counted": v.counted,
-        "quota": { "bytes": limit(v.limits.bytes), "names": limit(v.limits.names) },
-    })
-}
-
-fn list_volumes(cli: &Cli, all: &[VolumeStatus]) -> Result<(), CliError> {
-    if cli.json {
-        return output::json(&all.iter().map(volume_json).collect::<Vec<_>>());
-    }
-    let width = all.iter().map(|v| v.path.chars().count()).max().unwrap_or(0);
-    for v in all {
-        let of = |most, text: fn(u64) -> String| {
-            limit(most).map_or(String::new(), |most| format!(" of {}", text(most)))
-        };
-        let shares = v.shares.iter().map(|(user, right)| match right {
-            Right::Read => format!("; {user} reads"),
-            Right::Write => format!("; {user} writes"),
-        });
-        output::line(&format!(
-            "/{:<width$}  {:<12} {}{}, {}{} names{}{}",
-            v.path,
-            v.owner.as_deref().unwrap_or("-"),
-            output::bytes(v.bytes),
-            of(v.limits.bytes, output::bytes),
-            v.names,
-            of(v.limits.names, |n| n.to_string()),
-            if v.counted { "" } else { " (still counting)" },
-            shares.collect::<String>(),
-        ))?;
-    }
-    Ok(())
-}
-
-pub(crate) fn now_s() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
-}
-
-fn narrowed(token: Token, asked: &Caveats) -> Result<Token, CliError> {
-    let volumes = (!asked.volume.is_empty()).then(|| Caveat::Volumes(asked.volume.clone()));
-    let until = asked.seconds.map(|seconds| Caveat::Until(now_s().saturating_add(seconds)));
-    let mut all =
-        [volumes, asked.read_only.then_some(Caveat::ReadOnly), until].into_iter().flatten();
-    all.try_fold(token, Token::narrow).map_err(|e| CliError::usage(e.to_string()))
-}
-
-fn own_token(cli: &Cli) -> Result<Token, CliError> {
-    let token = find::token(cli)?.and_then(|credential| credential.token().cloned());
-    token.ok_or_else(|| CliError::usage("no token: set EBB_TOKEN, or use --token-file"))
-}
-
-/// `ebb token`
-pub(crate) async fn token(cli: &Cli, what: &args::Token) -> Result<(), CliError> {
-    let token = match what {
-        args::Token::Create { user, caveats } => {
-            narrowed(created(cli, user.as_deref(), &caveats.volume).await?, caveats)?
-        }
-        args::Token::Narrow(caveats) => narrowed(own_token(cli)?, caveats)?,
-        args::Token::Show => return show(cli, &own_token(cli)?),
-    };
-    match cli.json {
-        true => output::json(&serde_json::json!({ "token": token.text() })),
-        false => output::line(&token.text()),
-    }
-}
-
-/// A token that may use these volumes, before its new caveats.
-async fn created(cli: &Cli, user: Option<&str>, paths: &[String]) -> Result<Token, CliError> {
-    let meta = find::meta(cli)?;
-    let all = volumes(&meta).await?;
-    let mut named = Vec::new();
-    for path in paths.iter().filter(|path| *path != JOBS_PATH) {
-        named.push(all.iter().find(|volume| volume.path == *path).ok_or_else(|| {
-            CliError::new(format!("/{path} is no volume of yours: `ebb volume list` shows them"))
-        })?);
-    }
-    let own = find::token(cli)?.and_then(|credential| credential.token().cloned());
-    if let Some(own) = own.filter(|own| user.is_none_or(|user| user == own.claims().user)) {
-        return Ok(own);
-    }
-    let user = user.or(named.first().and_then(|volume| volume.owner.as_deref()));
-    let user = user.ok_or_else(|| CliError::usage("a token is for a user: give --user"))?;
-    let token = match admin(&meta, AdminCall::Token(user.to_owned())).await? {
-        AdminReply::Token(text) => Token::of_text(&text).map_err(|e| unexpected(&e))?,
-        _ => return Err(CliError::new("no token in the reply")),
-    };
-    let addresses = meta.addresses().to_vec();
-    let identity =
-        ebb_rpc::Identity::new(token.clone(), ebb_dataplane_protocol::auth::Role::Client);
-    let theirs = volumes(&MetaClient::new(addresses, identity)).await?;
-    match named.iter().find(|volume| theirs.iter().all(|v| v.path != volume.path)) {
-        Some(VolumeStatus { path, .. }) => Err(CliError::new(format!(
-            "{user} may not use /{path}: `ebb volume share /{path} {user}` allows it"
-        ))),
-        None => Ok(token),
-    }
-}
-
-fn show(cli: &Cli, token: &Token) -> Result<(), CliError> {
-    let claims = token.claims();
-    let mut volumes: Option<Vec<String>> = None;
-    for caveat in &claims.caveats {
-        if let Caveat::Volumes(paths) = caveat {
-            let paths: Vec<String> = paths.iter().map(|path| format!("/{path}")).collect();
-            volumes.get_or_insert_with(|| paths.clone()).retain(|path| paths.contains(path));
-        }
-    }
-    let (is_read_only, until) = (claims.caveats.contains(&Caveat::ReadOnly), limit(claims.until()));
-    if cli.json {
-        return output::json(&serde_json::json!({
-            "user": claims.user, "volumes": volumes, "read_only": is_read_only, "until": until,
-        }));
-    }
-    let end = match until.map(|until| until.saturating_sub(now_s())) {
-        None => "until the user is revoked".to_owned(),
-        Some(0) => "has ended".to_owned(),
-        Some(left) => format!("for {} more", output::age(left.saturating_mul(1_000))),
-    };
-    output::line(&format!(
-        "{}: {} {}; {end}",
-        claims.user,
-        if is_read_only { "reads" } else { "reads and writes" },
-        volumes.map_or("all volumes and jobs of this user".into(), |paths| paths.join(", ")),
-    ))
 }

@@ -4,8 +4,8 @@
 //! Each text loses the secrets that this machine knows, and all words that look like one.
 
 use super::Subject;
-use crate::args::Cli;
 use ebb_cli::find;
+use ebb_cli::target::Target;
 use ebb_metaplane_protocol::ClusterStatus;
 use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -134,7 +134,7 @@ fn end_of(log: &Path) -> std::io::Result<String> {
 /// Writes the bundle, as a .tar.gz that only its owner can read. It replaces no file.
 pub(super) fn write(
     file: &Path,
-    cli: &Cli,
+    cli: &Target,
     subject: &Subject,
     findings: &str,
     status: Option<&ClusterStatus>,

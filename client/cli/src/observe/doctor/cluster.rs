@@ -1,10 +1,11 @@
 //! The doctor's checks of the bucket and of the running cluster.
 
 use super::{Findings, Level, Subject};
-use crate::args::Cli;
-use crate::cluster::scale::{PATIENCE, dead_controller, local_layout};
+use crate::cluster::local::{dead_controller, local_layout};
 use crate::observe::watch::{self, Safety, Watcher};
+use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::Layout;
 use ebb_controller::run::status_within;
@@ -98,7 +99,7 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
 }
 
 /// The cluster that the command line names, or else a server's file. And the user of its token.
-fn meta(cli: &Cli, subject: &Subject) -> Result<(MetaClient, Option<String>), CliError> {
+fn meta(cli: &Target, subject: &Subject) -> Result<(MetaClient, Option<String>), CliError> {
     let file = subject.key_files.last().filter(|_| cli.cluster.is_none());
     let Some(file) = file.filter(|_| !subject.meta.is_empty()) else {
         let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
@@ -112,7 +113,7 @@ fn meta(cli: &Cli, subject: &Subject) -> Result<(MetaClient, Option<String>), Cl
 
 /// Checks the cluster. Returns its status, if it answers and the caller may see that.
 pub(super) async fn check(
-    cli: &Cli,
+    cli: &Target,
     subject: &Subject,
     findings: &mut Findings,
 ) -> Option<ClusterStatus> {
@@ -159,7 +160,7 @@ async fn ask(
         findings.ok("cluster", format!("it takes the token of {user}; only operators see more"));
         return Ok(None);
     }
-    let status = status_within(&watcher.meta, PATIENCE).await?;
+    let status = status_within(&watcher.meta, STATUS_TIMEOUT).await?;
     let voters = crate::cluster::meta::voters(&watcher.meta).await.unwrap_or_default();
     check_nodes(&status.map, &status.cut_off, findings).await;
     // The verdict is that of the page.
@@ -189,7 +190,8 @@ async fn check_nodes(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findin
     let nodes = nodes.filter(|node| node.state == NodeState::Active && !is_cut_off(node.id));
     let ports = nodes.flat_map(|node| node.ports.iter().map(move |port| (node, *port)));
     let tries = ports.map(async |(node, port)| {
-        let tried = timeout(PATIENCE, tokio::net::TcpStream::connect((&*node.host, port))).await;
+        let tried =
+            timeout(STATUS_TIMEOUT, tokio::net::TcpStream::connect((&*node.host, port))).await;
         let why = tried.map_or(Some("no answer".into()), |t| t.err().map(|e| e.to_string()))?;
         Some(format!("data node {} at {}:{port}: {why}", node.id, node.host))
     });

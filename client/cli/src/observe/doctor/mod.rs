@@ -5,9 +5,9 @@ mod bundle;
 mod cluster;
 mod machine;
 
-use crate::args::Cli;
 use clap::Args;
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::process;
 use ebb_s3::BucketConfig;
@@ -113,7 +113,7 @@ struct Subject {
 }
 
 impl Subject {
-    fn find(cli: &Cli, args: &Doctor, findings: &mut Findings) -> Result<Self, CliError> {
+    fn find(cli: &Target, args: &Doctor, findings: &mut Findings) -> Result<Self, CliError> {
         let no_bucket = "none is known here; --bucket checks one";
         let mut it = Self { no_bucket, is_running: cli.cluster.is_some(), ..Self::default() };
         it.key_files.extend(cli.key_file.clone());
@@ -211,7 +211,7 @@ impl Subject {
 }
 
 /// `ebb doctor`. Exits with 1 if a finding is an error.
-pub(crate) async fn doctor(cli: &Cli, args: &Doctor) -> Result<(), CliError> {
+pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> {
     let mut findings = Findings::default();
     let subject = Subject::find(cli, args, &mut findings)?;
     let spinner = output::spinner("checking", cli.json);

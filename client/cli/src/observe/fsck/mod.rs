@@ -3,17 +3,30 @@
 
 mod namespace;
 
-use crate::args::{Cli, Fsck};
+use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
+use ebb_cli::target::Target;
 use ebb_store::{BLOCK, Report};
 use serde_json::json;
+use std::path::PathBuf;
 
 /// Damaged blocks that are listed one by one.
 const NAMED_MAX: usize = 20;
 
 /// `ebb fsck`
-pub(crate) async fn fsck(cli: &Cli, args: &Fsck) -> Result<(), CliError> {
+#[derive(Args, Debug)]
+pub(crate) struct Fsck {
+    /// Device files (DIR/nodes/node-*/shard-*.ebb) or block devices of a stopped node
+    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "repair")]
+    pub device: Vec<PathBuf>,
+    /// Repair the findings, where possible
+    #[arg(long)]
+    pub repair: bool,
+}
+
+/// `ebb fsck`
+pub(crate) async fn fsck(cli: &Target, args: &Fsck) -> Result<(), CliError> {
     match args.device.as_slice() {
         [] => namespace::fsck(cli, args.repair).await,
         devices => fsck_devices(cli, devices).await,
@@ -21,7 +34,7 @@ pub(crate) async fn fsck(cli: &Cli, args: &Fsck) -> Result<(), CliError> {
 }
 
 /// Checks every device, and fails if one is damaged or can't be read.
-async fn fsck_devices(cli: &Cli, devices: &[std::path::PathBuf]) -> Result<(), CliError> {
+async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<(), CliError> {
     let mut reports = Vec::new();
     let mut broken = Vec::new();
     for path in devices {

@@ -1,9 +1,9 @@
 //! `ebb fsck` without a device: checks a running cluster's namespace, and its data nodes against
 //! it.
 
-use crate::args::Cli;
 use crate::cluster::meta::{call, call_shard, shards};
 use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_metaplane_protocol::check::{
     BATCH_MAX, CheckProgress, Checked, Finding, Repair, Stray, Strays,
@@ -35,7 +35,7 @@ struct Outcome {
 }
 
 /// Checks the namespace, and repairs it if `repair` is set. Fails if something is still wrong.
-pub(crate) async fn fsck(cli: &Cli, repair: bool) -> Result<(), CliError> {
+pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let mut outcome = check(cli, &meta).await?;
     let first = summary(&outcome);
@@ -111,7 +111,7 @@ async fn progress(
     }
 }
 
-async fn check(cli: &Cli, meta: &MetaClient) -> Result<Outcome, CliError> {
+async fn check(cli: &Target, meta: &MetaClient) -> Result<Outcome, CliError> {
     let bar = output::counter("checking the namespace", cli.json);
     let mut all = Outcome::default();
     for shard in 0..shards(meta).await?.0 {
@@ -137,7 +137,7 @@ async fn check(cli: &Cli, meta: &MetaClient) -> Result<Outcome, CliError> {
 
 /// Dirty data on the nodes that the namespace doesn't know. Repeats the look, and keeps only what
 /// every look has found: a node may just be dropping the rest.
-async fn strays(cli: &Cli, meta: &MetaClient) -> Result<Strays, CliError> {
+async fn strays(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
     let spinner = output::spinner("comparing with the data nodes", cli.json);
     let mut last: Option<Strays> = None;
     for _ in 0..STRAY_LOOKS {

@@ -1,12 +1,13 @@
 //! `ebb top`: the page in a terminal. Without a terminal it prints one frame as text.
 
 mod frame;
+pub(crate) mod print;
 mod terminal;
 
-use crate::args::Cli;
-use crate::cluster::scale::{dead_controller, local_layout};
+use crate::cluster::local::{dead_controller, local_layout};
 use crate::observe::watch::{Action, File, Overview, PAGE_FILES, Watcher};
 use ebb_cli::exit::{CliError, DENIED};
+use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
@@ -67,7 +68,7 @@ enum Done {
 type Call<'a> = LocalBoxFuture<'a, Done>;
 
 struct Source<'a> {
-    cli: &'a Cli,
+    cli: &'a Target,
     meta: ebb_rpc::MetaClient,
     user: Option<String>,
 }
@@ -195,7 +196,7 @@ impl View {
 }
 
 /// `ebb top`
-pub(crate) async fn top(cli: &Cli, args: &Top) -> Result<(), CliError> {
+pub(crate) async fn top(cli: &Target, args: &Top) -> Result<(), CliError> {
     let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
     let source = Source { cli, meta: find::meta(cli)?, user };
     let overview = source.overview().await?;
@@ -208,7 +209,7 @@ pub(crate) async fn top(cli: &Cli, args: &Top) -> Result<(), CliError> {
         return lines.iter().try_for_each(|line| output::line(line.to_string().trim_end()));
     }
     let mut view = View { overview: Some(overview), ..View::default() };
-    let mut stopped = std::pin::pin!(crate::serve::stop()?);
+    let mut stopped = std::pin::pin!(ebb_cli::signals::stop()?);
     let mut terminal = Terminal::enter()?;
     let mut calls = FuturesUnordered::from_iter([source.look(&view)]);
     loop {

@@ -1,9 +1,9 @@
 //! The file browser: one page of a directory, where each file's data is, and flush, warm and evict.
 
 use super::{PATIENCE, Watcher, count, query};
-use crate::cluster::scale::{call_for_each, flush_subtrees};
 use crate::files::commands::describe;
-use crate::users::user::unexpected;
+use crate::files::flush::{call_for_each, flush_subtrees};
+use ebb_cli::admin::unexpected;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_client::path::components;

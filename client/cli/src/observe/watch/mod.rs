@@ -11,11 +11,12 @@ mod safety;
 
 pub(crate) use disk_loss::{disk_loss, of_embedded_bucket};
 pub(crate) use files::{Action, File, PAGE_FILES};
-pub(crate) use overview::{Cluster, Overview, Point};
+pub(crate) use overview::{Cluster, Overview, Point, state_text};
 pub(crate) use safety::{Level, Safety};
 
-use crate::cluster::scale::{self, call_to_scale, check_room};
-use crate::users::user::{admin_within, unexpected};
+use crate::cluster::local::check_room_if_local;
+use crate::cluster::scale::call_to_scale;
+use ebb_cli::admin::{STATUS_TIMEOUT, admin_within, unexpected};
 use ebb_cli::exit::CliError;
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, SessionId};
@@ -93,7 +94,7 @@ impl Watcher {
 
     async fn status(&self) -> Result<ClusterStatus, CliError> {
         // The leader first waits for metadata shards that are silent.
-        match admin_within(&self.meta, AdminCall::Status, scale::PATIENCE).await? {
+        match admin_within(&self.meta, AdminCall::Status, STATUS_TIMEOUT).await? {
             AdminReply::Status(status) => Ok(*status),
             other => Err(unexpected(&other)),
         }
@@ -107,7 +108,7 @@ impl Watcher {
         local: Option<&Layout>,
     ) -> Result<String, CliError> {
         let status = self.status().await?;
-        nodes.map_or(Ok(()), |nodes| check_room(local, nodes))?;
+        nodes.map_or(Ok(()), |nodes| check_room_if_local(local, nodes))?;
         let limits = status.sizing.as_ref().map(|(limits, _)| *limits).unwrap_or_default();
         let automatic = ebb_metaplane_protocol::admin::Sizing { dry_run: false, ..limits };
         let call = nodes.map_or(AdminCall::Size(automatic), |nodes| call_to_scale(&status, nodes));

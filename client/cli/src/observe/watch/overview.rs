@@ -2,11 +2,12 @@
 
 use super::safety::Safety;
 use super::{PATIENCE, Watcher, query};
-use crate::cluster::scale::state_text;
-use crate::users::user::{unexpected, user_json, volume_json};
+use crate::users::user::user_json;
+use crate::users::volume::volume_json;
+use ebb_cli::admin::unexpected;
 use ebb_cli::exit::CliError;
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{NodeId, NodeInfo};
+use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::{Sizing, Totals, VoterRole, VoterStatus};
 use ebb_metaplane_protocol::history::{Decision, History, Sample};
 use ebb_metaplane_protocol::job::JobInfo;
@@ -265,5 +266,15 @@ impl Watcher {
             users: user_rows(users, &volumes),
             volumes: Rows::of(&volumes, volume_json),
         })
+    }
+}
+
+/// A node's state. A node that could join, but isn't needed, is a spare.
+pub(crate) fn state_text(s: &ClusterStatus, node: &NodeInfo) -> String {
+    let is_active = |n: &&NodeInfo| n.state == NodeState::Active && n.medium() == Medium::Device;
+    let are_enough = s.map.nodes.iter().filter(is_active).count() >= s.desired_nodes as usize;
+    match node.state {
+        NodeState::Joining if are_enough => "spare".into(),
+        state => format!("{state:?}").to_lowercase(),
     }
 }

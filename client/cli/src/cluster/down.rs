@@ -1,0 +1,302 @@
+//! `ebb down`: flushes all data to S3, and stops a cluster.
+
+use super::local::local_layout;
+use crate::jobs::commands as jobs;
+use clap::Args;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_client::JobInfo;
+use ebb_controller::run::{DOWN_FILE, admin, admin_within, status};
+use ebb_controller::voters::process_name;
+use ebb_controller::{process, program};
+use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use nix::sys::signal::{Signal, kill};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+
+const POLL: Duration = Duration::from_millis(100);
+/// Time limit of one shutdown call. A call works for about a second, then reports its progress.
+const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(30);
+/// Lower limit, however short `--patience` is: the call must be able to report progress.
+const SHUTDOWN_PATIENCE_MIN: Duration = Duration::from_secs(5);
+/// Time limit for the controller to stop all machines and servers.
+const STOP_PATIENCE: Duration = Duration::from_secs(120);
+
+/// `ebb down`
+#[derive(Args, Debug)]
+pub(crate) struct Down {
+    /// Stop at once, and keep dirty data in DIR for the next `ebb up`
+    #[arg(long, conflicts_with = "abandon")]
+    pub keep: bool,
+    /// Stop, and DROP all data that is not in S3
+    #[arg(long)]
+    pub abandon: bool,
+    /// End all jobs, and remove their files
+    #[arg(long, conflicts_with = "keep")]
+    pub end_jobs: bool,
+    /// Give up, and change nothing, after S seconds without progress
+    #[arg(long, value_name = "S", default_value_t = 60)]
+    pub patience: u64,
+}
+
+/// `ebb down`. The program that the cluster runs does the work: this one may have another wire
+/// version.
+pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliError> {
+    let local = local_layout(cli);
+    let Some(program) = local.as_ref().and_then(program::of_cluster) else {
+        return down(cli, args).await;
+    };
+    let error = program::command(&program).args(std::env::args_os().skip(1)).exec();
+    Err(CliError::new(format!("cannot run the cluster's program, {}: {error}", program.display())))
+}
+
+/// Flushes everything, then stops.
+pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
+    if cli.cluster.is_some() {
+        return down_elsewhere(cli, args).await;
+    }
+    let layout = find::layout(cli)?;
+    if !layout.exists() {
+        return Err(CliError::no_cluster(format!(
+            "there is no cluster in {}",
+            layout.dir().display()
+        )));
+    }
+    let Some(pid) = process::living(&layout, "controller") else {
+        let voters = layout.load()?.voters();
+        let servers = voters.iter().map(|v| process_name(v.id)).chain(["s3".to_owned()]);
+        if servers.into_iter().any(|n| process::living(&layout, &n).is_some()) {
+            return Err(CliError::new(
+                "the controller is dead, but servers still run: run `ebb up`, which takes them over, then `ebb down`",
+            ));
+        }
+        return Err(CliError::no_cluster(format!(
+            "the cluster in {} is not running",
+            layout.dir().display()
+        )));
+    };
+    let mounts = crate::mount::commands::mounts_here(cli).await;
+    if args.keep {
+        kill(pid, Signal::SIGTERM)
+            .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
+    } else {
+        shut_down(cli, args, Some(&layout.run(DOWN_FILE))).await?;
+    }
+    let spinner = output::spinner("stopping the servers", cli.json);
+    let deadline = Instant::now() + STOP_PATIENCE;
+    let log = layout.log("controller");
+    while process::living(&layout, "controller") == Some(pid) {
+        if Instant::now() > deadline {
+            let log = log.display();
+            return Err(CliError::new(format!(
+                "the controller (pid {pid}) does not stop: see {log}"
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    spinner.finish_and_clear();
+    // Unless an `ebb up` has started the next controller.
+    if !args.keep && process::living(&layout, "controller").is_none() {
+        let machines = ebb_controller::exec::load(&layout)?.names();
+        let left = match (layout.has_metadata(), machines.is_empty()) {
+            (true, _) => {
+                Some("the controller has ended before it cleared its directory".to_owned())
+            }
+            (_, false) => Some(format!("{} could not be stopped", machines.join(", "))),
+            _ => None,
+        };
+        if let Some(left) = left {
+            return Err(CliError::new(format!(
+                "the cluster is shut down, but {left}: see {}. `ebb up` and `ebb down` try again",
+                log.display()
+            )));
+        }
+    }
+    for mount in mounts {
+        eprintln!("ebb: {mount} is still mounted, and its calls wait: run `ebb umount {mount}`");
+    }
+    if cli.json {
+        return output::json(&serde_json::json!({ "down": true, "kept": args.keep }));
+    }
+    output::line(if args.keep {
+        "the cluster is down; dirty data stays in its directory for the next `ebb up`"
+    } else if layout.load()?.read_only {
+        "the cluster is down"
+    } else if args.abandon {
+        "the cluster is down; data that the bucket didn't have was dropped"
+    } else {
+        "the cluster is down; everything is in the bucket"
+    })
+}
+
+/// Like [`down`], for a cluster whose servers are not started by a controller here.
+async fn down_elsewhere(cli: &Target, args: &Down) -> Result<(), CliError> {
+    if args.keep {
+        return Err(CliError::usage(
+            "--keep needs no command for this cluster: just stop the servers on their machines",
+        ));
+    }
+    shut_down(cli, args, None).await?;
+    if cli.json {
+        return output::json(&serde_json::json!({ "down": false, "flushed": true }));
+    }
+    let state =
+        if args.abandon { "dirty data was given up" } else { "everything is in the bucket" };
+    output::line(&format!("{state}; now stop the servers on their machines"))
+}
+
+/// Stops all writers, and flushes. If that fails or is interrupted, the writers go on. Else
+/// it makes the file `for_controller`, and then the shutdown final (R102).
+async fn shut_down(
+    cli: &Target,
+    args: &Down,
+    for_controller: Option<&Path>,
+) -> Result<(), CliError> {
+    before_down(cli, args).await?;
+    let meta = find::meta(cli)?;
+    if !args.abandon {
+        crate::files::flush::retry_refused(&meta).await?;
+    }
+    // A closed terminal doesn't end the shutdown halfway.
+    let _hangup = signal(SignalKind::hangup());
+    let first = ebb_cli::signals::stop()?;
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&interrupted);
+    tokio::spawn(async move {
+        first.await;
+        flag.store(true, Ordering::Relaxed);
+        eprintln!("ebb: finishing the current step; Ctrl-C again exits at once");
+        if let Ok(second) = ebb_cli::signals::stop() {
+            second.await;
+        }
+        std::process::exit(130);
+    });
+    let spinner = output::spinner("flushing to S3", cli.json);
+    let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
+    spinner.finish_and_clear();
+    // The file is empty, so that a full disk takes it.
+    let make = |file: &Path| {
+        std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
+    };
+    if let Err(error) = flushed.and_then(|()| for_controller.map_or(Ok(()), make)) {
+        if let Err(e) = admin(&meta, AdminCall::Resume).await {
+            eprintln!("ebb: writers go on when the metadata servers can undo the shutdown: {e}");
+        }
+        return Err(error);
+    }
+    let patience = Duration::from_secs(args.patience).max(SHUTDOWN_PATIENCE_MIN);
+    admin_within(&meta, AdminCall::ConfirmShutdown, patience).await.map_err(|e| {
+        CliError::unsafe_to_go_on(format!("the cluster may still run, see `ebb status`: {e}"))
+    })?;
+    Ok(())
+}
+
+/// The S3 errors of metadata servers and data nodes, for the message of a failure.
+async fn s3_errors(meta: &MetaClient) -> String {
+    let Ok(status) = status(meta).await else { return String::new() };
+    let nodes = status.nodes.into_iter().filter_map(|n| n.s3_error);
+    let mut errors: Vec<String> =
+        status.s3_error.into_iter().chain(nodes).map(|(error, _)| error).collect();
+    errors.sort();
+    errors.dedup();
+    errors.iter().map(|error| format!("S3: {error}\n")).collect()
+}
+
+/// Repeats the shutdown call until nothing is dirty, or `--patience` passes without progress.
+async fn flush_all(
+    meta: &MetaClient,
+    args: &Down,
+    interrupted: &AtomicBool,
+    progress: impl Fn(String),
+) -> Result<(), CliError> {
+    let patience = Duration::from_secs(args.patience);
+    // The last call has little time, so its error says less.
+    let (mut best, mut first_error) = (u64::MAX, None);
+    let mut since = Instant::now();
+    loop {
+        let call = AdminCall::Shutdown { abandon: args.abandon };
+        let rest = patience.saturating_sub(since.elapsed());
+        let rest = rest.clamp(SHUTDOWN_PATIENCE_MIN, SHUTDOWN_PATIENCE);
+        let report = match admin_within(meta, call, rest).await {
+            Ok(AdminReply::Flushed(report)) => {
+                first_error = None;
+                report
+            }
+            Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+            // A new leader will be elected soon.
+            Err(e) if since.elapsed() < patience => {
+                tracing::debug!(error = %e, "the shutdown call failed, trying again");
+                first_error.get_or_insert(e);
+                FlushReport { remaining: best, ..FlushReport::default() }
+            }
+            Err(e) => {
+                return Err(CliError::unsafe_to_go_on(format!(
+                    "the cluster did not shut down within {} s: {}\n{}`ebb down --keep` stops it \
+                     without S3. It then still owns the bucket, so another cluster needs \
+                     --steal-bucket",
+                    args.patience,
+                    first_error.unwrap_or(e),
+                    s3_errors(meta).await
+                )));
+            }
+        };
+        // Only between two calls: a running call could release the bucket after the resume.
+        if interrupted.load(Ordering::Relaxed) {
+            return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
+        }
+        if report.remaining == 0 {
+            return Ok(());
+        }
+        progress(format!("flushing to S3: {} left", report.remaining));
+        if report.remaining < best || report.flushed > 0 || report.is_uploading {
+            best = report.remaining;
+            since = Instant::now();
+        }
+        if since.elapsed() >= patience {
+            let failed: Vec<String> =
+                report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
+            return Err(CliError::unsafe_to_go_on(format!(
+                "{} files are not in S3, and none was written for {} s; the cluster still runs.\n{}{}\n\
+                 `ebb down --keep` stops it and keeps these files for the next `ebb up`; \
+                 `ebb down --abandon` drops them.",
+                report.remaining,
+                args.patience,
+                s3_errors(meta).await,
+                failed.join("\n")
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Before a shutdown: refuses if there are jobs, or ends them with `--end-jobs`.
+async fn before_down(cli: &Target, args: &Down) -> Result<(), CliError> {
+    // A cluster that doesn't reply now gets more time for the shutdown itself, which checks again.
+    let is_free = status(&find::meta(cli)?).await.map_or(true, |s| s.jobs.jobs == 0);
+    if is_free || args.abandon {
+        return Ok(());
+    }
+    let jobs = jobs::all(cli).await?;
+    let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
+    if live.is_empty() {
+        return Ok(());
+    }
+    if args.end_jobs {
+        return jobs::end(cli, &live.iter().map(|job| job.name()).collect::<Vec<_>>()).await;
+    }
+    let lines: Vec<String> =
+        live.iter().map(|job| format!("  {} {}", job.name(), jobs::state(job))).collect();
+    Err(CliError::unsafe_to_go_on(format!(
+        "there are jobs, and S3 doesn't get their files:\n{}\n`ebb down --end-jobs` ends them and \
+         removes their files; `ebb down --keep` keeps both for the next `ebb up`",
+        lines.join("\n")
+    )))
+}

@@ -1,0 +1,256 @@
+//! `ebb flush`, `revert`, `evict` and `warm`: move a subtree's data between the cache and S3.
+
+use super::session::subtrees;
+use clap::Args;
+use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::exit::{CliError, DENIED};
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_controller::run::status_within;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::admin::{Conflict, FlushReport};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use std::time::Duration;
+
+/// Time limit of a call for a whole tree. The server replies when it is done.
+const TREE_PATIENCE: Duration = Duration::from_secs(3600);
+/// Time limit of a flush that makes progress.
+const FLUSH_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+/// How often `ebb flush --wait` looks at the progress.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// `ebb flush`
+#[derive(Args, Debug)]
+pub(crate) struct FlushArgs {
+    /// Only files below this path
+    #[arg(default_value = "/")]
+    pub path: String,
+    /// Return when all data that is dirty now is in S3
+    #[arg(long)]
+    pub wait: bool,
+    /// With --wait: give up when S3 has taken nothing for so many seconds
+    #[arg(long, default_value_t = 75, value_name = "SECONDS")]
+    pub patience: u64,
+}
+
+/// Commands on one path.
+#[derive(Args, Debug)]
+pub(crate) struct OnePath {
+    /// Path in the file system
+    pub path: String,
+}
+
+/// `ebb flush`
+pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError> {
+    let subtrees = subtrees(cli, &args.path).await?;
+    let meta = find::meta(cli)?;
+    let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
+    let patience = Duration::from_secs(args.patience);
+    let before = conflicts(&meta).await;
+    let report = tokio::select! {
+        report = flush_subtrees(&meta, &subtrees, args.wait) => report,
+        error = until_stalled(&meta, patience, |text| spinner.set_message(text)) => Err(error),
+    };
+    spinner.finish_and_clear();
+    let report = report?;
+    let mut found = conflicts(&meta).await;
+    found.retain(|conflict| !before.contains(conflict));
+    print_flush(cli, args, &report, &found)
+}
+
+pub(crate) async fn flush_subtrees(
+    meta: &MetaClient,
+    subtrees: &[InodeId],
+    wait: bool,
+) -> Result<FlushReport, CliError> {
+    let mut sum = FlushReport::default();
+    for &inode in subtrees {
+        let call = Request::Admin(AdminCall::Flush { inode, wait });
+        match report_of(meta.call(&call, FLUSH_PATIENCE).await?) {
+            // One of several volumes is only for reading.
+            Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
+            report => sum.add(report?),
+        }
+    }
+    Ok(sum)
+}
+
+/// The last conflicts with other programs.
+async fn conflicts(meta: &MetaClient) -> Vec<Conflict> {
+    status_within(meta, STATUS_TIMEOUT).await.map_or(Vec::new(), |s| s.unstored.conflicts)
+}
+
+fn report_of(reply: Response) -> Result<FlushReport, CliError> {
+    match reply {
+        Response::Admin(Ok(AdminReply::Flushed(report))) => Ok(report),
+        Response::Admin(Err(e)) => Err(e.into()),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// Shows the progress of flushes. Returns when there was none for `patience`.
+async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(String)) -> CliError {
+    const PROGRESS: [&str; 4] = ["flushed", "upload_steps", "keys_deleted", "moves_pending"];
+    let (mut seen, mut since) = (Vec::new(), Instant::now());
+    loop {
+        tokio::time::sleep(PROGRESS_EVERY).await;
+        let mut status = match status_within(meta, STATUS_TIMEOUT).await.map_err(CliError::from) {
+            Ok(status) => status,
+            // A user sees no progress. The leader gives the flush up if S3 takes nothing.
+            Err(e) if e.code() == DENIED => std::future::pending().await,
+            Err(e) if since.elapsed() >= patience => return e,
+            Err(_) => continue,
+        };
+        status.counters.retain(|(name, _)| PROGRESS.contains(&name.as_str()));
+        if std::mem::replace(&mut seen, status.counters) != seen {
+            since = Instant::now();
+        }
+        let left = format!("{} files and {} keys left", status.dirty_inodes, status.pending_keys);
+        let overdue = status.unstored.overdue.first();
+        show(format!(
+            "flushing to S3: {left}{}",
+            overdue.map_or(String::new(), |w| format!("; {w}"))
+        ));
+        if since.elapsed() >= patience {
+            let errors =
+                status.nodes.into_iter().map(|node| node.s3_error).chain([status.s3_error]);
+            let recent = errors.flatten().filter(|(_, ms)| Duration::from_millis(*ms) < patience);
+            let reasons = status.unstored.overdue.into_iter().chain(recent.map(|(text, _)| text));
+            return CliError::s3(format!(
+                "S3 has taken nothing for {} s; {left}. The cluster keeps trying.{}",
+                patience.as_secs(),
+                reasons.map(|reason| format!("\n  {reason}")).collect::<String>()
+            ));
+        }
+    }
+}
+
+fn print_flush(
+    cli: &Target,
+    args: &FlushArgs,
+    report: &FlushReport,
+    conflicts: &[Conflict],
+) -> Result<(), CliError> {
+    let is_lost = conflicts.iter().any(|conflict| conflict.is_lost);
+    let conflicts: Vec<&str> = conflicts.iter().map(|conflict| conflict.text.as_str()).collect();
+    if cli.json {
+        output::json(&serde_json::json!({
+            "flushed": report.flushed, "bytes": report.bytes,
+            "remaining": report.remaining, "failed": report.failed, "conflicts": conflicts,
+        }))?;
+    } else {
+        conflicts.iter().try_for_each(|conflict| output::line(conflict))?;
+        output::line(&format!(
+            "{} files, {} to S3{}",
+            report.flushed,
+            output::bytes(report.bytes),
+            if report.remaining > 0 {
+                format!(", {} still dirty", report.remaining)
+            } else {
+                String::new()
+            }
+        ))?;
+        for (path, why) in &report.failed {
+            output::line(&format!("  {path}: {why}"))?;
+        }
+    }
+    if is_lost {
+        return Err(CliError::s3("a renamed file has lost its object"));
+    }
+    if args.wait && !report.failed.is_empty() {
+        return Err(CliError::s3(format!(
+            "{} changes are not in S3; the cluster keeps them",
+            report.remaining
+        )));
+    }
+    Ok(())
+}
+
+/// Before a shutdown stops all writers: tries again what S3 has refused, and fails if it still
+/// does.
+pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
+    let status = status_within(meta, STATUS_TIMEOUT).await;
+    if !status.is_ok_and(|s| s.unstored.is_refused) {
+        return Ok(());
+    }
+    let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
+    let report = report_of(meta.call(&call, TREE_PATIENCE).await?)?;
+    if report.remaining == 0 {
+        return Ok(());
+    }
+    let failed = report.failed.iter().map(|(path, why)| format!("  {path}: {why}\n"));
+    Err(CliError::unsafe_to_go_on(format!(
+        "{} changes are not in S3; the cluster still runs.\n{}`ebb down --keep` stops it and keeps \
+         them for the next `ebb up`; `ebb down --abandon` drops them.",
+        report.remaining,
+        failed.collect::<String>()
+    )))
+}
+
+/// `ebb revert`
+pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
+    let call = Request::Admin(AdminCall::Revert);
+    let report = report_of(find::meta(cli)?.call(&call, TREE_PATIENCE).await?)?;
+    if cli.json {
+        output::json(&serde_json::json!({
+            "reverted": report.flushed, "remaining": report.remaining, "failed": report.failed,
+        }))?;
+    } else {
+        output::line(&match report.flushed {
+            0 => "no change was taken back".to_owned(),
+            n => format!(
+                "{n} changes taken back: in a few seconds these files have their old names and \
+                 attributes. Files that S3 has moved keep their new names"
+            ),
+        })?;
+        for (path, why) in &report.failed {
+            output::line(&format!("  {path}: {why}"))?;
+        }
+    }
+    match report.remaining {
+        0 => Ok(()),
+        n => Err(CliError::s3(format!("S3 refuses {n} files that can't be taken back"))),
+    }
+}
+
+/// `ebb evict`
+pub(crate) async fn evict(cli: &Target, args: &OnePath) -> Result<(), CliError> {
+    for_subtrees(cli, &args.path, |inode| AdminCall::Evict { inode }).await
+}
+
+/// `ebb warm`
+pub(crate) async fn warm(cli: &Target, args: &OnePath) -> Result<(), CliError> {
+    for_subtrees(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
+    if !cli.json {
+        eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
+    }
+    Ok(())
+}
+
+async fn for_subtrees(
+    cli: &Target,
+    path: &str,
+    call: fn(InodeId) -> AdminCall,
+) -> Result<(), CliError> {
+    let subtrees = subtrees(cli, path).await?;
+    call_for_each(&find::meta(cli)?, &subtrees, call).await
+}
+
+/// Sends a call for each subtree. Of several, those that the token may only read are left out.
+pub(crate) async fn call_for_each(
+    meta: &MetaClient,
+    subtrees: &[InodeId],
+    call: fn(InodeId) -> AdminCall,
+) -> Result<(), CliError> {
+    for &inode in subtrees {
+        match meta.call(&Request::Admin(call(inode)), TREE_PATIENCE).await? {
+            Response::Admin(Ok(_)) => {}
+            Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
+            Response::Admin(Err(e)) => return Err(e.into()),
+            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+        }
+    }
+    Ok(())
+}

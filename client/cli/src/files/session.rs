@@ -1,0 +1,78 @@
+//! The session in which a command works on files, and the paths that commands take.
+
+use ebb_cli::exit::CliError;
+use ebb_cli::find;
+use ebb_cli::target::Target;
+use ebb_client::{ClientError, Cluster, Config, FileSystem, InodeId};
+use std::path::{Path, PathBuf};
+
+/// Connects to the cluster with a session for this command.
+async fn connect(cli: &Target, what: &str) -> Result<FileSystem, CliError> {
+    let (addresses, key) = find::cluster(cli)?;
+    let label = format!("{what}, pid {}", std::process::id());
+    let patience = std::time::Duration::from_secs(30);
+    let config = Config { patience, queues_changes: true, ..Config::default() };
+    let cluster = Cluster::connect(addresses, key, &label, config).await?;
+    Ok(FileSystem::new(&cluster))
+}
+
+/// Runs `work` in a session, and closes the session also after an error.
+pub(crate) async fn with_fs<T>(
+    cli: &Target,
+    work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    with_fs_as(cli, "ebb command", work).await
+}
+
+/// The same. `ebb status` shows `what` for the session.
+pub(crate) async fn with_fs_as<T>(
+    cli: &Target,
+    what: &str,
+    work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let fs = connect(cli, what).await?;
+    let result = work(&fs).await;
+    let closed = fs.close().await;
+    let value = result?;
+    closed?;
+    Ok(value)
+}
+
+/// A path argument without its prefix `ebb:`.
+pub(crate) fn inside(path: &str) -> &[u8] {
+    path.strip_prefix("ebb:").unwrap_or(path).as_bytes()
+}
+
+pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
+    move |e| match below_mount(path.as_ref()) {
+        Some(below) if e.errno() == nix::libc::ENOENT => CliError::new(format!(
+            "{path}: {e}; paths begin at the cluster's root, not at a mount: write /{}",
+            below.display()
+        )),
+        _ => CliError::from(e).context(path),
+    }
+}
+
+/// The inode at a path, for commands on subtrees. Above a token's volumes: those below the path.
+pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, CliError> {
+    with_fs(cli, async |fs| {
+        let mut todo = vec![fs.resolve(inside(path)).await.map_err(on(path))?.inode];
+        let mut found = Vec::new();
+        while let Some(inode) = todo.pop() {
+            if fs.cluster().is_made_up(inode) {
+                let (entries, _) = fs.readdir(inode, b"", u32::MAX).await.map_err(on(path))?;
+                todo.extend(entries.iter().map(|entry| entry.attr.inode));
+            } else {
+                found.push(inode);
+            }
+        }
+        Ok(found)
+    })
+    .await
+}
+
+/// The path below a mount's root, if a local path is in a mount.
+pub(crate) fn below_mount(path: &Path) -> Option<PathBuf> {
+    let mounts = ebb_fuse::mounts();
+    mounts.iter().rev().find_map(|mount| path.strip_prefix(mount).ok()).map(Path::to_owned)
+}

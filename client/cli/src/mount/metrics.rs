@@ -1,0 +1,53 @@
+//! The metrics and the readiness of a mount.
+
+use ebb_client::FileSystem;
+use ebb_fuse::{BOUNDS_US, Meter};
+use ebb_metrics::{BoxFuture, NO_LEADER, Sheet, Value, Watched};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// A mount with the option `metrics`.
+pub(crate) struct WatchedMount {
+    pub(crate) fs: FileSystem,
+    pub(crate) meter: Arc<Meter>,
+    pub(crate) mount_point: PathBuf,
+}
+
+impl Watched for WatchedMount {
+    fn write(&self, sheet: &mut Sheet) {
+        let stats = self.meter.stats(&self.fs);
+        let seconds = |us: u64| us as f64 / 1e6;
+        let calls = stats.calls.iter().map(|(name, calls)| {
+            let bounds = BOUNDS_US.map(seconds).into_iter().chain([f64::INFINITY]);
+            (name, Value::Buckets(seconds(calls.total_us), bounds.zip(calls.buckets).collect()))
+        });
+        sheet.histogram("ebb_mount_call_seconds", "Time of the kernel's calls.").by("call", calls);
+        let c = &stats.client;
+        let family = sheet.counter("ebb_mount_requests", "Requests of the mount.");
+        for (to, kind, sent) in c.requests() {
+            family.with(&[("to", to), ("kind", kind)], sent.count);
+        }
+        let family = sheet.counter("ebb_mount_wait_seconds", "Time until their replies, summed.");
+        for (to, kind, sent) in c.requests() {
+            family.with(&[("to", to), ("kind", kind)], seconds(sent.total_us));
+        }
+        sheet
+            .counter("ebb_mount_io_bytes", "Bytes read from the nodes and written to them.")
+            .by("op", [("read", c.node_reads.bytes), ("write", c.node_writes.bytes)]);
+        sheet
+            .counter("ebb_mount_lookups", "Look-ups in the mount's cache of names and attributes.")
+            .by("result", [("hit", c.metadata_hits), ("miss", c.metadata_misses)]);
+        sheet
+            .gauge("ebb_mount_buffer_bytes", "Bytes that were read ahead, or wait to be written.")
+            .by("op", [("read", c.read_buffer_bytes), ("write", c.write_buffer_bytes)]);
+    }
+
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async {
+            if !ebb_fuse::mounts().contains(&self.mount_point) {
+                return Err("the file system is not mounted".into());
+            }
+            self.fs.cluster().refresh_map().await.map(drop).map_err(|_| NO_LEADER.into())
+        })
+    }
+}

@@ -1,0 +1,16 @@
+//! Limits of quotas, as arguments and in output. `u64::MAX` stands for no limit.
+
+use ebb_cli::target::parse_bytes;
+
+pub(crate) fn limit(most: u64) -> Option<u64> {
+    (most != u64::MAX).then_some(most)
+}
+
+pub(crate) fn parse_limit(text: &str) -> Result<u64, String> {
+    if text == "none" { Ok(u64::MAX) } else { parse_bytes(text) }
+}
+
+pub(crate) fn parse_count(text: &str) -> Result<u64, String> {
+    let wrong = |_| "a whole number, or \"none\"".to_owned();
+    if text == "none" { Ok(u64::MAX) } else { text.parse().map_err(wrong) }
+}

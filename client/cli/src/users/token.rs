@@ -1,0 +1,134 @@
+//! `ebb token`: makes, narrows and shows tokens (docs/USERS.md).
+
+use super::limit::limit;
+use super::volume::{parse_volume, volumes};
+use clap::{Args, Subcommand};
+use ebb_cli::admin::{admin, unexpected};
+use ebb_cli::clock::now_s;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::{Target, parse_seconds};
+use ebb_cli::{find, output};
+use ebb_dataplane_protocol::token::{Caveat, Token};
+use ebb_metaplane_protocol::rights::JOBS_PATH;
+use ebb_metaplane_protocol::roster::VolumeStatus;
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_rpc::MetaClient;
+
+/// `ebb token`
+#[derive(Subcommand, Debug)]
+pub(crate) enum TokenCommand {
+    /// Print a token for a user
+    Create {
+        /// Default: the owner of the first volume; with a token, its user
+        #[arg(long, value_name = "USER")]
+        user: Option<String>,
+        #[command(flatten)]
+        caveats: Caveats,
+    },
+    /// Print a weaker copy of your token; needs no cluster
+    Narrow(Caveats),
+    /// Show what your token says; needs no cluster
+    Show,
+}
+
+/// Restrictions of a token.
+#[derive(Args, Debug)]
+pub(crate) struct Caveats {
+    /// Only this volume; may be repeated. /.ebb/jobs stands for the user's jobs
+    #[arg(long, value_name = "PATH", value_parser = parse_volume)]
+    pub volume: Vec<String>,
+    /// No changes
+    #[arg(long)]
+    pub read_only: bool,
+    /// How long it is valid, such as 15m, 8h or 30d; default: until its user is revoked
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds)]
+    pub seconds: Option<u64>,
+}
+
+/// `ebb token`
+pub(crate) async fn token(cli: &Target, what: &TokenCommand) -> Result<(), CliError> {
+    let token = match what {
+        TokenCommand::Create { user, caveats } => {
+            narrowed(created(cli, user.as_deref(), &caveats.volume).await?, caveats)?
+        }
+        TokenCommand::Narrow(caveats) => narrowed(own_token(cli)?, caveats)?,
+        TokenCommand::Show => return show(cli, &own_token(cli)?),
+    };
+    match cli.json {
+        true => output::json(&serde_json::json!({ "token": token.text() })),
+        false => output::line(&token.text()),
+    }
+}
+
+fn narrowed(token: Token, asked: &Caveats) -> Result<Token, CliError> {
+    let volumes = (!asked.volume.is_empty()).then(|| Caveat::Volumes(asked.volume.clone()));
+    let until = asked.seconds.map(|seconds| Caveat::Until(now_s().saturating_add(seconds)));
+    let mut all =
+        [volumes, asked.read_only.then_some(Caveat::ReadOnly), until].into_iter().flatten();
+    all.try_fold(token, Token::narrow).map_err(|e| CliError::usage(e.to_string()))
+}
+
+fn own_token(cli: &Target) -> Result<Token, CliError> {
+    let token = find::token(cli)?.and_then(|credential| credential.token().cloned());
+    token.ok_or_else(|| CliError::usage("no token: set EBB_TOKEN, or use --token-file"))
+}
+
+/// A token that may use these volumes, before its new caveats.
+async fn created(cli: &Target, user: Option<&str>, paths: &[String]) -> Result<Token, CliError> {
+    let meta = find::meta(cli)?;
+    let all = volumes(&meta).await?;
+    let mut named = Vec::new();
+    for path in paths.iter().filter(|path| *path != JOBS_PATH) {
+        named.push(all.iter().find(|volume| volume.path == *path).ok_or_else(|| {
+            CliError::new(format!("/{path} is no volume of yours: `ebb volume list` shows them"))
+        })?);
+    }
+    let own = find::token(cli)?.and_then(|credential| credential.token().cloned());
+    if let Some(own) = own.filter(|own| user.is_none_or(|user| user == own.claims().user)) {
+        return Ok(own);
+    }
+    let user = user.or(named.first().and_then(|volume| volume.owner.as_deref()));
+    let user = user.ok_or_else(|| CliError::usage("a token is for a user: give --user"))?;
+    let token = match admin(&meta, AdminCall::Token(user.to_owned())).await? {
+        AdminReply::Token(text) => Token::of_text(&text).map_err(|e| unexpected(&e))?,
+        _ => return Err(CliError::new("no token in the reply")),
+    };
+    let addresses = meta.addresses().to_vec();
+    let identity =
+        ebb_rpc::Identity::new(token.clone(), ebb_dataplane_protocol::auth::Role::Client);
+    let theirs = volumes(&MetaClient::new(addresses, identity)).await?;
+    match named.iter().find(|volume| theirs.iter().all(|v| v.path != volume.path)) {
+        Some(VolumeStatus { path, .. }) => Err(CliError::new(format!(
+            "{user} may not use /{path}: `ebb volume share /{path} {user}` allows it"
+        ))),
+        None => Ok(token),
+    }
+}
+
+fn show(cli: &Target, token: &Token) -> Result<(), CliError> {
+    let claims = token.claims();
+    let mut volumes: Option<Vec<String>> = None;
+    for caveat in &claims.caveats {
+        if let Caveat::Volumes(paths) = caveat {
+            let paths: Vec<String> = paths.iter().map(|path| format!("/{path}")).collect();
+            volumes.get_or_insert_with(|| paths.clone()).retain(|path| paths.contains(path));
+        }
+    }
+    let (is_read_only, until) = (claims.caveats.contains(&Caveat::ReadOnly), limit(claims.until()));
+    if cli.json {
+        return output::json(&serde_json::json!({
+            "user": claims.user, "volumes": volumes, "read_only": is_read_only, "until": until,
+        }));
+    }
+    let end = match until.map(|until| until.saturating_sub(now_s())) {
+        None => "until the user is revoked".to_owned(),
+        Some(0) => "has ended".to_owned(),
+        Some(left) => format!("for {} more", output::age(left.saturating_mul(1_000))),
+    };
+    output::line(&format!(
+        "{}: {} {}; {end}",
+        claims.user,
+        if is_read_only { "reads" } else { "reads and writes" },
+        volumes.map_or("all volumes and jobs of this user".into(), |paths| paths.join(", ")),
+    ))
+}

@@ -1,0 +1,181 @@
+//! `ebb volume`: directories with an owner and a quota (docs/USERS.md).
+
+use super::limit::{limit, parse_count, parse_limit};
+use crate::files::session::{on, with_fs};
+use clap::{Args, Subcommand};
+use ebb_cli::admin::{admin, unexpected};
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_client::{ClientError, Owner};
+use ebb_dataplane_protocol::token::is_volume_path;
+use ebb_metaplane_protocol::roster::{Change, Limits, Right, VolumeStatus};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
+use ebb_rpc::MetaClient;
+use std::time::Duration;
+
+/// Pause between two polls of a volume whose files are being counted.
+const POLL: Duration = Duration::from_millis(100);
+
+/// `ebb volume`
+#[derive(Subcommand, Debug)]
+pub(crate) enum VolumeCommand {
+    /// Make a directory a volume; it is made if it doesn't exist
+    Create {
+        /// The directory, such as /teams/vision
+        #[arg(value_parser = parse_volume)]
+        path: String,
+        /// The user who writes there, and pays; default: operators only
+        #[arg(long, value_name = "USER")]
+        owner: Option<String>,
+        #[command(flatten)]
+        quota: Quota,
+    },
+    /// List the volumes that you may use, and how full they are
+    List,
+    /// Let a user read a volume
+    Share {
+        /// The volume
+        #[arg(value_parser = parse_volume)]
+        path: String,
+        /// The user
+        user: String,
+        /// The user may also write
+        #[arg(long)]
+        write: bool,
+        /// Take the user's rights there away
+        #[arg(long, conflicts_with = "write")]
+        remove: bool,
+    },
+    /// Change the limits of a volume
+    #[command(group = clap::ArgGroup::new("limit").args(["bytes", "names"]).required(true).multiple(true))]
+    Quota {
+        /// The volume
+        #[arg(value_parser = parse_volume)]
+        path: String,
+        #[command(flatten)]
+        quota: Quota,
+    },
+    /// Make a volume an ordinary directory again; the files stay
+    Remove {
+        /// The volume
+        #[arg(value_parser = parse_volume)]
+        path: String,
+    },
+}
+
+/// Limits of a volume.
+#[derive(Args, Debug)]
+#[group(skip)]
+pub(crate) struct Quota {
+    /// Most bytes of files, or "none"
+    #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+    pub bytes: Option<u64>,
+    /// Most files and directories, or "none"
+    #[arg(long, value_name = "N", value_parser = parse_count)]
+    pub names: Option<u64>,
+}
+
+pub(crate) fn parse_volume(text: &str) -> Result<String, String> {
+    let path = text.strip_prefix("ebb:").unwrap_or(text).trim_matches('/');
+    match is_volume_path(path) {
+        true => Ok(path.to_owned()),
+        false => Err("a volume is a directory below the root, such as /teams/vision".into()),
+    }
+}
+
+/// `ebb volume`
+pub(crate) async fn volume(cli: &Target, what: &VolumeCommand) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let change = match what {
+        VolumeCommand::Create { path, owner, quota } => {
+            let [bytes, names] = [quota.bytes, quota.names].map(|most| most.unwrap_or(u64::MAX));
+            let (limits, owner) = (Limits { bytes, names }, owner.clone());
+            Change::CreateVolume { path: path.clone(), owner, limits }
+        }
+        VolumeCommand::Share { path, user, write, remove } => {
+            let right = (!remove).then_some(if *write { Right::Write } else { Right::Read });
+            Change::Share { path: path.clone(), user: user.clone(), right }
+        }
+        VolumeCommand::Quota { path, quota } => {
+            Change::Limit { path: path.clone(), bytes: quota.bytes, names: quota.names }
+        }
+        VolumeCommand::Remove { path } => Change::RemoveVolume(path.clone()),
+        VolumeCommand::List => return list_volumes(cli, &volumes(&meta).await?),
+    };
+    admin(&meta, AdminCall::Change(change)).await?;
+    let VolumeCommand::Create { path, .. } = what else { return Ok(()) };
+    make_directory(cli, path).await?;
+    let spinner = output::spinner("counting the volume's files", cli.json);
+    while let Some(volume) = volumes(&meta).await?.iter().find(|v| v.path == *path && !v.counted) {
+        spinner.set_message(format!("counting the volume's files: {}", volume.names));
+        tokio::time::sleep(POLL).await;
+    }
+    spinner.finish_and_clear();
+    Ok(())
+}
+
+pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
+    match admin(meta, AdminCall::Volumes).await? {
+        AdminReply::Volumes(all) => Ok(all),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Makes a volume's directory, and puts it into the bucket. Tokens can't make it.
+async fn make_directory(cli: &Target, path: &str) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let mut dir = ebb_client::InodeId::ROOT;
+        let depth = path.split('/').count();
+        for (at, name) in path.split('/').map(str::as_bytes).enumerate() {
+            // The token decides who may write, whatever their uid is on their machine.
+            let mode = if at + 1 == depth { 0o777 } else { 0o755 };
+            dir = match fs.mkdir(dir, name, mode, Owner::default()).await {
+                Err(ClientError::Fs(FsError::Exists)) => fs.lookup(dir, name).await,
+                made => made,
+            }
+            .map_err(on(path))?
+            .inode;
+        }
+        Ok(())
+    })
+    .await
+}
+
+pub(crate) fn volume_json(v: &VolumeStatus) -> serde_json::Value {
+    let shares: serde_json::Map<_, _> =
+        v.shares.iter().map(|(user, right)| (user.clone(), serde_json::json!(right))).collect();
+    serde_json::json!({
+        "path": format!("/{}", v.path), "owner": v.owner, "shares": shares,
+        "bytes": v.bytes, "names": v.names, "counted": v.counted,
+        "quota": { "bytes": limit(v.limits.bytes), "names": limit(v.limits.names) },
+    })
+}
+
+fn list_volumes(cli: &Target, all: &[VolumeStatus]) -> Result<(), CliError> {
+    if cli.json {
+        return output::json(&all.iter().map(volume_json).collect::<Vec<_>>());
+    }
+    let width = all.iter().map(|v| v.path.chars().count()).max().unwrap_or(0);
+    for v in all {
+        let of = |most, text: fn(u64) -> String| {
+            limit(most).map_or(String::new(), |most| format!(" of {}", text(most)))
+        };
+        let shares = v.shares.iter().map(|(user, right)| match right {
+            Right::Read => format!("; {user} reads"),
+            Right::Write => format!("; {user} writes"),
+        });
+        output::line(&format!(
+            "/{:<width$}  {:<12} {}{}, {}{} names{}{}",
+            v.path,
+            v.owner.as_deref().unwrap_or("-"),
+            output::bytes(v.bytes),
+            of(v.limits.bytes, output::bytes),
+            v.names,
+            of(v.limits.names, |n| n.to_string()),
+            if v.counted { "" } else { " (still counting)" },
+            shares.collect::<String>(),
+        ))?;
+    }
+    Ok(())
+}
