@@ -157,7 +157,6 @@ fn meta_config(
     meta.steal_bucket = config.steal_bucket;
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;
-    meta.lease_reads = config.tuning.lease_reads;
     meta.listing_is_enough = config.tuning.listing_is_enough;
     meta.timings.census_ms = config.tuning.census_ms;
     meta.timings.outside_ms = config.tuning.outside_ms;
