@@ -304,67 +304,56 @@ class Screen:
 
     def __init__(self, c):
         self.fd, self.its = pty.openpty()
-        self.modes, self.rows, self.bytes = termios.tcgetattr(self.its), 50, b""
-        fcntl.ioctl(self.fd, termios.TIOCSWINSZ, struct.pack("4H", self.rows, 100, 0, 0))
+        self.bytes = b""
+        self.resize(50, 100)
         streams = {"stdin": self.its, "stdout": self.its, "env": c.env() | {"TERM": "xterm"}}
         self.process = subprocess.Popen([harness.EBB, "top"], **streams)
 
     def resize(self, rows, columns):
         fcntl.ioctl(self.fd, termios.TIOCSWINSZ, struct.pack("4H", rows, columns, 0, 0))
-        self.process.send_signal(signal.SIGWINCH)
 
     def text(self):
+        """The last whole frame, without escape sequences."""
         while select.select([self.fd], [], [], 0)[0]:
             self.bytes += os.read(self.fd, 1 << 16)
-        cells, x, y = {}, 0, 0
-        pieces = re.findall(r"\x1b\[([?\d;]*)(\w)|([^\x1b])", self.bytes.decode(errors="ignore"))
-        for numbers, command, letter in pieces:
-            if command == "H":
-                y, x = (int(n) - 1 for n in numbers.split(";"))
-            elif command == "J":
-                cells.clear()
-            elif letter:
-                cells[y, x], x = letter, x + 1
-        return "\n".join("".join(cells.get((y, x), " ") for x in range(100)) for y in range(50))
+        frames = re.findall(r"\x1b\[H(.*?)\x1b\[J", self.bytes.decode(errors="ignore"), re.S)
+        return re.sub(r"\x1b\[[?\d;]*\w", "", "".join(frames[-1:]))
 
-    def sees(self, pattern, after=""):
-        os.write(self.fd, after.encode())
+    def sees(self, pattern):
         wait_for(f"{pattern!r} in `ebb top`", lambda: re.search(pattern, self.text()))
 
-    def ends(self):
-        check(self.process.wait(60) == 0, "`ebb top` has failed")
-        self.text()
-        check(termios.tcgetattr(self.its) == self.modes, "the terminal keeps other modes")
-        check(self.bytes.endswith(b"\x1b[?1049l"), "the terminal stays on the second screen")
+    def ends_at(self, number):
+        self.process.send_signal(number)
+        wait_for("the end", lambda: self.text() and self.process.poll() is not None)
+        check(self.process.returncode == 0, "`ebb top` has failed")
 
 
 def test_top_shows_and_does_the_same_in_a_terminal():
     with cluster(nodes=1) as c:
         put(c, "/a\x1b]0;title\x07b")
         wait_for("the load", lambda: re.search(r"peak [\d.]+ [KM]iB/s", c.ebb("top").stdout))
-        text = c.ebb("top").stdout
-        for part in ("way to S3", "the cluster is new", "node   1", "hit rate", "cost"):
-            check(part in text and "\x1b" not in text, f"{part}: {text}")
+        summary = ("way to S3", "the cluster is new", "node   1", "hit rate", "cost")
+        details = ("heartbeat", "voter 1", "inodes known", " PUT", "Sessions")
+        for command in ("status", "top"):
+            text, verbose = c.ebb(command).stdout, c.ebb(command, "--verbose").stdout
+            check("way to S3" in text.splitlines()[0], f"the headline is first: {text}")
+            check("\x1b" not in text + verbose, f"escapes without a terminal: {verbose}")
+            check(all(part in text and part in verbose for part in summary), text + verbose)
+            check(all(part not in text and part in verbose for part in details), text + verbose)
         top = Screen(c)
         top.sees("way to S3")
-        top.sees(r"dirty +1.0 MiB  a\?\]0;title\?b", after="\t")
-        top.sees("cached +1.0 MiB", after="f")
-        top.sees("only in S3", after="e")
-        top.sees("cached +1.0 MiB", after="w")
-        top.sees("Everything is in S3", after="\t")
-        top.sees("Enter scales to 2 nodes", after="+")
-        top.sees("1 → 2 +an operator", after="\r")
-        for size in ((1, 1), (3, 20), (50, 100)):
+        c.ebb("flush", "--wait")
+        top.sees("Everything is in S3")
+        c.ebb("scale", 2)
+        top.sees("1 → 2 +an operator")
+        for size, shown in (((1, 1), r"\A\Z"), ((5, 60), "don't fit"), ((50, 100), "The tide")):
             top.resize(*size)
-            before = len(top.bytes)
-            wait_for("a frame", lambda before=before: top.text() and b"[2J" in top.bytes[before:])
+            top.sees(shown)
         check(b"\x07" not in top.bytes, "a name has sent a command to the terminal")
-        os.write(top.fd, b"q")
-        top.ends()
+        top.ends_at(signal.SIGINT)
         top = Screen(c)
         top.sees("Everything is in S3")
-        top.process.terminate()
-        top.ends()
+        top.ends_at(signal.SIGTERM)
 
 
 def test_watching_starts_no_node_and_sends_nothing_to_s3():

@@ -157,7 +157,8 @@ def test_three_shards_are_one_tree():
         files = {str(p.relative_to(m)): p.stat().st_size for p in m.rglob("*") if p.is_file()}
         check(c.bucket_sizes() == files, "each object is at its file's path")
         c.ebb("fsck")
-        check("3 shards, led by 1, 1, 1; " in c.ebb("status").stdout, "`ebb status` says so")
+        said = c.ebb("status", "--verbose").stdout
+        check("3 shards, led by 1, 1, 1; " in said, "`ebb status --verbose` says so")
         # One shard has these files, and another one their objects. The cluster stops only when no
         # object is left there.
         for n in range(20):

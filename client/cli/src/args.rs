@@ -60,9 +60,9 @@ pub(crate) enum Command {
     Up(Box<cluster::up::Up>),
     /// Flush everything to S3, then stop; refuses to drop dirty data
     Down(cluster::down::Down),
-    /// Show nodes, placement groups, dirty data, hit rates and warnings
-    Status,
-    /// Watch the cluster in the terminal: is the data safe, the last hour, nodes, costs
+    /// Show whether your data is safe, warnings, nodes and load
+    Status(observe::status::Status),
+    /// Show the status, and renew it each second
     Top(observe::status::Top),
     /// Print a link to the cluster's web page, with a token in it
     Page(users::page_link::Link),

@@ -111,7 +111,7 @@ async fn run(cli: &Cli) -> Result<(), CliError> {
     match &cli.command {
         Command::Up(a) => cluster::up::up(cli, a).await,
         Command::Down(a) => cluster::down::down_command(cli, a).await,
-        Command::Status => observe::status::print::status(cli).await,
+        Command::Status(a) => observe::status::status(cli, a).await,
         Command::Top(a) => observe::status::top(cli, a).await,
         Command::Page(a) => users::page_link::print(cli, a),
         Command::Node(a) => cluster::node::node(cli, a).await,

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
 /// Time limit of a call. A new voter catches up during it.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for the start of a new server.
 const START_PATIENCE: Duration = Duration::from_secs(30);
 /// Time limit for a new voter to catch up, however large the state is.
@@ -120,7 +120,7 @@ fn said(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
 
 /// The number of metadata shards, and of renames between them so far.
 pub(crate) async fn shards(meta: &MetaClient) -> Result<(u8, u64), CliError> {
-    match call(meta, AdminCall::Shards, PATIENCE).await? {
+    match call(meta, AdminCall::Shards, CALL_TIMEOUT).await? {
         AdminReply::Shards { count, renames } => Ok((count, renames)),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -144,15 +144,20 @@ impl fmt::Display for Shards {
     }
 }
 
-/// The leader of each metadata shard, if there are several.
-pub(crate) async fn several_shards(meta: &MetaClient) -> Result<Option<Shards>, CliError> {
+/// The leader of each metadata shard, if there are several shards. A shard that doesn't answer
+/// within `timeout` has no leader.
+pub(crate) async fn several_shards(
+    meta: &MetaClient,
+    timeout: Duration,
+) -> Result<Option<Shards>, CliError> {
     let (count, renames) = shards(meta).await?;
     if count == 1 {
         return Ok(None);
     }
     let mut leaders = Vec::new();
     for shard in 0..count {
-        let voters = voters_of(meta, shard).await.unwrap_or_default();
+        let reply = tokio::time::timeout(timeout, voters_of(meta, shard)).await;
+        let voters = reply.ok().and_then(Result::ok).unwrap_or_default();
         leaders.push(voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id));
     }
     Ok(Some(Shards { leaders, renames }))
@@ -177,7 +182,7 @@ pub(crate) async fn call_shard(
     let end = Instant::now() + patience;
     let meta = meta.shard(shard);
     loop {
-        match meta.call(&Request::Admin(call.clone()), PATIENCE).await? {
+        match meta.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < end => {
                 tokio::time::sleep(POLL).await;
             }
@@ -194,7 +199,7 @@ pub(crate) async fn voters(meta: &MetaClient) -> Result<Vec<VoterStatus>, CliErr
 }
 
 async fn voters_of(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, CliError> {
-    match call_shard(meta, shard, AdminCall::Voters, PATIENCE).await? {
+    match call_shard(meta, shard, AdminCall::Voters, CALL_TIMEOUT).await? {
         AdminReply::Voters(voters) => Ok(voters),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -375,7 +380,7 @@ fn forget(layout: &Layout, id: u64) -> Result<(), CliError> {
 
 async fn remove(cli: &Target, id: u64) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    call(&meta, AdminCall::RemoveVoter { id }, PATIENCE).await?;
+    call(&meta, AdminCall::RemoveVoter { id }, CALL_TIMEOUT).await?;
     if cli.cluster.is_none() {
         let layout = find::layout(cli)?;
         let mut all = load(&layout)?;

@@ -24,7 +24,7 @@ pub(crate) async fn with_fs<T>(
     with_fs_as(cli, "ebb command", work).await
 }
 
-/// The same. `ebb status` shows `what` for the session.
+/// The same. `ebb status --verbose` shows `what` for the session.
 pub(crate) async fn with_fs_as<T>(
     cli: &Target,
     what: &str,

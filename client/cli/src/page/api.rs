@@ -2,8 +2,7 @@
 
 use super::callers::Caller;
 use super::{Refusal, StatusCode};
-use crate::cluster::local::dead_controller_of;
-use crate::observe::status::print::Said;
+use crate::observe::status::json::StatusJson;
 use crate::observe::watch::{Action, File, PAGE_FILES};
 use crate::users::usage;
 use ebb_cli::clock::now_s;
@@ -53,14 +52,13 @@ pub(super) async fn answer(
             let after = after.map_err(|_| bad("after_ms is a time in ms since 1970"))?;
             let mut overview = watcher.overview().await?;
             if let Some(cluster) = &mut overview.cluster {
-                cluster.safety.warn(layout.and_then(dead_controller_of));
-                cluster.safety.disk_loss += &crate::observe::watch::of_embedded_bucket(layout);
+                cluster.safety.add_local_facts(layout);
                 cluster.points.retain(|point| point.at_ms > after);
                 cluster.decisions.retain(|decision| decision.at_ms > after);
             }
             return json(&overview);
         }
-        "status" => return json(&Said::ask(&watcher.meta).await?),
+        "status" => return json(&StatusJson::fetch(&watcher.meta).await?),
         "usage" => {
             let lines = usage::bill(&watcher.meta, now_s().saturating_sub(BILL_S), None).await?;
             return json(&lines.iter().map(usage::line_json).collect::<Vec<_>>());

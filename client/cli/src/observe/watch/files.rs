@@ -34,20 +34,20 @@ pub(crate) enum Action {
 
 /// A name in a directory.
 pub(crate) struct File {
-    pub(crate) name: String,
+    name: String,
     /// `None`: a directory on the way to the token's volumes, which the leader doesn't show.
-    pub(crate) attr: Option<Attr>,
+    attr: Option<Attr>,
     /// `None`: a data node doesn't answer.
     cached_bytes: Option<u64>,
 }
 
 impl File {
-    pub(crate) fn is_directory(&self) -> bool {
+    fn is_directory(&self) -> bool {
         self.attr.as_ref().is_none_or(|attr| attr.kind == FileKind::Directory)
     }
 
     /// Where the data is: as a word for scripts, and in words for people.
-    pub(crate) fn state(&self) -> (&'static str, String) {
+    fn state(&self) -> (&'static str, String) {
         let Some(attr) = &self.attr else { return ("none", String::new()) };
         match self.cached_bytes {
             _ if self.is_directory() => ("none", String::new()),

@@ -11,7 +11,7 @@ mod safety;
 
 pub(crate) use disk_loss::{disk_loss, of_embedded_bucket};
 pub(crate) use files::{Action, File, PAGE_FILES};
-pub(crate) use overview::{Cluster, Overview, Point, state_text};
+pub(crate) use overview::{Cluster, Overview, Point, Rows, Traffic, node_state};
 pub(crate) use safety::{Level, Safety};
 
 use crate::cluster::local::check_room_if_local;

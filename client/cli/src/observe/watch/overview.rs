@@ -81,7 +81,7 @@ impl Node {
         let is_cut_off = s.cut_off.iter().any(|cut| cut.node == node.id);
         Self {
             id: node.id,
-            state: if is_cut_off { "cut off".into() } else { state_text(s, node) },
+            state: if is_cut_off { "cut off".into() } else { node_state(s, node) },
             host: node.host.clone(),
             in_memory: s.map.is_in_memory(node.id),
             groups: s.map.groups_of(node.id).count(),
@@ -151,24 +151,31 @@ pub(crate) struct Cluster {
     pub(crate) sizing: Option<(Sizing, String)>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) traffic: Traffic,
+    /// The leader's replies, for the details that only the terminal shows.
+    #[serde(skip)]
+    pub(crate) status: ClusterStatus,
+    #[serde(skip)]
+    pub(crate) voter_statuses: Vec<VoterStatus>,
 }
 
 impl Cluster {
-    fn of(status: ClusterStatus, voters: &[VoterStatus], history: History) -> Self {
+    fn of(status: ClusterStatus, voters: Vec<VoterStatus>, history: History) -> Self {
         let samples = &history.samples;
         let before = samples.iter().take(1).chain(samples);
         Self {
             now_ms: history.now_ms,
             leader: voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id),
             voters: voters.len(),
-            safety: Safety::of(&status, voters),
+            safety: Safety::of(&status, &voters),
             points: before.zip(samples).map(|(a, b)| Point::between(a, b)).collect(),
             traffic: Traffic::of(&history),
             decisions: history.decisions,
             desired_nodes: status.desired_nodes,
             nodes: status.map.nodes.iter().map(|node| Node::of(&status, node)).collect(),
-            sizing: status.sizing,
-            bucket: status.bucket,
+            sizing: status.sizing.clone(),
+            bucket: status.bucket.clone(),
+            status,
+            voter_statuses: voters,
         }
     }
 }
@@ -220,32 +227,44 @@ fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> Rows {
 }
 
 impl Watcher {
-    async fn of_operators(&self) -> Result<(Option<Cluster>, Vec<User>), CliError> {
+    /// The cluster and all users, if the caller is an operator.
+    async fn operators_part(
+        &self,
+        status: impl Future<Output = Result<ClusterStatus, CliError>>,
+    ) -> Result<(Option<Cluster>, Vec<User>), CliError> {
         // Each refused call would be a line of the audit trail.
         if !self.is_operator() {
             return Ok((None, Vec::new()));
         }
         let (status, voters, history, users) = tokio::try_join!(
-            self.status(),
+            status,
             self.admin(AdminCall::Voters),
             self.admin(AdminCall::History),
             self.admin(AdminCall::Users),
         )?;
         match (voters, history, users) {
             (AdminReply::Voters(voters), AdminReply::History(hour), AdminReply::Users(users)) => {
-                Ok((Some(Cluster::of(status, &voters, hour)), users))
+                Ok((Some(Cluster::of(status, voters, hour)), users))
             }
             other => Err(unexpected(&other)),
         }
     }
 
     pub(crate) async fn overview(&self) -> Result<Overview, CliError> {
-        let (of_operators, jobs, volumes) = tokio::join!(
-            self.of_operators(),
+        self.overview_with(self.status()).await
+    }
+
+    /// Like [`Self::overview`], for a caller that has its own way to the cluster's status.
+    pub(crate) async fn overview_with(
+        &self,
+        status: impl Future<Output = Result<ClusterStatus, CliError>>,
+    ) -> Result<Overview, CliError> {
+        let (operators_part, jobs, volumes) = tokio::join!(
+            self.operators_part(status),
             query(&self.meta, Query::Jobs, PATIENCE),
             self.admin(AdminCall::Volumes),
         );
-        let (mut cluster, users) = of_operators?;
+        let (mut cluster, users) = operators_part?;
         // These two need other metadata shards. An operator must see the rest without them.
         let lists = jobs.and_then(|jobs| Ok((jobs?, volumes?)));
         let (mut jobs, mut volumes) = match (lists, &mut cluster) {
@@ -270,7 +289,7 @@ impl Watcher {
 }
 
 /// A node's state. A node that could join, but isn't needed, is a spare.
-pub(crate) fn state_text(s: &ClusterStatus, node: &NodeInfo) -> String {
+pub(crate) fn node_state(s: &ClusterStatus, node: &NodeInfo) -> String {
     let is_active = |n: &&NodeInfo| n.state == NodeState::Active && n.medium() == Medium::Device;
     let are_enough = s.map.nodes.iter().filter(is_active).count() >= s.desired_nodes as usize;
     match node.state {

@@ -1,7 +1,9 @@
-//! Answers "is my data safe?" from the status, in one sentence. No I/O.
+//! Answers "is my data safe?" from the status, in one sentence.
 
-use super::{count, disk_loss};
+use super::{count, disk_loss, of_embedded_bucket};
+use crate::cluster::local::dead_controller_of;
 use ebb_cli::output;
+use ebb_controller::Layout;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use serde::Serialize;
@@ -98,6 +100,13 @@ impl Safety {
             self.warnings.push(warning);
             self.level = self.level.max(Level::Warning);
         }
+    }
+
+    /// Adds the facts that the leader doesn't know, if the cluster is the one on this machine:
+    /// whether its controller runs, and whether the bucket is on its disk.
+    pub(crate) fn add_local_facts(&mut self, layout: Option<&Layout>) {
+        self.warn(layout.and_then(dead_controller_of));
+        self.disk_loss += &of_embedded_bucket(layout);
     }
 
     pub(crate) fn of(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {

@@ -1,0 +1,38 @@
+//! The output of `ebb status --json`, which the page also serves as `/api/status`.
+
+use crate::cluster::meta;
+use crate::observe::watch::disk_loss;
+use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::exit::CliError;
+use ebb_controller::run::status_within;
+use ebb_metaplane_protocol::ClusterStatus;
+use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_rpc::MetaClient;
+
+/// The leader's status, and the facts that the command line adds to it.
+#[derive(serde::Serialize)]
+pub(crate) struct StatusJson {
+    #[serde(flatten)]
+    pub(super) status: ClusterStatus,
+    /// Placement groups that still have to move.
+    misplaced: usize,
+    voters: Vec<VoterStatus>,
+    /// What the loss of one server's disk would cost now.
+    pub(super) disk_loss: String,
+    /// `None`: the cluster has only one metadata shard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    metadata_shards: Option<meta::Shards>,
+    /// The address of the metrics, if the cluster is that of `ebb up` on this machine.
+    pub(super) metrics: Option<String>,
+}
+
+impl StatusJson {
+    /// Asks the leader. The result lacks the facts that only a local cluster's directory has.
+    pub(crate) async fn fetch(meta: &MetaClient) -> Result<Self, CliError> {
+        let status = status_within(meta, STATUS_TIMEOUT).await?;
+        let voters = meta::voters(meta).await?;
+        let metadata_shards = meta::several_shards(meta, meta::CALL_TIMEOUT).await?;
+        let (misplaced, disk_loss) = (status.misplaced(), disk_loss(&status, &voters));
+        Ok(Self { misplaced, status, voters, disk_loss, metadata_shards, metrics: None })
+    }
+}

@@ -1,0 +1,133 @@
+//! Lines of styled text, as a frame writes them. No I/O, and no escape sequences.
+
+/// The width of rules and charts in output that is not for a terminal.
+const UNWRAPPED_COLUMNS: usize = 100;
+/// However narrow a terminal is, a wrapped line has this many columns beside its prefix.
+const WRAP_COLUMNS_MIN: usize = 10;
+/// Columns of the label of a [`Text::row`].
+const LABEL_COLUMNS: usize = 9;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Style {
+    Plain,
+    Bold,
+    Dim,
+    Red,
+    Green,
+    Yellow,
+    Blue,
+    Cyan,
+}
+
+/// The parts of one line, each with its style.
+pub(super) type Line = Vec<(Style, String)>;
+
+pub(super) struct Text {
+    lines: Vec<Line>,
+    /// The terminal's width. `None`: each paragraph stays on one line, so that grep finds it.
+    wrap_columns: Option<usize>,
+}
+
+impl Text {
+    pub(super) fn wrapped(columns: usize) -> Self {
+        Self { lines: Vec::new(), wrap_columns: Some(columns) }
+    }
+
+    pub(super) fn unwrapped() -> Self {
+        Self { lines: Vec::new(), wrap_columns: None }
+    }
+
+    /// The width for rules, bars and charts.
+    pub(super) fn columns(&self) -> usize {
+        self.wrap_columns.unwrap_or(UNWRAPPED_COLUMNS)
+    }
+
+    pub(super) fn lines(&self) -> &[Line] {
+        &self.lines
+    }
+
+    /// Adds a line that is never wrapped. Control characters become `?`, because names of files
+    /// and errors may have line breaks, or commands for a terminal.
+    pub(super) fn line(&mut self, parts: impl IntoIterator<Item = (Style, String)>) {
+        let harmless =
+            |(style, part): (Style, String)| (style, part.replace(char::is_control, "?"));
+        self.lines.push(parts.into_iter().map(harmless).collect());
+    }
+
+    pub(super) fn empty_line(&mut self) {
+        self.line([]);
+    }
+
+    /// Adds `prefix` and `paragraph`. Further lines are indented by the width of the prefix.
+    pub(super) fn paragraph(&mut self, prefix: &str, paragraph: &str, style: Style) {
+        let indent = prefix.chars().count();
+        let rows = match self.wrap_columns {
+            Some(columns) => wrap(paragraph, columns.saturating_sub(indent).max(WRAP_COLUMNS_MIN)),
+            None => vec![paragraph.to_owned()],
+        };
+        for (at, row) in rows.iter().enumerate() {
+            let prefix = if at == 0 { prefix } else { "" };
+            self.line([(style, format!("{prefix:indent$}{row}"))]);
+        }
+    }
+
+    /// Adds a value behind its label. The values of all rows begin in the same column.
+    pub(super) fn row(&mut self, label: &str, value: &str) {
+        self.paragraph(&format!("{label:LABEL_COLUMNS$}"), value, Style::Plain);
+    }
+
+    /// Begins a section: an empty line, then the title and a note in a rule.
+    pub(super) fn heading(&mut self, title: &str, note: &str) {
+        let note = if note.is_empty() { " ".to_owned() } else { format!(" {note} ") };
+        let rule = "─".repeat(self.columns().saturating_sub(title.len() + note.chars().count()));
+        self.empty_line();
+        self.line([(Style::Bold, title.to_owned()), (Style::Dim, note + &rule)]);
+    }
+}
+
+/// Breaks a paragraph between words. Only a word that is longer than a line is split.
+fn wrap(paragraph: &str, columns: usize) -> Vec<String> {
+    let mut rows = vec![String::new()];
+    for word in paragraph.split_whitespace() {
+        for piece in word.chars().collect::<Vec<_>>().chunks(columns) {
+            match rows.last_mut() {
+                Some(row) if row.is_empty() => row.extend(piece),
+                Some(row) if row.chars().count() + piece.len() < columns => {
+                    row.extend([' '].iter().chain(piece));
+                }
+                _ => rows.push(piece.iter().collect()),
+            }
+        }
+    }
+    rows
+}
+
+/// A line without its styles.
+pub(super) fn unstyled(line: &Line) -> String {
+    line.iter().map(|(_, part)| part.as_str()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_warning(mut text: Text, warning: &str) -> Vec<String> {
+        text.paragraph("note: ", warning, Style::Yellow);
+        text.lines().iter().map(unstyled).collect()
+    }
+
+    #[test]
+    fn a_paragraph_is_wrapped_only_for_a_terminal() {
+        let lines = with_warning(Text::wrapped(16), "S3 refuses /a/very/long/name");
+        assert_eq!(lines, ["note: S3 refuses", "      /a/very/lo", "      ng/name"]);
+        let long = "word ".repeat(50);
+        assert_eq!(with_warning(Text::unwrapped(), &long), [format!("note: {long}")]);
+    }
+
+    #[test]
+    fn a_name_sends_no_command_to_the_terminal() {
+        for text in [Text::wrapped(80), Text::unwrapped()] {
+            assert_eq!(with_warning(text, "a\x1b]0;title\x07b"), ["note: a?]0;title?b"]);
+        }
+    }
+}

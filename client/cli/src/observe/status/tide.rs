@@ -1,0 +1,114 @@
+//! "The tide" of a frame: charts of the load, the nodes and the dirty bytes over the last hour,
+//! and the decisions about the number of nodes. No I/O.
+
+use super::text::{Style, Text};
+use crate::observe::watch::{Cluster, Point};
+use ebb_cli::output::{age, bytes};
+
+/// Columns of the labels at the left of the charts.
+const LABEL_COLUMNS: usize = 18;
+/// Only this many of the newest decisions are listed.
+const DECISIONS_MAX: usize = 5;
+/// The charts cover the whole history, and at least this time.
+const MINUTES_MIN: u64 = 2;
+
+/// Maps times to the columns of a chart. The last column is the present.
+struct TimeAxis {
+    now_ms: u64,
+    span_ms: u64,
+    columns: usize,
+}
+
+/// One quantity over time.
+struct Series {
+    latest: u64,
+    peak: u64,
+    /// The highest value in each column. `None`: the history has no point there.
+    columns: Vec<Option<u64>>,
+}
+
+impl TimeAxis {
+    fn column(&self, at_ms: u64) -> usize {
+        let back = self.now_ms.saturating_sub(at_ms) * self.columns as u64 / self.span_ms;
+        (self.columns - 1).saturating_sub(back as usize)
+    }
+
+    fn series(&self, points: &[Point], value: fn(&Point) -> u64) -> Series {
+        let mut columns = vec![None; self.columns];
+        // A point stands for the time since the point before it.
+        for (before, point) in points.iter().take(1).chain(points).zip(points) {
+            let (first, last) = (self.column(before.at_ms) + 1, self.column(point.at_ms));
+            for cell in &mut columns[first.min(last)..=last] {
+                *cell = Some(value(point)).max(*cell);
+            }
+        }
+        let latest = points.last().map_or(0, value);
+        columns[self.columns - 1].get_or_insert(latest);
+        Series { latest, peak: columns.iter().flatten().copied().max().unwrap_or(0), columns }
+    }
+}
+
+/// A bar chart that is one row high for each label.
+fn chart(text: &mut Text, labels: &[String], series: &Series, style: Style) {
+    const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+    let (rows, peak) = (labels.len(), u128::from(series.peak.max(1)));
+    for (row, label) in labels.iter().enumerate() {
+        let block = |value: &Option<u64>| {
+            let eighths = (u128::from(value.unwrap_or(0)) * 8 * rows as u128).div_ceil(peak);
+            match (eighths as usize).saturating_sub(8 * (rows - 1 - row)).min(8) {
+                0 if row + 1 == rows && value.is_some() => '_',
+                in_this_row => BLOCKS[in_this_row],
+            }
+        };
+        let label_style = if row == 0 { Style::Plain } else { Style::Dim };
+        text.line([
+            (label_style, format!("{label:LABEL_COLUMNS$}")),
+            (style, series.columns.iter().map(block).collect()),
+        ]);
+    }
+}
+
+pub(super) fn write(text: &mut Text, cluster: &Cluster) {
+    let Cluster { now_ms, points, .. } = cluster;
+    let history_ms = points.first().map_or(0, |first| now_ms.saturating_sub(first.at_ms));
+    let minutes = history_ms.div_ceil(60_000).clamp(MINUTES_MIN, 60);
+    let columns = text.columns().saturating_sub(LABEL_COLUMNS).max(1);
+    let axis = TimeAxis { now_ms: *now_ms, span_ms: minutes * 60_000, columns };
+    text.heading("The tide", &format!("last {minutes} minutes"));
+
+    let load = axis.series(points, |point| point.read_bytes_per_s + point.write_bytes_per_s);
+    let labels = [
+        format!("load {}/s", bytes(load.latest)),
+        format!("{} requests/s", points.last().map_or(0, |point| point.requests_per_s)),
+        format!("peak {}/s", bytes(load.peak)),
+    ];
+    chart(text, &labels, &load, Style::Cyan);
+
+    let nodes = axis.series(points, |point| point.nodes.into());
+    let labels = [format!("nodes {}", nodes.latest), format!("peak {}", nodes.peak)];
+    chart(text, &labels, &nodes, Style::Blue);
+
+    // The status is newer than the last point.
+    let (dirty, now) = (axis.series(points, |point| point.dirty_bytes), cluster.safety.dirty_bytes);
+    let labels = [format!("dirty {}", bytes(now)), format!("peak {}", bytes(dirty.peak.max(now)))];
+    chart(text, &labels, &dirty, Style::Yellow);
+
+    decisions(text, cluster, &axis);
+}
+
+/// A row that marks each decision below the charts, and the reasons for the newest decisions.
+fn decisions(text: &mut Text, cluster: &Cluster, axis: &TimeAxis) {
+    let mut marks = vec![' '; axis.columns];
+    for decision in &cluster.decisions {
+        marks[axis.column(decision.at_ms)] =
+            if decision.to > decision.from { '▲' } else { '▼' };
+    }
+    let marks = String::from_iter(marks);
+    text.line([(Style::Plain, format!("{:LABEL_COLUMNS$}{marks}", "decisions"))]);
+    for decision in cluster.decisions.iter().rev().take(DECISIONS_MAX) {
+        let ago = age(cluster.now_ms.saturating_sub(decision.at_ms).max(1_000)) + " ago";
+        let prefix = format!("{ago:>12}  {:>2} → {:<3} ", decision.from, decision.to);
+        let dry_run = if decision.dry_run { " (dry run)" } else { "" };
+        text.paragraph(&prefix, &format!("{}{dry_run}", decision.reason), Style::Plain);
+    }
+}
