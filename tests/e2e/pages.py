@@ -208,6 +208,9 @@ def usage(*command):
     """The subcommands and the options of a command."""
     said = subprocess.run([harness.EBB, *command, "--help"], capture_output=True, text=True).stdout
     listed = said.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    if not command:
+        # `ebb --help` has several headings.
+        listed = said.partition("\nStart here:\n")[2].partition("\nOptions:\n")[0]
     options = re.findall(r"(?<= )--?[a-z][\w-]*", said.replace(listed, "") if listed else said)
     return re.findall(r"^  (\S+)", listed, re.M), set(options)
 

@@ -62,7 +62,7 @@ pub(crate) enum Command {
     Down(cluster::down::Down),
     /// Show whether your data is safe, warnings, nodes and load
     Status(observe::status::Status),
-    /// Show the status, and renew it each second
+    /// Show the status, and refresh it each second
     Top(observe::status::Top),
     /// Print a link to the cluster's web page, with a token in it
     Page(users::page_link::Link),
@@ -70,29 +70,29 @@ pub(crate) enum Command {
     Node(cluster::node::Node),
     /// List, add, remove or replace metadata servers
     Meta(cluster::meta::Meta),
-    /// Resize to N data nodes (0 is allowed), after a flush of their dirty data
+    /// Set the number of data nodes (0 too), or let the load decide
     Scale(cluster::scale::Scale),
     /// Run commands with a directory that is removed when they end
     Job(jobs::commands::Job),
     /// Add, list or revoke users
     #[command(subcommand)]
     User(users::user::UserCommand),
-    /// Make a directory a volume, with an owner and a quota; share it
+    /// Give a directory an owner and a quota, and share it
     #[command(subcommand)]
     Volume(users::volume::VolumeCommand),
     /// Make a token, with which a user reaches their volumes
     #[command(subcommand)]
     Token(users::token::TokenCommand),
-    /// Show the bill: bytes times time, stored and cached, by user, volume and job
+    /// Show the bill for storage and cache, by user, volume and job
     Usage(users::usage::Usage),
     /// Clear a user's cache
     #[command(subcommand)]
     Cache(users::usage::Cache),
-    /// Mount the file system
+    /// Mount the file system on a directory
     Mount(mount::commands::Mount),
     /// Unmount the file system
     Umount(mount::commands::Umount),
-    /// Show a mount's calls, requests, cache hits and memory: live, or for one command
+    /// Show a mount's calls, requests, cache hits and memory
     Stats(observe::stats::Stats),
     /// Copy files between local paths and ebb:/path
     #[command(override_usage = "ebb cp [OPTIONS] <SOURCE>... <TARGET>")]
@@ -111,13 +111,16 @@ pub(crate) enum Command {
     Rm(files::commands::Rm),
     /// Write a subtree's dirty data to S3 now
     Flush(files::flush::FlushArgs),
-    /// Take back the renames, deletes and changes of attributes that S3 refuses; loses no data
+    /// Undo the renames, deletes and attribute changes that S3 refuses
+    #[command(
+        long_about = "Undoes the renames, deletes and changes of attributes that S3 refuses. It loses no data."
+    )]
     Revert,
     /// Drop a subtree's clean data from the cache
     Evict(files::flush::OnePath),
     /// Fetch a subtree's data into the cache
     Warm(files::flush::OnePath),
-    /// Check the namespace of a running cluster, or, with --device, the devices of a stopped node
+    /// Check a running cluster's namespace, or a stopped node's devices
     #[command(
         long_about = "Checks the namespace of a running cluster: every inode, name, key, handle and count against the \
         others, and the dirty data on the data nodes against the namespace. --repair repairs what can be derived from \
@@ -125,7 +128,7 @@ pub(crate) enum Command {
         structure and every block's checksum. It changes nothing."
     )]
     Fsck(observe::fsck::Fsck),
-    /// Check this machine, the bucket and the cluster, and say what to do
+    /// Check this machine, the bucket and the cluster, and give advice
     Doctor(observe::doctor::Doctor),
     /// Print the script with which a shell completes commands
     Completions {
@@ -138,9 +141,9 @@ pub(crate) enum Command {
         /// An existing directory for them
         directory: PathBuf,
     },
-    /// Print the variables by which S3 tools find the gateway (`eval "$(ebb env)"`)
+    /// Print the variables that S3 tools need: `eval "$(ebb env)"`
     Env(users::env::Env),
-    /// Exchange the JWT of an OIDC provider for a token, and write that to --token-file
+    /// Exchange an OIDC provider's JWT for a token in --token-file
     Login(users::env::Login),
     /// Run a benchmark (starts `ebb-bench`)
     #[command(disable_help_flag = true)]

@@ -7,6 +7,7 @@ mod cluster;
 #[cfg(test)]
 mod documented;
 mod files;
+mod help;
 mod jobs;
 mod manual;
 mod mount;
@@ -16,7 +17,7 @@ mod serve;
 mod users;
 
 use args::{Cli, Command};
-use clap::Parser;
+use clap::{FromArgMatches, Parser};
 use ebb_cli::exit::{self, CliError};
 use ebb_cli::log;
 use jobs::commands::JobWhat;
@@ -32,7 +33,8 @@ fn main() -> std::process::ExitCode {
     let cli = if mount::helper::is_called() {
         mount::helper::command_line().map(|line| line.map(|line| Cli::parse_from(line).completed()))
     } else {
-        Ok(Some(Cli::parse().completed()))
+        let parsed = Cli::from_arg_matches(&help::command().get_matches());
+        Ok(Some(parsed.unwrap_or_else(|error| error.exit()).completed()))
     };
     exit::code_of(cli.and_then(|cli| cli.map_or(Ok(()), run_to_its_end)))
 }
