@@ -7,25 +7,25 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Time limit of a call for the status: longer than the election of a leader.
+/// Timeout of a call for the status: longer than the election of a leader.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a call waits for a leader that can answer it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before a call is repeated.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Sends an operator's call until the reply isn't `Again`.
 pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
-    admin_within(meta, call, PATIENCE).await
+    admin_within(meta, call, TIMEOUT).await
 }
 
-/// The same with another time limit.
+/// The same with another timeout.
 pub async fn admin_within(
     meta: &MetaClient,
     call: AdminCall,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    let (request, deadline) = (Request::Admin(call), Instant::now() + patience);
+    let (request, deadline) = (Request::Admin(call), Instant::now() + timeout);
     loop {
         match meta.call(&request, deadline.left().max(PAUSE)).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < deadline => {

@@ -23,12 +23,12 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 const POLL: Duration = Duration::from_millis(100);
-/// Time limit of one shutdown call. A call works for about a second, then reports its progress.
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(30);
-/// Lower limit, however short `--patience` is: the call must be able to report progress.
-const SHUTDOWN_PATIENCE_MIN: Duration = Duration::from_secs(5);
-/// Time limit for the controller to stop all machines and servers.
-const STOP_PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout of one shutdown call. A call works for about a second, then reports its progress.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Lower limit, however short `--timeout` is: the call must be able to report progress.
+const SHUTDOWN_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// Timeout for the controller to stop all machines and servers.
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `ebb down`
 #[derive(Args, Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct Down {
     pub end_jobs: bool,
     /// Give up, and change nothing, after S seconds without progress
     #[arg(long, value_name = "S", default_value_t = 60)]
-    pub patience: u64,
+    pub timeout: u64,
 }
 
 /// `ebb down`. The program that the cluster runs does the work: this one may have another wire
@@ -91,7 +91,7 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
         shut_down(cli, args, Some(&layout.run(DOWN_FILE))).await?;
     }
     let spinner = output::spinner("stopping the servers", cli.json);
-    let deadline = Instant::now() + STOP_PATIENCE;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     let log = layout.log("controller");
     while process::living(&layout, "controller") == Some(pid) {
         if Instant::now() > deadline {
@@ -192,8 +192,8 @@ async fn shut_down(
         }
         return Err(error);
     }
-    let patience = Duration::from_secs(args.patience).max(SHUTDOWN_PATIENCE_MIN);
-    admin_within(&meta, AdminCall::ConfirmShutdown, patience).await.map_err(|e| {
+    let timeout = Duration::from_secs(args.timeout).max(SHUTDOWN_TIMEOUT_MIN);
+    admin_within(&meta, AdminCall::ConfirmShutdown, timeout).await.map_err(|e| {
         CliError::unsafe_to_go_on(format!("the cluster may still run, see `ebb status`: {e}"))
     })?;
     Ok(())
@@ -210,21 +210,21 @@ async fn s3_errors(meta: &MetaClient) -> String {
     errors.iter().map(|error| format!("S3: {error}\n")).collect()
 }
 
-/// Repeats the shutdown call until nothing is dirty, or `--patience` passes without progress.
+/// Repeats the shutdown call until nothing is dirty, or `--timeout` passes without progress.
 async fn flush_all(
     meta: &MetaClient,
     args: &Down,
     interrupted: &AtomicBool,
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
-    let patience = Duration::from_secs(args.patience);
+    let timeout = Duration::from_secs(args.timeout);
     // The last call has little time, so its error says less.
     let (mut best, mut first_error) = (u64::MAX, None);
     let mut since = Instant::now();
     loop {
         let call = AdminCall::Shutdown { abandon: args.abandon };
-        let rest = patience.saturating_sub(since.elapsed());
-        let rest = rest.clamp(SHUTDOWN_PATIENCE_MIN, SHUTDOWN_PATIENCE);
+        let rest = timeout.saturating_sub(since.elapsed());
+        let rest = rest.clamp(SHUTDOWN_TIMEOUT_MIN, SHUTDOWN_TIMEOUT);
         let report = match admin_within(meta, call, rest).await {
             Ok(AdminReply::Flushed(report)) => {
                 first_error = None;
@@ -232,7 +232,7 @@ async fn flush_all(
             }
             Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
             // A new leader will be elected soon.
-            Err(e) if since.elapsed() < patience => {
+            Err(e) if since.elapsed() < timeout => {
                 tracing::debug!(error = %e, "the shutdown call failed, trying again");
                 first_error.get_or_insert(e);
                 FlushReport { remaining: best, ..FlushReport::default() }
@@ -242,7 +242,7 @@ async fn flush_all(
                     "the cluster did not shut down within {} s: {}\n{}`ebb down --keep` stops it \
                      without S3. It then still owns the bucket, so another cluster needs \
                      --steal-bucket",
-                    args.patience,
+                    args.timeout,
                     first_error.unwrap_or(e),
                     s3_errors(meta).await
                 )));
@@ -260,7 +260,7 @@ async fn flush_all(
             best = report.remaining;
             since = Instant::now();
         }
-        if since.elapsed() >= patience {
+        if since.elapsed() >= timeout {
             let failed: Vec<String> =
                 report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
             return Err(CliError::unsafe_to_go_on(format!(
@@ -268,7 +268,7 @@ async fn flush_all(
                  `ebb down --keep` stops it and keeps these files for the next `ebb up`; \
                  `ebb down --abandon` drops them.",
                 report.remaining,
-                args.patience,
+                args.timeout,
                 s3_errors(meta).await,
                 failed.join("\n")
             )));

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 /// Tries to get first pages without a rename between metadata shards meanwhile.
 const MOMENTS_MAX: usize = 20;
-/// Time limit of one call.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of one call.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `ebb meta dump`
 #[derive(Args, Debug)]
@@ -177,7 +177,7 @@ async fn dump_page(
     shard: u8,
     from: Option<(u64, Vec<u8>)>,
 ) -> Result<DumpPage, CliError> {
-    match call_shard(meta, shard, AdminCall::Dump(from), PATIENCE).await? {
+    match call_shard(meta, shard, AdminCall::Dump(from), TIMEOUT).await? {
         AdminReply::Dump(page) => Ok(page),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -306,7 +306,7 @@ pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> 
     let count = shards(&meta).await?.0;
     let step = async |step: LoadStep, records: Vec<Record>| {
         let load = AdminCall::Load(step, records);
-        let all = (0..count).map(|shard| call_shard(&meta, shard, load.clone(), PATIENCE));
+        let all = (0..count).map(|shard| call_shard(&meta, shard, load.clone(), TIMEOUT));
         futures::future::try_join_all(all).await
     };
     step(LoadStep::Begin, Vec::new()).await?;

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// When the metadata plane starts, it waits so long for S3. Then `ebb up` reports the error.
-const S3_PATIENCE_S: u64 = 15;
+const S3_START_TIMEOUT_S: u64 = 15;
 
 /// Configuration of `ebb serve s3`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -153,7 +153,7 @@ fn meta_config(
     }
     meta.metrics = metrics(config);
     meta.ready_file = Some(ready);
-    meta.s3_patience_s = S3_PATIENCE_S;
+    meta.s3_patience_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;

@@ -22,12 +22,12 @@ use std::fmt;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
-/// Time limit of a call. A new voter catches up during it.
+/// Timeout of a call. A new voter catches up during it.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit for the start of a new server.
-const START_PATIENCE: Duration = Duration::from_secs(30);
-/// Time limit for a new voter to catch up, however large the state is.
-const CATCH_UP_PATIENCE: Duration = Duration::from_secs(3600);
+/// Timeout for the start of a new server.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a new voter to catch up, however large the state is.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// `ebb meta`
 #[derive(Args, Debug)]
@@ -167,9 +167,9 @@ pub(crate) async fn several_shards(
 pub(crate) async fn call(
     meta: &MetaClient,
     call: AdminCall,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    call_shard(meta, 0, call, patience).await
+    call_shard(meta, 0, call, timeout).await
 }
 
 /// Like [`call`], to one metadata shard.
@@ -177,9 +177,9 @@ pub(crate) async fn call_shard(
     meta: &MetaClient,
     shard: u8,
     call: AdminCall,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     let meta = meta.shard(shard);
     loop {
         match meta.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await? {
@@ -300,7 +300,7 @@ async fn list(cli: &Target) -> Result<(), CliError> {
 
 async fn add(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
     let add = AdminCall::AddVoter { id, address: address.to_owned() };
-    call(meta, add, CATCH_UP_PATIENCE).await.map(drop)
+    call(meta, add, CATCH_UP_TIMEOUT).await.map(drop)
 }
 
 /// Reads the file of a local cluster's voters. Without a file there is one voter.
@@ -354,7 +354,7 @@ async fn add_here(cli: &Target) -> Result<u64, CliError> {
 
 async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
     let name = process_name(id);
-    let end = Instant::now() + START_PATIENCE;
+    let end = Instant::now() + START_TIMEOUT;
     while !layout.run(&format!("{name}.ready")).exists() {
         if let Ok(words) = std::fs::read_to_string(layout.run(&format!("{name}.failed"))) {
             let words = words.split_once('\n').map_or(words.as_str(), |w| w.1).to_owned();

@@ -12,8 +12,8 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Requ
 use serde::Serialize;
 use std::time::Duration;
 
-/// Time limit of a call. It waits for running uploads to S3.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout of a call. It waits for running uploads to S3.
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause between two looks at a node that drains.
 const POLL: Duration = Duration::from_millis(100);
 
@@ -159,7 +159,7 @@ async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
         let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
         spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
         tokio::time::sleep(POLL).await;
-        status = status_within(&meta, PATIENCE).await?;
+        status = status_within(&meta, TIMEOUT).await?;
     }
     spinner.finish_and_clear();
     match cli.json {
@@ -171,7 +171,7 @@ async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
 
 async fn abandon(cli: &Target, args: &NodeAbandon) -> Result<(), CliError> {
     let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
-    let report = match find::meta(cli)?.call(&Request::Admin(call), PATIENCE).await {
+    let report = match find::meta(cli)?.call(&Request::Admin(call), TIMEOUT).await {
         Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,
         Ok(Response::Admin(Err(FsError::Invalid(why)))) => return Err(CliError::new(why)),
         Ok(Response::Admin(Err(e))) => return Err(CliError::new(e.to_string())),

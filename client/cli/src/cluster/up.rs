@@ -25,8 +25,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-/// Time limit for the start of a cluster. Formatting the devices takes most of it.
-const START_PATIENCE: Duration = Duration::from_secs(180);
+/// Timeout for the start of a cluster. Formatting the devices takes most of it.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(100);
 /// Smallest device of a node: journal, checkpoints and some room.
 const NODE_CAPACITY_MIN: u64 = 256 << 20;
@@ -153,7 +153,7 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
     if let Some(dir) = &args.mount {
         crate::mount::commands::unmount(dir, false)?;
     }
-    down(cli, &Down { keep: false, abandon: false, end_jobs: false, patience: 60 }).await
+    down(cli, &Down { keep: false, abandon: false, end_jobs: false, timeout: 60 }).await
 }
 
 /// The stored configuration with the changes from `args`, or a new one; true if it is new.
@@ -439,7 +439,7 @@ async fn wait_until_serving(
         if let Some((name, words)) = ailing(layout, &voters) {
             return Err(trouble(layout, &name, &words));
         }
-        if begun.elapsed() > START_PATIENCE {
+        if begun.elapsed() > START_TIMEOUT {
             return Err(CliError::new(format!(
                 "the cluster does not start: {last} (logs: {})",
                 layout.dir().join("log").display()

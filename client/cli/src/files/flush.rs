@@ -14,10 +14,10 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Time limit of a call for a whole tree. The server replies when it is done.
-const TREE_PATIENCE: Duration = Duration::from_secs(3600);
-/// Time limit of a flush that makes progress.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+/// Timeout of a call for a whole tree. The server replies when it is done.
+const TREE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Timeout of a flush that makes progress.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How often `ebb flush --wait` looks at the progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
@@ -32,7 +32,7 @@ pub(crate) struct FlushArgs {
     pub wait: bool,
     /// With --wait: give up when S3 has taken nothing for so many seconds
     #[arg(long, default_value_t = 75, value_name = "SECONDS")]
-    pub patience: u64,
+    pub timeout: u64,
 }
 
 /// Commands on one path.
@@ -47,11 +47,11 @@ pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError
     let subtrees = subtrees(cli, &args.path).await?;
     let meta = find::meta(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
-    let patience = Duration::from_secs(args.patience);
+    let timeout = Duration::from_secs(args.timeout);
     let before = conflicts(&meta).await;
     let report = tokio::select! {
         report = flush_subtrees(&meta, &subtrees, args.wait) => report,
-        error = until_stalled(&meta, patience, |text| spinner.set_message(text)) => Err(error),
+        error = until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
     let report = report?;
@@ -68,7 +68,7 @@ pub(crate) async fn flush_subtrees(
     let mut sum = FlushReport::default();
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::Flush { inode, wait });
-        match report_of(meta.call(&call, FLUSH_PATIENCE).await?) {
+        match report_of(meta.call(&call, FLUSH_TIMEOUT).await?) {
             // One of several volumes is only for reading.
             Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
             report => sum.add(report?),
@@ -90,8 +90,8 @@ fn report_of(reply: Response) -> Result<FlushReport, CliError> {
     }
 }
 
-/// Shows the progress of flushes. Returns when there was none for `patience`.
-async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(String)) -> CliError {
+/// Shows the progress of flushes. Returns when there was none for `timeout`.
+async fn until_stalled(meta: &MetaClient, timeout: Duration, show: impl Fn(String)) -> CliError {
     const PROGRESS: [&str; 4] = ["flushed", "upload_steps", "keys_deleted", "moves_pending"];
     let (mut seen, mut since) = (Vec::new(), Instant::now());
     loop {
@@ -100,7 +100,7 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
             Ok(status) => status,
             // A user sees no progress. The leader gives the flush up if S3 takes nothing.
             Err(e) if e.code() == DENIED => std::future::pending().await,
-            Err(e) if since.elapsed() >= patience => return e,
+            Err(e) if since.elapsed() >= timeout => return e,
             Err(_) => continue,
         };
         status.counters.retain(|(name, _)| PROGRESS.contains(&name.as_str()));
@@ -113,14 +113,14 @@ async fn until_stalled(meta: &MetaClient, patience: Duration, show: impl Fn(Stri
             "flushing to S3: {left}{}",
             overdue.map_or(String::new(), |w| format!("; {w}"))
         ));
-        if since.elapsed() >= patience {
+        if since.elapsed() >= timeout {
             let errors =
                 status.nodes.into_iter().map(|node| node.s3_error).chain([status.s3_error]);
-            let recent = errors.flatten().filter(|(_, ms)| Duration::from_millis(*ms) < patience);
+            let recent = errors.flatten().filter(|(_, ms)| Duration::from_millis(*ms) < timeout);
             let reasons = status.unstored.overdue.into_iter().chain(recent.map(|(text, _)| text));
             return CliError::s3(format!(
                 "S3 has taken nothing for {} s; {left}. The cluster keeps trying.{}",
-                patience.as_secs(),
+                timeout.as_secs(),
                 reasons.map(|reason| format!("\n  {reason}")).collect::<String>()
             ));
         }
@@ -176,7 +176,7 @@ pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
         return Ok(());
     }
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    let report = report_of(meta.call(&call, TREE_PATIENCE).await?)?;
+    let report = report_of(meta.call(&call, TREE_TIMEOUT).await?)?;
     if report.remaining == 0 {
         return Ok(());
     }
@@ -192,7 +192,7 @@ pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
 /// `ebb revert`
 pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
-    let report = report_of(find::meta(cli)?.call(&call, TREE_PATIENCE).await?)?;
+    let report = report_of(find::meta(cli)?.call(&call, TREE_TIMEOUT).await?)?;
     if cli.json {
         output::json(&serde_json::json!({
             "reverted": report.flushed, "remaining": report.remaining, "failed": report.failed,
@@ -245,7 +245,7 @@ pub(crate) async fn call_for_each(
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     for &inode in subtrees {
-        match meta.call(&Request::Admin(call(inode)), TREE_PATIENCE).await? {
+        match meta.call(&Request::Admin(call(inode)), TREE_TIMEOUT).await? {
             Response::Admin(Ok(_)) => {}
             Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
             Response::Admin(Err(e)) => return Err(e.into()),

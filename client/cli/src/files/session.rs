@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 async fn connect(cli: &Target, what: &str) -> Result<FileSystem, CliError> {
     let (addresses, key) = find::cluster(cli)?;
     let label = format!("{what}, pid {}", std::process::id());
-    let patience = std::time::Duration::from_secs(30);
-    let config = Config { patience, queues_changes: true, ..Config::default() };
+    let timeout = std::time::Duration::from_secs(30);
+    let config = Config { patience: timeout, queues_changes: true, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     Ok(FileSystem::new(&cluster))
 }

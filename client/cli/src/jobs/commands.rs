@@ -12,8 +12,8 @@ use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use std::io::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Time limit of a request without a session.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout of a request without a session.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `ebb job`
 #[derive(Args, Debug)]
@@ -325,7 +325,7 @@ pub(crate) fn describe(job: &JobInfo) -> serde_json::Value {
 /// All jobs. Needs no session, so it works during a shutdown.
 pub(crate) async fn all(cli: &Target) -> Result<Vec<JobInfo>, CliError> {
     let query = Request::Query { session: SessionId(0), query: Query::Jobs };
-    match find::meta(cli)?.call(&query, PATIENCE).await? {
+    match find::meta(cli)?.call(&query, TIMEOUT).await? {
         Response::Query(reply) => match reply? {
             QueryReply::Jobs(jobs) => Ok(jobs),
             other => Err(CliError::new(format!("unexpected reply {other:?}"))),

@@ -13,8 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Time limit for finding the cluster's mount: a mount of another one may hang.
-const MOUNT_PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for finding the cluster's mount: a mount of another one may hang.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The directory of all jobs, below the root.
 const JOBS: &str = ".ebb/jobs";
 
@@ -39,7 +39,7 @@ async fn own_mount(
         });
     }
     drop(tell);
-    tokio::time::timeout(MOUNT_PATIENCE, found.recv()).await.ok().flatten()
+    tokio::time::timeout(MOUNT_TIMEOUT, found.recv()).await.ok().flatten()
 }
 
 /// A job's directory below a mount in which this user may write to it; else as `ebb:/path`.

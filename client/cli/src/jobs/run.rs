@@ -23,7 +23,7 @@ use tokio::process::Command;
 /// stopped can't end its job.
 const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
 /// For how long Ctrl-Z waits for the cluster.
-const HOLD_PATIENCE: Duration = Duration::from_secs(5);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `ebb job run`
 #[derive(Args, Debug)]
@@ -126,8 +126,7 @@ async fn stop(
     let (cluster, name) = (fs.cluster(), job.name());
     let say = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
     let mut continued = Signals::catch(&[Signal::SIGCONT])?;
-    let held =
-        tokio::time::timeout(HOLD_PATIENCE, cluster.hold_job(job.number, STOPPED_HOLD)).await;
+    let held = tokio::time::timeout(HOLD_TIMEOUT, cluster.hold_job(job.number, STOPPED_HOLD)).await;
     if may_print {
         let hours = STOPPED_HOLD.as_secs() / 3_600;
         say(match held {

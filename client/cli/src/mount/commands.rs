@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Time limit for a detached mount to appear.
-const MOUNT_PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for a detached mount to appear.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an unmount waits for the mount's queue. A change of leader takes less.
-const QUEUE_PATIENCE: Duration = Duration::from_secs(10);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 
 /// `ebb mount`
@@ -148,7 +148,7 @@ async fn detached(
         .process_group(0)
         .spawn()
         .map_err(|e| CliError::new(format!("cannot start the mount: {e}")))?;
-    let deadline = Instant::now() + MOUNT_PATIENCE;
+    let deadline = Instant::now() + MOUNT_TIMEOUT;
     while !ebb_fuse::is_mounted(dir) {
         if let Ok(Some(status)) = child.try_wait() {
             let text = std::fs::read_to_string(&log_path).unwrap_or_default();
@@ -199,7 +199,7 @@ pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
                 has_lost = client.has_lost_changes;
                 break;
             }
-            if began.elapsed() > QUEUE_PATIENCE {
+            if began.elapsed() > QUEUE_TIMEOUT {
                 return Err(CliError::unsafe_to_go_on(format!(
                     "{0} stays mounted: the cluster has not confirmed its last changes; see \
                      `ebb status`. After `ebb umount --lazy {0}` they are sent for one more hour",

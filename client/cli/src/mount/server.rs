@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How long a new program tries to reach the cluster, before an upgrade.
-const UPGRADE_PATIENCE: Duration = Duration::from_secs(5);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How far a mount reads ahead in one file. Each MiB of a cold file has its own connection to S3.
 const READ_WINDOW_BYTES: u64 = 16 << 20;
@@ -154,7 +154,7 @@ pub(crate) async fn serve(
 /// Checks that this program and the cluster understand each other.
 async fn try_cluster(cli: &Target, memo: Option<&Memo>) -> Result<(), CliError> {
     let (addresses, credential) = cluster(cli, memo)?;
-    let config = Config { patience: UPGRADE_PATIENCE, ..Config::default() };
+    let config = Config { patience: UPGRADE_TIMEOUT, ..Config::default() };
     Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)
 }
 

@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::time::Duration;
 
 /// A flush of terabytes takes hours.
-const CLEAR_PATIENCE: Duration = Duration::from_secs(24 * 3_600);
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// `ebb usage`
 #[derive(Args, Debug)]
@@ -164,7 +164,7 @@ pub(crate) async fn cache(cli: &Target, Cache::Clear { user }: &Cache) -> Result
         let path = format!("/{}", volume.path);
         spinner.set_message(format!("clearing the cache of {path}"));
         for inode in subtrees(cli, &path).await? {
-            let cleared = admin_within(&meta, AdminCall::Clear { inode }, CLEAR_PATIENCE).await;
+            let cleared = admin_within(&meta, AdminCall::Clear { inode }, CLEAR_TIMEOUT).await;
             cleared.map_err(|e| e.context(&path))?;
         }
         paths.push(path);

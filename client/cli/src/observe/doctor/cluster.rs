@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
 /// Time for all requests to the bucket.
-const BUCKET_PATIENCE: Duration = Duration::from_secs(30);
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
 /// S3 tells its time in whole seconds, and refuses a request that is 15 minutes off.
 const CLOCK_OFF_S: u64 = 5;
 const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
@@ -81,8 +81,8 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
         }
         true
     };
-    let Ok(has_credentials) = timeout(BUCKET_PATIENCE, checks).await else {
-        let found = format!("S3 gave no answer for {name} within {BUCKET_PATIENCE:?}");
+    let Ok(has_credentials) = timeout(BUCKET_TIMEOUT, checks).await else {
+        let found = format!("S3 gave no answer for {name} within {BUCKET_TIMEOUT:?}");
         findings.error("bucket", found, "check the endpoint, and a proxy or firewall before it");
         return true;
     };

@@ -19,9 +19,9 @@ const SYNC_SLOW: Duration = Duration::from_millis(50);
 const SYNCS: usize = 21;
 const SYNCS_FOR: Duration = Duration::from_secs(2);
 /// A disk that hasn't finished the test by then stands still.
-const DISK_PATIENCE: Duration = Duration::from_secs(20);
+const DISK_TIMEOUT: Duration = Duration::from_secs(20);
 /// A mount tells its figures from memory, without the cluster.
-const MOUNT_PATIENCE: Duration = Duration::from_secs(3);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs all checks but that of the ports. Blocks.
 pub(super) fn check(dirs: &[PathBuf]) -> Findings {
@@ -107,19 +107,19 @@ fn fuse(findings: &mut Findings) {
 
 /// Runs on a thread of its own, because a call of the kernel may never return. `None`: too late.
 fn within<T: Send + 'static>(
-    patience: Duration,
+    timeout: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let (send, receive) = std::sync::mpsc::channel();
     std::thread::spawn(move || drop(send.send(work())));
-    receive.recv_timeout(patience).ok()
+    receive.recv_timeout(timeout).ok()
 }
 
 /// Names the mounts whose process has died or stands still. They may be of any cluster.
 fn mounts(findings: &mut Findings) {
     for mount in ebb_fuse::mounts() {
         let (own, name) = (mount.clone(), mount.display());
-        let read = within(MOUNT_PATIENCE, move || ebb_fuse::MountStats::read(&own));
+        let read = within(MOUNT_TIMEOUT, move || ebb_fuse::MountStats::read(&own));
         match read.map(|read| read.err().and_then(|e| e.raw_os_error())) {
             Some(Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED)) => findings.warning(
                 "mount",
@@ -160,7 +160,7 @@ fn disk(dir: &Path, findings: &mut Findings) {
     }
     let own = dir.to_owned();
     let advice = "each write waits for a sync: use an SSD, or find what keeps this disk busy";
-    match within(DISK_PATIENCE, move || time_syncs(&own)) {
+    match within(DISK_TIMEOUT, move || time_syncs(&own)) {
         Some(Ok(time)) => {
             let found = format!("{name}: a write and its sync take {time:.1?}");
             match time > SYNC_SLOW {
@@ -174,7 +174,7 @@ fn disk(dir: &Path, findings: &mut Findings) {
             "use a directory that this user may write, on ext4 or XFS, with room",
         ),
         None => {
-            let found = format!("the disk is slow. {name}: no sync within {DISK_PATIENCE:?}");
+            let found = format!("the disk is slow. {name}: no sync within {DISK_TIMEOUT:?}");
             findings.error("disk", found, advice);
         }
     }

@@ -14,8 +14,8 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Time limit of a call. The first one also waits until another check has ended.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of a call. The first one also waits until another check has ended.
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Findings that are listed one by one in text output.
 const NAMED_MAX: usize = 20;
 /// Repairs can reveal further findings, so checks and repairs alternate, at most this many times.
@@ -51,7 +51,7 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
             repairs += mend.len();
             for batch in mend.chunks(BATCH_MAX) {
                 let mend = AdminCall::Repair(batch.to_vec());
-                call_shard(&meta, shard, mend, PATIENCE).await?;
+                call_shard(&meta, shard, mend, TIMEOUT).await?;
             }
         }
         outcome = check(cli, &meta).await?;
@@ -105,7 +105,7 @@ async fn progress(
     shard: u8,
     check: Option<u64>,
 ) -> Result<CheckProgress, CliError> {
-    match call_shard(meta, shard, AdminCall::Check(check), PATIENCE).await? {
+    match call_shard(meta, shard, AdminCall::Check(check), TIMEOUT).await? {
         AdminReply::Check(progress) => Ok(progress),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -141,7 +141,7 @@ async fn strays(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
     let spinner = output::spinner("comparing with the data nodes", cli.json);
     let mut last: Option<Strays> = None;
     for _ in 0..STRAY_LOOKS {
-        let AdminReply::Strays(mut now) = call(meta, AdminCall::Strays, PATIENCE).await? else {
+        let AdminReply::Strays(mut now) = call(meta, AdminCall::Strays, TIMEOUT).await? else {
             return Err(CliError::new("unexpected reply to the comparison with the data nodes"));
         };
         if let Some(before) = &last {

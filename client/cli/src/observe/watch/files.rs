@@ -1,6 +1,6 @@
 //! The file browser: one page of a directory, where each file's data is, and flush, warm and evict.
 
-use super::{PATIENCE, Watcher, count, query};
+use super::{TIMEOUT, Watcher, count, query};
 use crate::files::commands::describe;
 use crate::files::flush::{call_for_each, flush_subtrees};
 use ebb_cli::admin::unexpected;
@@ -19,10 +19,10 @@ use std::time::Duration;
 pub(crate) const PAGE_FILES: usize = 50;
 /// Files whose state is asked for at a time.
 const AT_ONCE: usize = 25;
-/// Time limit of a call that may list the bucket.
-const LIST_PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of a call that may list the bucket.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// An action that takes longer goes on without the watcher.
-const ACTION_PATIENCE: Duration = Duration::from_secs(20);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What can be done with a subtree.
 #[derive(Clone, Copy, Debug)]
@@ -95,7 +95,7 @@ impl Watcher {
 
     async fn resolve(&self, path: &str) -> Result<InodeId, CliError> {
         let (names, text) = names_of(path)?;
-        match query(&self.meta, Query::Resolve { path: names }, LIST_PATIENCE).await? {
+        match query(&self.meta, Query::Resolve { path: names }, LIST_TIMEOUT).await? {
             Ok(QueryReply::Attr(attr)) => Ok(attr.inode),
             Ok(other) => Err(unexpected(&other)),
             Err(e) => Err(CliError::from(e).context(format!("/{text}"))),
@@ -104,7 +104,7 @@ impl Watcher {
 
     /// The present state of a file. `None`: it was removed.
     async fn file(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
-        match query(&self.meta, Query::Held(id), PATIENCE).await? {
+        match query(&self.meta, Query::Held(id), TIMEOUT).await? {
             Ok(QueryReply::Held(attr, cached_bytes)) => {
                 Ok(Some(File { name, attr: Some(attr), cached_bytes }))
             }
@@ -136,7 +136,7 @@ impl Watcher {
         while found.len() < PAGE_FILES {
             let limit = (PAGE_FILES - found.len()) as u32;
             let page = Query::ReadNames { inode, after: after.clone(), limit };
-            let (entries, end) = match query(&self.meta, page, LIST_PATIENCE).await? {
+            let (entries, end) = match query(&self.meta, page, LIST_TIMEOUT).await? {
                 Ok(QueryReply::Page { entries, end }) => (entries, end),
                 Ok(other) => return Err(unexpected(&other)),
                 Err(e) => return Err(CliError::from(e).context(format!("/{text}"))),
@@ -195,7 +195,7 @@ impl Watcher {
                 }
             }
         });
-        match tokio::time::timeout(ACTION_PATIENCE, work).await {
+        match tokio::time::timeout(ACTION_TIMEOUT, work).await {
             Ok(done) => done.map_err(|e| CliError::new(e.to_string()))?,
             Err(_) => Ok(going_on),
         }

@@ -28,8 +28,8 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Time limit of a call that needs only the leader. After it, the cluster is said to be away.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// Timeout of a call that needs only the leader. After it, the cluster is said to be away.
+const TIMEOUT: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A person who looks at the cluster.
@@ -45,10 +45,10 @@ pub(crate) struct Watcher {
 async fn query(
     meta: &MetaClient,
     query: Query,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<FsResult<QueryReply>, CliError> {
     let request = Request::Query { session: SessionId(0), query };
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         match meta.call(&request, deadline.left().max(PAUSE)).await? {
             Response::Query(Err(FsError::Again { .. })) if Instant::now() < deadline => {
@@ -64,7 +64,7 @@ impl Watcher {
     /// `user`: the name in the token that `meta` calls with. Fails if that token is dead.
     pub(crate) async fn new(meta: MetaClient, user: Option<&str>) -> Result<Self, CliError> {
         let Some(user) = user else { return Ok(Self { meta, token: None, turn: None }) };
-        match query(&meta, Query::Rights(None), PATIENCE).await?? {
+        match query(&meta, Query::Rights(None), TIMEOUT).await?? {
             QueryReply::Rights(rights) => {
                 Ok(Self { meta, token: Some((user.into(), rights)), turn: None })
             }
@@ -82,14 +82,14 @@ impl Watcher {
 
     /// The cluster map, which each user may see. `None`: there is none yet.
     pub(crate) async fn map(&self) -> Result<Option<ClusterMap>, CliError> {
-        match query(&self.meta, Query::Map { have: MapVersion(0), wake: false }, PATIENCE).await?? {
+        match query(&self.meta, Query::Map { have: MapVersion(0), wake: false }, TIMEOUT).await?? {
             QueryReply::Map(map) => Ok(map),
             other => Err(unexpected(&other)),
         }
     }
 
     async fn admin(&self, call: AdminCall) -> Result<AdminReply, CliError> {
-        admin_within(&self.meta, call, PATIENCE).await
+        admin_within(&self.meta, call, TIMEOUT).await
     }
 
     async fn status(&self) -> Result<ClusterStatus, CliError> {

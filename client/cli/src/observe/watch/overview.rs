@@ -1,7 +1,7 @@
 //! All that the page and `ebb top` show apart from files. It is also `ebb top --json`.
 
 use super::safety::Safety;
-use super::{PATIENCE, Watcher, query};
+use super::{TIMEOUT, Watcher, query};
 use crate::users::user::user_json;
 use crate::users::volume::volume_json;
 use ebb_cli::admin::unexpected;
@@ -261,7 +261,7 @@ impl Watcher {
     ) -> Result<Overview, CliError> {
         let (operators_part, jobs, volumes) = tokio::join!(
             self.operators_part(status),
-            query(&self.meta, Query::Jobs, PATIENCE),
+            query(&self.meta, Query::Jobs, TIMEOUT),
             self.admin(AdminCall::Volumes),
         );
         let (mut cluster, users) = operators_part?;
