@@ -1,4 +1,4 @@
-//! The command line.
+//! The list of commands. Each command's arguments are defined beside its function.
 
 use crate::{bench, cluster, files, jobs, mount, observe, serve, users};
 use clap::{Parser, Subcommand};
@@ -25,8 +25,8 @@ impl Deref for Cli {
 }
 
 impl Cli {
-    /// Ignores empty values (`EBB_DIR=`). Takes the cluster of `mount` also in the form of
-    /// mount(8): as SOURCE, with the option `key_file=FILE` or `token_file=FILE`.
+    /// Ignores empty values (`EBB_DIR=`). For `ebb mount`, moves the arguments of mount(8) to the
+    /// global options: SOURCE, and the mount options `key_file=FILE` and `token_file=FILE`.
     pub(crate) fn completed(mut self) -> Self {
         self.target = self.target.completed();
         let Command::Mount(mount) = &mut self.command else { return self };
@@ -56,7 +56,7 @@ impl Cli {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
-    #[command(after_help = cluster::bucket_options::MORE)]
+    #[command(after_help = cluster::bucket_options::HIDDEN_OPTIONS_HINT)]
     Up(Box<cluster::up::Up>),
     /// Flush everything to S3, then stop; refuses to drop dirty data
     Down(cluster::down::Down),

@@ -21,8 +21,8 @@ pub(crate) struct Bench {
 
 /// Replaces this process by `ebb-bench`. Returns only if that fails.
 pub(crate) fn run(cli: &Target, args: &Bench) -> Result<(), CliError> {
-    let beside = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(PROGRAM));
-    let program = beside.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into());
+    let sibling = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(PROGRAM));
+    let program = sibling.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into());
     let mut command = Command::new(&program);
     command.args(&args.args);
     if let Some(dir) = &cli.dir {

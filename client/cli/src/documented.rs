@@ -1,4 +1,4 @@
-//! The pages name every key of each configuration, with its default.
+//! Tests that the documentation names every key of each configuration file, with its default.
 
 use crate::cluster::launch::S3Config;
 use ebb_controller::tuning::Tuning;

@@ -1,5 +1,4 @@
-//! Shared code of the programs `ebb` and `ebb-bench`: how they find the cluster, run, print
-//! results, and report errors.
+//! The library that the programs `ebb` and `ebb-bench` share. Its code is in the folder `base`.
 
 mod base;
 

@@ -1,5 +1,14 @@
-//! The program `ebb`. It parses arguments, calls the libraries, and turns an error into one line
-//! that says what to do, and an exit code ([`ebb_cli::exit`]).
+//! The program `ebb`: all commands and all servers of Ebbtide.
+//!
+//! The path of `ebb ls /data`: `args.rs` lists the commands, and `help.rs` puts them under
+//! headings. [`main`] parses the command line. [`execute`] sets up the umask, the log and the
+//! handling of signals, and [`dispatch`] calls the command's function, `files::commands::ls`. That
+//! function gets the global options and its own arguments, which are defined beside it. It finds
+//! the cluster with [`ebb_cli::find`], and prints with [`ebb_cli::output`]. An error becomes one
+//! line that says what to do, and an exit code ([`ebb_cli::exit`]).
+//!
+//! Each folder imports only the folders before it: `base` (the library `ebb_cli`), `files`,
+//! `users`, `jobs`, `mount`, `cluster`, `observe`, `page`, `serve`.
 
 mod args;
 mod bench;
@@ -28,31 +37,32 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
     if ebb_fuse::Role::own() == ebb_fuse::Role::Keeper {
-        return mount::server::keep();
+        return mount::server::supervise_mount();
     }
-    let cli = if mount::helper::is_called() {
+    let cli = if mount::helper::is_invoked() {
         mount::helper::command_line().map(|line| line.map(|line| Cli::parse_from(line).completed()))
     } else {
         let parsed = Cli::from_arg_matches(&help::command().get_matches());
         Ok(Some(parsed.unwrap_or_else(|error| error.exit()).completed()))
     };
-    exit::code_of(cli.and_then(|cli| cli.map_or(Ok(()), run_to_its_end)))
+    exit::code_of(cli.and_then(|cli| cli.map_or(Ok(()), execute)))
 }
 
-fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
-    // Files from `ebb cp` get the user's umask, as with cp. So do those of a command that
-    // `ebb` runs.
+/// Prepares the process for a command, and runs that command.
+fn execute(mut cli: Cli) -> Result<(), CliError> {
+    // Most commands create files that only their owner can read. But `ebb cp` keeps the user's
+    // umask, as cp does, and so do the commands that run another program.
     if !matches!(cli.command, Command::Cp(_) | Command::Job(_) | Command::Stats(_)) {
-        serve::permissions::begin();
+        serve::permissions::set_private_umask();
     }
     init_logging(&cli);
     if let Command::Mount(mount) = &cli.command
         && mount.foreground
         && ebb_fuse::Role::own() == ebb_fuse::Role::First
     {
-        return Err(mount::server::become_keeper(&mount.fd));
+        return Err(mount::server::exec_supervisor(&mount.fd));
     }
-    let has_own_handlers = match &cli.command {
+    let handles_signals = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
         Command::Stats(_) | Command::Top(_) => true,
         Command::Job(job) => matches!(job.what, JobWhat::Run(_)),
@@ -66,9 +76,9 @@ fn run_to_its_end(mut cli: Cli) -> Result<(), CliError> {
             paths.iter().try_for_each(|path| jobs::paths::refuse_if_ambiguous(path))?;
         }
         jobs::paths::translate(&cli.target, paths).await?;
-        run(&cli).await
+        dispatch(&cli).await
     });
-    match has_own_handlers {
+    match handles_signals {
         true => ebb_cli::runtime::block_on(command),
         false => ebb_cli::runtime::block_on(ebb_cli::signals::ending_sessions(command)),
     }
@@ -86,9 +96,9 @@ fn init_logging(cli: &Cli) {
     } else {
         "error"
     };
-    let asked = std::env::var("EBB_LOG").unwrap_or_default();
-    let (is_json, asked) = log::format_of(&asked);
-    let filter = Some(asked).filter(|filter| !filter.is_empty());
+    let setting = std::env::var("EBB_LOG").unwrap_or_default();
+    let (is_json, setting) = log::parse_setting(&setting);
+    let filter = Some(setting).filter(|filter| !filter.is_empty());
     let filter = filter.and_then(|filter| tracing_subscriber::EnvFilter::try_new(filter).ok());
     let filter = filter.unwrap_or_else(|| tracing_subscriber::EnvFilter::new(default));
     let log = match &cli.command {
@@ -109,7 +119,7 @@ fn init_logging(cli: &Cli) {
     tracing_subscriber::registry().with(lines.with_filter(filter)).with(trail).init();
 }
 
-async fn run(cli: &Cli) -> Result<(), CliError> {
+async fn dispatch(cli: &Cli) -> Result<(), CliError> {
     match &cli.command {
         Command::Up(a) => cluster::up::up(cli, a).await,
         Command::Down(a) => cluster::down::down_command(cli, a).await,

@@ -19,7 +19,7 @@ pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, Cli
     admin_within(meta, call, TIMEOUT).await
 }
 
-/// The same with another timeout.
+/// Like [`admin`], with another timeout.
 pub async fn admin_within(
     meta: &MetaClient,
     call: AdminCall,
@@ -38,6 +38,7 @@ pub async fn admin_within(
     }
 }
 
+/// The error for a reply of another kind than the call asked for.
 pub fn unexpected(reply: &impl std::fmt::Debug) -> CliError {
     CliError::new(format!("unexpected reply {reply:?}"))
 }

@@ -5,31 +5,33 @@ use nix::sys::signal::Signal;
 use std::os::unix::process::ExitStatusExt;
 use tokio::signal::unix::{self, SignalKind};
 
-/// The signals that would end or stop this process before its job.
+/// Signals that this process catches, so that they don't end or stop it before its child.
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    pub fn catch(which: &[Signal]) -> Result<Self, CliError> {
+    /// Catches these signals from now on.
+    pub fn catch(signals: &[Signal]) -> Result<Self, CliError> {
         let catch = |signal: &Signal| match unix::signal(SignalKind::from_raw(*signal as i32)) {
             Ok(stream) => Ok((*signal, stream)),
             Err(e) => Err(CliError::with_code(format!("cannot catch signals: {e}"), 127)),
         };
-        which.iter().map(catch).collect::<Result<_, _>>().map(Self)
+        signals.iter().map(catch).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Waits for the next caught signal.
     pub async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             let mut streams = self.0.iter_mut();
-            let came =
+            let received =
                 streams.find_map(|(signal, s)| s.poll_recv(context).is_ready().then_some(*signal));
-            came.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
+            received.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
         })
         .await
     }
 }
 
-/// A command's exit code, as a shell has it.
-pub fn exit_code(ended: std::process::ExitStatus) -> u8 {
-    let code = ended.code().or(ended.signal().map(|signal| 128 + signal));
+/// The exit code of a child, as a shell reports it: 128 plus the number of a fatal signal.
+pub fn exit_code(status: std::process::ExitStatus) -> u8 {
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }

@@ -81,7 +81,7 @@ impl CliError {
     pub fn with_code(message: impl Into<String>, code: u8) -> Self {
         Self { message: message.into(), code }
     }
-    /// Puts the failed operation in front of the message.
+    /// Puts the name of the failed operation in front of the message.
     pub fn context(mut self, what: impl std::fmt::Display) -> Self {
         self.message = format!("{what}: {}", self.message);
         self

@@ -37,14 +37,15 @@ pub fn token(target: &Target) -> Result<Option<Credential>, CliError> {
     token.map(|t| Some(t.into())).map_err(|e| CliError::no_cluster(format!("EBB_TOKEN: {e}")))
 }
 
-/// Addresses of the metadata servers, and the token; without one, the key.
+/// The addresses of the metadata servers, and the credential: the token if there is one, else the
+/// cluster key.
 pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
     let layout = layout(target)?;
     let addresses = match &target.cluster {
         Some(list) => {
             list.split(',').map(|a| a.trim().to_owned()).filter(|a| !a.is_empty()).collect()
         }
-        None => running(&layout)?,
+        None => local_addresses(&layout)?,
     };
     if addresses.is_empty() {
         return Err(CliError::usage("--cluster has no address: use HOST:PORT"));
@@ -58,7 +59,7 @@ pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
             .and_then(|t| ClusterKey::from_hex(&t).map_err(|e| e.to_string()))
             .map_err(|e| CliError::no_cluster(format!("key file {}: {e}", path.display())))?,
         None => layout.load_key().map_err(|e| {
-            not_allowed(&e).unwrap_or_else(|| {
+            permission_error(&e).unwrap_or_else(|| {
                 CliError::no_cluster(format!(
                     "{e}; give a token in EBB_TOKEN, or the cluster's key with --key-file"
                 ))
@@ -73,22 +74,22 @@ pub fn cluster_in(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
     let dir =
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
     let layout = Layout::new(dir);
-    let addresses = running(&layout)?;
+    let addresses = local_addresses(&layout)?;
     let key = layout.load_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
     Ok((addresses, key.into()))
 }
 
 /// Addresses of the metadata servers of a running cluster on this machine.
-fn running(layout: &Layout) -> Result<Vec<String>, CliError> {
+fn local_addresses(layout: &Layout) -> Result<Vec<String>, CliError> {
     let dir = layout.dir().display();
-    let there = layout.config().try_exists();
-    if !there.map_err(ControllerError::file("look for", layout.config())).map_err(refused)? {
+    let exists = layout.config().try_exists();
+    if !exists.map_err(ControllerError::file("look for", layout.config())).map_err(file_error)? {
         return Err(CliError::no_cluster(format!(
             "there is no cluster in {dir}: start one with `ebb up`, or choose one with --dir or --cluster"
         )));
     }
     let endpoints = layout.load_endpoints().map_err(|e| {
-        not_allowed(&e).unwrap_or_else(|| {
+        permission_error(&e).unwrap_or_else(|| {
             CliError::no_cluster(format!(
                 "the cluster in {dir} is not running: `ebb up --dir {dir}` starts it"
             ))
@@ -97,12 +98,12 @@ fn running(layout: &Layout) -> Result<Vec<String>, CliError> {
     Ok(endpoints.meta)
 }
 
-fn refused(e: ControllerError) -> CliError {
-    not_allowed(&e).unwrap_or_else(|| e.into())
+fn file_error(e: ControllerError) -> CliError {
+    permission_error(&e).unwrap_or_else(|| e.into())
 }
 
-/// The advice for a cluster's file that this user may not read.
-fn not_allowed(e: &ControllerError) -> Option<CliError> {
+/// An error with advice, if `e` says that this user may not read a file of the cluster.
+fn permission_error(e: &ControllerError) -> Option<CliError> {
     match e {
         ControllerError::File { path, source, .. }
             if source.kind() == std::io::ErrorKind::PermissionDenied =>
@@ -140,7 +141,7 @@ pub fn gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
     Ok(address)
 }
 
-/// The token's key for the gateway; without a token, the operator's.
+/// The S3 key for the gateway: that of the token if there is one, else that of an operator.
 pub fn s3_key(target: &Target, layout: &Layout) -> Result<S3Key, CliError> {
     let credential = match token(target)? {
         Some(token) => token,

@@ -18,11 +18,11 @@ const BYTES_MAX: u64 = 16 << 20;
 /// Number of older files that are kept.
 const OLD_FILES: u32 = 3;
 /// The file's size is checked this many times while it fills up.
-const LOOKS: u64 = 64;
+const SIZE_CHECKS: u64 = 64;
 
 /// Parses `EBB_LOG`: whether lines are JSON objects (the word `json`), and the filters.
-pub fn format_of(asked: &str) -> (bool, String) {
-    let words = || asked.split(',').map(str::trim);
+pub fn parse_setting(setting: &str) -> (bool, String) {
+    let words = || setting.split(',').map(str::trim);
     let filters: Vec<&str> = words().filter(|word| *word != "json").collect();
     (words().any(|word| word == "json"), filters.join(","))
 }
@@ -55,7 +55,7 @@ pub struct Log {
 impl Log {
     /// The log of a server or a mount.
     pub fn of_server() -> Self {
-        Self::up_to(BYTES_MAX)
+        Self::with_limit(BYTES_MAX)
     }
 
     /// The log of a command. Its user chooses where standard error goes, so no file is renamed.
@@ -63,32 +63,34 @@ impl Log {
         Self { path: None, ..Self::of_server() }
     }
 
-    /// Its file, if it has one.
+    /// The log's file, if standard error is a file.
     pub fn path(&self) -> Option<&Path> {
         self.path.as_deref()
     }
 
-    fn up_to(bytes_max: u64) -> Self {
+    fn with_limit(bytes_max: u64) -> Self {
         let path = std::fs::read_link("/proc/self/fd/2").ok().filter(|p| p.is_file());
         // `written` begins at the limit, because an earlier process may have left a long file.
         Self { path, bytes_max, written: bytes_max, lost: 0 }
     }
 
-    fn keep_small(&mut self) -> io::Result<()> {
+    /// Points standard error at a new file if the log is full, or if another process has rotated
+    /// it.
+    fn rotate_if_full(&mut self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
-        let own = fstat(io::stderr())?;
+        let stderr = fstat(io::stderr())?;
         // Several processes may share the log, and another one may have started a new file.
-        let is_current = std::fs::metadata(path).is_ok_and(|m| m.ino() == own.st_ino);
-        if is_current && (own.st_size as u64) < self.bytes_max {
+        let is_current = std::fs::metadata(path).is_ok_and(|m| m.ino() == stderr.st_ino);
+        if is_current && (stderr.st_size as u64) < self.bytes_max {
             return Ok(());
         }
         if is_current {
             rotate(path)?;
         }
         let next = std::fs::OpenOptions::new().create(true).append(true).open(path)?;
-        let both = fstat(io::stdout()).is_ok_and(|m| m.st_ino == own.st_ino);
+        let stdout_is_same = fstat(io::stdout()).is_ok_and(|m| m.st_ino == stderr.st_ino);
         dup2_stderr(next.as_fd())?;
-        if both {
+        if stdout_is_same {
             dup2_stdout(next.as_fd())?;
         }
         Ok(())
@@ -109,13 +111,13 @@ impl Log {
 }
 
 impl Write for Log {
-    /// Takes a whole line, and never fails.
+    /// `line` must be a whole line. Never fails: a line that can't be written is counted in `lost`.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.written += line.len() as u64;
-        if self.written >= self.bytes_max / LOOKS {
+        if self.written >= self.bytes_max / SIZE_CHECKS {
             self.written = 0;
             // Without the right to write in the directory, the log continues in the same file.
-            let _ = self.keep_small();
+            let _ = self.rotate_if_full();
         }
         if self.try_write(line).is_err() {
             self.lost += 1;
@@ -137,7 +139,7 @@ mod tests {
 
     /// Runs one test of this program in a new process, with a file as its standard error. That
     /// process writes the log.
-    fn again(test: &str, stderr: File) -> String {
+    fn run_in_child(test: &str, stderr: File) -> String {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--exact", &format!("base::log::tests::{test}"), "--nocapture"]);
         let command = command.env("EBB_TEST_LOGS", "1").stdout(Stdio::piped()).stderr(stderr);
@@ -146,44 +148,44 @@ mod tests {
         String::from_utf8(ended.stdout).expect("text")
     }
 
-    fn is_asked_to_log() -> bool {
+    fn is_child() -> bool {
         std::env::var_os("EBB_TEST_LOGS").is_some()
     }
 
     #[test]
     fn json_is_a_word_beside_the_filters() {
-        assert_eq!(format_of("json"), (true, String::new()));
+        assert_eq!(parse_setting("json"), (true, String::new()));
         assert_eq!(
-            format_of("ebb_client=debug, json,info"),
+            parse_setting("ebb_client=debug, json,info"),
             (true, "ebb_client=debug,info".into())
         );
-        assert_eq!(format_of("debug"), (false, "debug".into()));
+        assert_eq!(parse_setting("debug"), (false, "debug".into()));
     }
 
     #[test]
     fn a_log_that_cannot_be_written_blocks_no_thread() {
-        if is_asked_to_log() {
+        if is_child() {
             tracing_subscriber::fmt().with_writer(Mutex::new(Log::of_server())).init();
             (0..3).for_each(|_| tracing::error!("nobody will read this"));
             println!("it went on");
             return;
         }
         let full = File::options().write(true).open("/dev/full").expect("a device that is full");
-        let said = again("a_log_that_cannot_be_written_blocks_no_thread", full);
-        assert!(said.contains("it went on"), "{said}");
+        let stdout = run_in_child("a_log_that_cannot_be_written_blocks_no_thread", full);
+        assert!(stdout.contains("it went on"), "{stdout}");
     }
 
     #[test]
     fn a_log_is_bounded_while_its_process_runs() {
         const LINE: &str = "fifteen letters\n";
-        if is_asked_to_log() {
-            let mut log = Log::up_to(4096);
+        if is_child() {
+            let mut log = Log::with_limit(4096);
             (0..10_000).for_each(|_| log.write_all(LINE.as_bytes()).expect("taken"));
             return;
         }
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("x.log");
-        again("a_log_is_bounded_while_its_process_runs", File::create(&path).expect("made"));
+        run_in_child("a_log_is_bounded_while_its_process_runs", File::create(&path).expect("made"));
         let mut files: Vec<_> = std::fs::read_dir(dir.path()).expect("read").flatten().collect();
         files.sort_by_key(|f| f.file_name());
         let names: Vec<_> = files.iter().map(|f| f.file_name().into_string()).collect();

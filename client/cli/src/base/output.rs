@@ -22,7 +22,7 @@ pub fn line(text: &str) -> Result<(), CliError> {
     printed.map_err(|e| CliError::of_printing(&e))
 }
 
-/// The text with `?` for control characters. An object's key may have commands for a terminal.
+/// Replaces control characters by `?`, because an object's key may contain commands for a terminal.
 pub fn harmless(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "?")
 }

@@ -18,17 +18,17 @@ pub async fn ending_sessions(
         if number == SIGHUP && is_ignored(SIGHUP) {
             continue;
         }
-        let mut each = signal(SignalKind::from_raw(number))
+        let mut listener = signal(SignalKind::from_raw(number))
             .map_err(|e| CliError::new(format!("cannot catch signals: {e}")))?;
-        caught.push(stream::poll_fn(move |cx| each.poll_recv(cx).map(|s| s.map(|()| number))));
+        caught.push(stream::poll_fn(move |cx| listener.poll_recv(cx).map(|s| s.map(|()| number))));
     }
     let mut caught = stream::select_all(caught);
-    let ending = Arc::new(Mutex::new(()));
-    let is_ending = Arc::clone(&ending);
+    let exit_lock = Arc::new(Mutex::new(()));
+    let task_exit_lock = Arc::clone(&exit_lock);
     // A task of its own, because the command's thread may be blocked on a full pipe.
     tokio::spawn(async move {
         let Some(number) = caught.next().await else { return };
-        let _ending = is_ending.lock().await;
+        let _exiting = task_exit_lock.lock().await;
         tokio::select! {
             () = ebb_client::Cluster::close_all() => {}
             _ = caught.next() => {}
@@ -36,8 +36,9 @@ pub async fn ending_sessions(
         let _ = signal_hook::low_level::emulate_default_handler(number);
     });
     let result = command.await;
-    // After a signal this waits for the end of the process, and no error of the command is shown.
-    drop(ending.lock().await);
+    // After a signal the task above holds this lock until the process dies. So the command's error,
+    // which the closed sessions may have caused, is not printed.
+    drop(exit_lock.lock().await);
     result
 }
 

@@ -35,7 +35,8 @@ pub struct Target {
     pub json: bool,
 }
 
-/// A path that may be empty. Clap refuses empty paths, even those from the environment.
+/// Parses a path that may be empty. Clap's own parser refuses an empty path, even one from the
+/// environment.
 pub fn maybe_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
@@ -51,7 +52,7 @@ impl Target {
     }
 }
 
-/// "4096", "64KiB", "1.5GiB", "10MB".
+/// Parses a number of bytes: "4096", "64KiB", "1.5GiB", "10MB".
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let split = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
@@ -75,7 +76,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     Ok(bytes as u64)
 }
 
-/// "90s", "15m", "8h", "30d", as seconds.
+/// Parses a duration, and returns its seconds: "90s", "15m", "8h", "30d".
 pub fn parse_seconds(text: &str) -> Result<u64, String> {
     let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
     let seconds = units.into_iter().find_map(|(unit, factor)| {

@@ -1,5 +1,5 @@
 //! The options of `ebb up` that say how the cluster uses its bucket (docs/BUCKETS.md). The cluster
-//! stores them, and later calls keep those that they don't name.
+//! stores them, and a later `ebb up` changes only the options that it is given.
 
 use clap::Args;
 use ebb_cli::exit::CliError;
@@ -10,8 +10,9 @@ use ebb_controller::voters::process_name;
 /// The value of `--sse` that leaves encryption to the bucket again.
 const SSE_NONE: &str = "none";
 
-/// The last line of `ebb up --help`, which must fit on a screen.
-pub(crate) const MORE: &str = "docs/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
+/// The last line of `ebb up --help`. It names the options that are hidden, so that the help fits on
+/// a screen.
+pub(crate) const HIDDEN_OPTIONS_HINT: &str = "docs/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
     --gid, --file-mode, --dir-mode";
 
 /// How the cluster uses its bucket.
@@ -29,16 +30,16 @@ pub(crate) struct BucketOptions {
     /// Storage class of new objects, such as INTELLIGENT_TIERING
     #[arg(long, hide = true, value_name = "CLASS")]
     storage_class: Option<String>,
-    /// Owner of objects that name none; default: you
+    /// Owner of files whose objects name no owner; default: you
     #[arg(long, hide = true, value_name = "N")]
     uid: Option<u32>,
-    /// Group of objects that name none; default: yours
+    /// Group of files whose objects name no group; default: yours
     #[arg(long, hide = true, value_name = "N")]
     gid: Option<u32>,
-    /// Mode of files whose objects name none; default: 644
+    /// Mode of files whose objects name no mode; default: 644
     #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
     file_mode: Option<u32>,
-    /// Mode of directories whose objects name none; default: 755
+    /// Mode of directories whose objects name no mode; default: 755
     #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
     dir_mode: Option<u32>,
 }
@@ -50,7 +51,7 @@ fn parse_mode(text: &str) -> Result<u32, String> {
 
 impl BucketOptions {
     /// Applies the options to a new cluster.
-    pub(crate) fn begin(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
+    pub(crate) fn apply_to_new(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
         if self.read_only && config.embedded_s3 {
             return Err(CliError::usage("--read-only needs a bucket to read: give --bucket"));
         }
@@ -61,7 +62,7 @@ impl BucketOptions {
     }
 
     /// Applies the options to an existing cluster. Refuses changes that would have no effect.
-    pub(crate) fn change(
+    pub(crate) fn apply_to_existing(
         &self,
         config: &mut ClusterConfig,
         layout: &Layout,
@@ -69,7 +70,7 @@ impl BucketOptions {
         let before = config.clone();
         self.apply(config)?;
         let servers = before.voters().into_iter().map(|voter| process_name(voter.id));
-        let runs = || {
+        let is_running = || {
             let mut names = servers.chain(["controller".to_owned()]);
             names.any(|name| process::living(layout, &name).is_some())
         };
@@ -80,7 +81,7 @@ impl BucketOptions {
             )
         } else if config.foreign_objects != before.foreign_objects && layout.has_metadata() {
             "the cluster knows its files with other owners or modes: run `ebb down` first".into()
-        } else if config.new_objects != before.new_objects && runs() {
+        } else if config.new_objects != before.new_objects && is_running() {
             "the servers run with another encryption or storage class: run `ebb down` or `ebb down \
              --keep` first"
                 .into()

@@ -25,7 +25,8 @@ use tokio::signal::unix::{SignalKind, signal};
 const POLL: Duration = Duration::from_millis(100);
 /// Timeout of one shutdown call. A call works for about a second, then reports its progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Lower limit, however short `--timeout` is: the call must be able to report progress.
+/// The shortest timeout of a shutdown call, however short `--timeout` is: the call must be able to
+/// report progress.
 const SHUTDOWN_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Timeout for the controller to stop all machines and servers.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -47,8 +48,8 @@ pub(crate) struct Down {
     pub timeout: u64,
 }
 
-/// `ebb down`. The program that the cluster runs does the work: this one may have another wire
-/// version.
+/// `ebb down`. If the cluster runs another program than this one, that program does the work,
+/// because the two may have different wire versions.
 pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliError> {
     let local = local_layout(cli);
     let Some(program) = local.as_ref().and_then(program::of_cluster) else {
@@ -61,7 +62,7 @@ pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliErr
 /// Flushes everything, then stops.
 pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
     if cli.cluster.is_some() {
-        return down_elsewhere(cli, args).await;
+        return down_remote(cli, args).await;
     }
     let layout = find::layout(cli)?;
     if !layout.exists() {
@@ -83,7 +84,7 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
             layout.dir().display()
         )));
     };
-    let mounts = crate::mount::commands::mounts_here(cli).await;
+    let mounts = crate::mount::commands::local_mounts(cli).await;
     if args.keep {
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
@@ -103,19 +104,20 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
         tokio::time::sleep(POLL).await;
     }
     spinner.finish_and_clear();
-    // Unless an `ebb up` has started the next controller.
+    // Checks that the controller has cleaned up. If an `ebb up` has already started the next
+    // controller, there is nothing to check.
     if !args.keep && process::living(&layout, "controller").is_none() {
         let machines = ebb_controller::exec::load(&layout)?.names();
-        let left = match (layout.has_metadata(), machines.is_empty()) {
+        let problem = match (layout.has_metadata(), machines.is_empty()) {
             (true, _) => {
                 Some("the controller has ended before it cleared its directory".to_owned())
             }
             (_, false) => Some(format!("{} could not be stopped", machines.join(", "))),
             _ => None,
         };
-        if let Some(left) = left {
+        if let Some(problem) = problem {
             return Err(CliError::new(format!(
-                "the cluster is shut down, but {left}: see {}. `ebb up` and `ebb down` try again",
+                "the cluster is shut down, but {problem}: see {}. `ebb up` and `ebb down` try again",
                 log.display()
             )));
         }
@@ -138,7 +140,7 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
 }
 
 /// Like [`down`], for a cluster whose servers are not started by a controller here.
-async fn down_elsewhere(cli: &Target, args: &Down) -> Result<(), CliError> {
+async fn down_remote(cli: &Target, args: &Down) -> Result<(), CliError> {
     if args.keep {
         return Err(CliError::usage(
             "--keep needs no command for this cluster: just stop the servers on their machines",
@@ -153,40 +155,37 @@ async fn down_elsewhere(cli: &Target, args: &Down) -> Result<(), CliError> {
     output::line(&format!("{state}; now stop the servers on their machines"))
 }
 
-/// Stops all writers, and flushes. If that fails or is interrupted, the writers go on. Else
-/// it makes the file `for_controller`, and then the shutdown final (R102).
-async fn shut_down(
-    cli: &Target,
-    args: &Down,
-    for_controller: Option<&Path>,
-) -> Result<(), CliError> {
-    before_down(cli, args).await?;
+/// Stops all writers, and flushes. If the flush fails or is interrupted, the writers go on. If it
+/// succeeds, this creates `down_file`, which tells a local controller to stop the servers, and then
+/// makes the shutdown final (R102).
+async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Result<(), CliError> {
+    end_or_refuse_jobs(cli, args).await?;
     let meta = find::meta(cli)?;
     if !args.abandon {
         crate::files::flush::retry_refused(&meta).await?;
     }
     // A closed terminal doesn't end the shutdown halfway.
     let _hangup = signal(SignalKind::hangup());
-    let first = ebb_cli::signals::stop()?;
+    let first_signal = ebb_cli::signals::stop()?;
     let interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&interrupted);
     tokio::spawn(async move {
-        first.await;
+        first_signal.await;
         flag.store(true, Ordering::Relaxed);
         eprintln!("ebb: finishing the current step; Ctrl-C again exits at once");
-        if let Ok(second) = ebb_cli::signals::stop() {
-            second.await;
+        if let Ok(second_signal) = ebb_cli::signals::stop() {
+            second_signal.await;
         }
         std::process::exit(130);
     });
     let spinner = output::spinner("flushing to S3", cli.json);
     let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
-    // The file is empty, so that a full disk takes it.
-    let make = |file: &Path| {
+    // The file is empty, so that it can be created on a full disk.
+    let create = |file: &Path| {
         std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
     };
-    if let Err(error) = flushed.and_then(|()| for_controller.map_or(Ok(()), make)) {
+    if let Err(error) = flushed.and_then(|()| down_file.map_or(Ok(()), create)) {
         if let Err(e) = admin(&meta, AdminCall::Resume).await {
             eprintln!("ebb: writers go on when the metadata servers can undo the shutdown: {e}");
         }
@@ -218,24 +217,25 @@ async fn flush_all(
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
     let timeout = Duration::from_secs(args.timeout);
-    // The last call has little time, so its error says less.
-    let (mut best, mut first_error) = (u64::MAX, None);
-    let mut since = Instant::now();
+    // The first error of a series is reported: the last call has little time, so its error says
+    // less.
+    let (mut fewest_remaining, mut first_error) = (u64::MAX, None);
+    let mut last_progress = Instant::now();
     loop {
         let call = AdminCall::Shutdown { abandon: args.abandon };
-        let rest = timeout.saturating_sub(since.elapsed());
-        let rest = rest.clamp(SHUTDOWN_TIMEOUT_MIN, SHUTDOWN_TIMEOUT);
-        let report = match admin_within(meta, call, rest).await {
+        let call_timeout = timeout.saturating_sub(last_progress.elapsed());
+        let call_timeout = call_timeout.clamp(SHUTDOWN_TIMEOUT_MIN, SHUTDOWN_TIMEOUT);
+        let report = match admin_within(meta, call, call_timeout).await {
             Ok(AdminReply::Flushed(report)) => {
                 first_error = None;
                 report
             }
             Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
             // A new leader will be elected soon.
-            Err(e) if since.elapsed() < timeout => {
+            Err(e) if last_progress.elapsed() < timeout => {
                 tracing::debug!(error = %e, "the shutdown call failed, trying again");
                 first_error.get_or_insert(e);
-                FlushReport { remaining: best, ..FlushReport::default() }
+                FlushReport { remaining: fewest_remaining, ..FlushReport::default() }
             }
             Err(e) => {
                 return Err(CliError::unsafe_to_go_on(format!(
@@ -248,7 +248,8 @@ async fn flush_all(
                 )));
             }
         };
-        // Only between two calls: a running call could release the bucket after the resume.
+        // An interrupt takes effect only between two calls: a running call could release the bucket
+        // after the writers have resumed.
         if interrupted.load(Ordering::Relaxed) {
             return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
         }
@@ -256,11 +257,11 @@ async fn flush_all(
             return Ok(());
         }
         progress(format!("flushing to S3: {} left", report.remaining));
-        if report.remaining < best || report.flushed > 0 || report.is_uploading {
-            best = report.remaining;
-            since = Instant::now();
+        if report.remaining < fewest_remaining || report.flushed > 0 || report.is_uploading {
+            fewest_remaining = report.remaining;
+            last_progress = Instant::now();
         }
-        if since.elapsed() >= timeout {
+        if last_progress.elapsed() >= timeout {
             let failed: Vec<String> =
                 report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
             return Err(CliError::unsafe_to_go_on(format!(
@@ -278,13 +279,14 @@ async fn flush_all(
 }
 
 /// Before a shutdown: refuses if there are jobs, or ends them with `--end-jobs`.
-async fn before_down(cli: &Target, args: &Down) -> Result<(), CliError> {
-    // A cluster that doesn't reply now gets more time for the shutdown itself, which checks again.
-    let is_free = status(&find::meta(cli)?).await.map_or(true, |s| s.jobs.jobs == 0);
-    if is_free || args.abandon {
+async fn end_or_refuse_jobs(cli: &Target, args: &Down) -> Result<(), CliError> {
+    // If the cluster doesn't reply now, go on: the shutdown call waits longer, and checks for jobs
+    // again.
+    let has_no_jobs = status(&find::meta(cli)?).await.map_or(true, |s| s.jobs.jobs == 0);
+    if has_no_jobs || args.abandon {
         return Ok(());
     }
-    let jobs = jobs::all(cli).await?;
+    let jobs = jobs::all_jobs(cli).await?;
     let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
     if live.is_empty() {
         return Ok(());
@@ -293,7 +295,7 @@ async fn before_down(cli: &Target, args: &Down) -> Result<(), CliError> {
         return jobs::end(cli, &live.iter().map(|job| job.name()).collect::<Vec<_>>()).await;
     }
     let lines: Vec<String> =
-        live.iter().map(|job| format!("  {} {}", job.name(), jobs::state(job))).collect();
+        live.iter().map(|job| format!("  {} {}", job.name(), jobs::holder_text(job))).collect();
     Err(CliError::unsafe_to_go_on(format!(
         "there are jobs, and S3 doesn't get their files:\n{}\n`ebb down --end-jobs` ends them and \
          removes their files; `ebb down --keep` keeps both for the next `ebb up`",

@@ -18,8 +18,8 @@ use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Tries to get first pages without a rename between metadata shards meanwhile.
-const MOMENTS_MAX: usize = 20;
+/// How often a dump tries to start in all metadata shards with no rename between shards meanwhile.
+const SNAPSHOT_TRIES_MAX: usize = 20;
 /// Timeout of one call.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -43,17 +43,17 @@ pub(crate) struct MetaLoad {
     pub give_up_unstored: bool,
 }
 
-fn cannot(what: &str, path: &Path, e: impl std::fmt::Display) -> CliError {
+fn file_error(what: &str, path: &Path, e: impl std::fmt::Display) -> CliError {
     CliError::new(format!("cannot {what} {}: {e}", path.display()))
 }
 
-/// Writes lines, and counts their checksum.
-struct Lines<W> {
+/// Writes lines of JSON, and computes their checksum.
+struct LineWriter<W> {
     out: W,
     crc: u32,
 }
 
-impl<W: Write> Lines<W> {
+impl<W: Write> LineWriter<W> {
     fn line(&mut self, value: &impl serde::Serialize) -> std::io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
         text.push(b'\n');
@@ -80,7 +80,7 @@ impl Destination {
         let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();
         name.push(".part");
         let temporary = path.with_file_name(name);
-        let file = File::create(&temporary).map_err(|e| cannot("write", &temporary, e))?;
+        let file = File::create(&temporary).map_err(|e| file_error("write", &temporary, e))?;
         Ok((Self::File { temporary, path }, Box::new(file)))
     }
 
@@ -95,10 +95,10 @@ impl Destination {
             std::fs::rename(&temporary, &path)?;
             File::open(dir)?.sync_all()
         };
-        publish().map_err(|e| cannot("write", &path, e))
+        publish().map_err(|e| file_error("write", &path, e))
     }
 
-    fn give_up(&self) {
+    fn discard(&self) {
         if let Self::File { temporary, .. } = self {
             let _ = std::fs::remove_file(temporary);
         }
@@ -112,7 +112,7 @@ pub(crate) async fn dump(cli: &Target, to: &MetaDump) -> Result<(), CliError> {
     let end = match write(cli, &meta, out, &to.file).await {
         Ok(end) => end,
         Err(e) => {
-            target.give_up();
+            target.discard();
             return Err(e);
         }
     };
@@ -141,8 +141,8 @@ async fn write(
     path: &Path,
 ) -> Result<End, CliError> {
     let bar = output::counter("dumping", cli.json);
-    let failed = |e| cannot("write", path, e);
-    let mut lines = Lines { out: BufWriter::with_capacity(1 << 20, out), crc: 0 };
+    let failed = |e| file_error("write", path, e);
+    let mut lines = LineWriter { out: BufWriter::with_capacity(1 << 20, out), crc: 0 };
     let mut end = End { end: 0, unstored: 0, crc32c: 0 };
     let first = first_pages(meta).await?;
     // Each metadata shard has its own root.
@@ -185,7 +185,7 @@ async fn dump_page(
 
 /// The first page of each metadata shard, all taken while no file was renamed between shards.
 async fn first_pages(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
-    for _ in 0..MOMENTS_MAX {
+    for _ in 0..SNAPSHOT_TRIES_MAX {
         let before = shards(meta).await?;
         let pages = (0..before.0).map(|shard| dump_page(meta, shard, None));
         let pages = futures::future::try_join_all(pages).await?;
@@ -197,7 +197,7 @@ async fn first_pages(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
 }
 
 /// A dump that is being read.
-struct Dump {
+struct DumpReader {
     from: BufReader<File>,
     path: PathBuf,
     line: Vec<u8>,
@@ -205,12 +205,12 @@ struct Dump {
     crc: u32,
 }
 
-impl Dump {
+impl DumpReader {
     fn open(path: &Path) -> Result<(Self, Head), CliError> {
-        let file = File::open(path).map_err(|e| cannot("read", path, e))?;
+        let file = File::open(path).map_err(|e| file_error("read", path, e))?;
         let from = BufReader::with_capacity(1 << 20, file);
         let mut dump = Self { from, path: path.to_owned(), line: Vec::new(), number: 0, crc: 0 };
-        dump.next()?;
+        dump.read_line()?;
         let head: Head = serde_json::from_slice(&dump.line)
             .map_err(|_| dump.damaged("this is not a file from `ebb meta dump`"))?;
         if head.ebb_dump != DUMP_VERSION {
@@ -219,7 +219,7 @@ impl Dump {
                 head.ebb_dump
             )));
         }
-        dump.count();
+        dump.add_to_checksum();
         Ok((dump, head))
     }
 
@@ -227,18 +227,18 @@ impl Dump {
         CliError::new(format!("{}, line {}: {why}", self.path.display(), self.number))
     }
 
-    fn count(&mut self) {
+    fn add_to_checksum(&mut self) {
         self.crc = crc32c_append(self.crc, &self.line);
     }
 
     /// Reads a line, without adding it to the checksum.
-    fn next(&mut self) -> Result<(), CliError> {
+    fn read_line(&mut self) -> Result<(), CliError> {
         self.line.clear();
         self.number += 1;
         let limit = RECORD_BYTES_MAX as u64;
         let mut limited = self.from.by_ref().take(limit);
         let read = limited.read_until(b'\n', &mut self.line);
-        read.map_err(|e| cannot("read", &self.path, e))?;
+        read.map_err(|e| file_error("read", &self.path, e))?;
         match self.line.last() {
             Some(b'\n') => Ok(()),
             None => Err(self.damaged("the file ends here: the dump is incomplete")),
@@ -248,7 +248,7 @@ impl Dump {
 
     /// The next record, or `None` at the end of a complete dump with the right checksum.
     fn record(&mut self) -> Result<Option<Record>, CliError> {
-        self.next()?;
+        self.read_line()?;
         if let Ok(end) = serde_json::from_slice::<End>(&self.line) {
             if end.crc32c != self.crc || end.end != self.number - 2 {
                 return Err(self.damaged("the lines before do not match their checksum"));
@@ -257,48 +257,48 @@ impl Dump {
         }
         let record =
             serde_json::from_slice(&self.line).map_err(|e| self.damaged(&e.to_string()))?;
-        self.count();
+        self.add_to_checksum();
         Ok(Some(record))
     }
 }
 
-/// Counts of a dump's records.
+/// The number of records in a dump, and of the files that a load reverts or loses.
 #[derive(Default)]
-struct Content {
+struct RecordCounts {
     records: u64,
     reverted: u64,
     lost: u64,
 }
 
 /// Reads a dump to its end before anything is loaded, so that a damaged dump changes nothing.
-fn look(path: &Path) -> Result<Content, CliError> {
-    let (mut dump, _) = Dump::open(path)?;
-    let mut content = Content::default();
+fn verify(path: &Path) -> Result<RecordCounts, CliError> {
+    let (mut dump, _) = DumpReader::open(path)?;
+    let mut counts = RecordCounts::default();
     while let Some(r) = dump.record()? {
-        content.records += 1;
+        counts.records += 1;
         match (r.unstored, r.object.is_some()) {
-            (true, true) => content.reverted += 1,
-            (true, false) => content.lost += 1,
+            (true, true) => counts.reverted += 1,
+            (true, false) => counts.lost += 1,
             _ => {}
         }
     }
-    Ok(content)
+    Ok(counts)
 }
 
 /// `ebb meta load`
 pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> {
     let spinner = output::spinner(&format!("reading {}", from.file.display()), cli.json);
     let path = from.file.clone();
-    let looked = tokio::task::spawn_blocking(move || look(&path)).await;
+    let verified = tokio::task::spawn_blocking(move || verify(&path)).await;
     spinner.finish_and_clear();
-    let content = looked.map_err(|e| CliError::new(e.to_string()))??;
-    if content.reverted + content.lost > 0 && !from.give_up_unstored {
+    let counts = verified.map_err(|e| CliError::new(e.to_string()))??;
+    if counts.reverted + counts.lost > 0 && !from.give_up_unstored {
         return Err(CliError::new(format!(
             "the newest data of {} files was only on data nodes: {} of them go back to their last object in the bucket, \
              and {} have none and are lost. --give-up-unstored loads the dump in spite of this",
-            content.reverted + content.lost,
-            content.reverted,
-            content.lost
+            counts.reverted + counts.lost,
+            counts.reverted,
+            counts.lost
         )));
     }
     let meta = find::meta(cli)?;
@@ -311,24 +311,24 @@ pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> 
     };
     step(LoadStep::Begin, Vec::new()).await?;
     let bar = output::counter("loading", cli.json);
-    bar.set_length(content.records);
-    let (mut dump, _) = Dump::open(&from.file)?;
+    bar.set_length(counts.records);
+    let (mut dump, _) = DumpReader::open(&from.file)?;
     let mut page = Vec::new();
     loop {
         let record = dump.record()?;
-        let over = record.is_none();
+        let is_last = record.is_none();
         page.extend(record);
-        if page.len() == RECORDS_MAX || (over && !page.is_empty()) {
+        if page.len() == RECORDS_MAX || (is_last && !page.is_empty()) {
             bar.inc(page.len() as u64);
             step(LoadStep::Records, std::mem::take(&mut page)).await?;
         }
-        if over {
+        if is_last {
             break;
         }
     }
     step(LoadStep::End, Vec::new()).await?;
     bar.finish_and_clear();
-    let Content { records, reverted, lost } = content;
+    let RecordCounts { records, reverted, lost } = counts;
     if cli.json {
         return output::json(&json!({ "records": records, "reverted": reverted, "lost": lost }));
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// When the metadata plane starts, it waits so long for S3. Then `ebb up` reports the error.
+/// How long a metadata server that starts waits for S3. After that, `ebb up` reports the error.
 const S3_START_TIMEOUT_S: u64 = 15;
 
 /// Configuration of `ebb serve s3`.
@@ -29,12 +29,13 @@ pub(crate) struct S3Config {
     pub server: ebb_s3::server::ServerConfig,
 }
 
-/// Starts servers as processes of the running program, whatever its path has by now.
+/// Starts servers as processes of the running program, even if its file was moved or replaced
+/// since.
 pub(crate) struct LocalLaunch;
 
 /// The bucket, as it is in the servers' configuration.
 pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_s3::BucketConfig, String> {
-    let plain = ebb_s3::BucketConfig::from_url(&config.bucket)
+    let defaults = ebb_s3::BucketConfig::from_url(&config.bucket)
         .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
     let NewObjects { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
     let ForeignObjects { uid, gid, file_mode, dir_mode } = config.foreign_objects;
@@ -45,9 +46,9 @@ pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_s3::BucketConfig, Str
         storage_class,
         uid,
         gid,
-        file_mode: file_mode.unwrap_or(plain.file_mode),
-        dir_mode: dir_mode.unwrap_or(plain.dir_mode),
-        ..plain
+        file_mode: file_mode.unwrap_or(defaults.file_mode),
+        dir_mode: dir_mode.unwrap_or(defaults.dir_mode),
+        ..defaults
     };
     bucket.validate()?;
     Ok(match (&config.endpoint, config.embedded_s3) {
@@ -69,7 +70,7 @@ impl Launch for LocalLaunch {
         let file = layout.run(&format!("{}.toml", role.name()));
         let bad = |reason: String| ControllerError::BadConfig { path: file.clone(), reason };
         let ready = layout.run(&format!("{}.ready", role.name()));
-        let (what, text) = match role {
+        let (subcommand, text) = match role {
             Role::S3 => ("s3", s3_config(layout, config, ready).map_err(bad)?),
             Role::Meta(id) => ("meta", meta_config(*id, layout, config, ready).map_err(bad)?),
             Role::Data(name) => ("data", data_config(name, layout, config, ready).map_err(bad)?),
@@ -78,13 +79,14 @@ impl Launch for LocalLaunch {
         write_atomically(&file, text.as_bytes())?;
         Ok(CommandSpec {
             program: ebb_controller::program::OWN.into(),
-            args: vec!["serve".into(), what.into(), "--config".into(), file.into()],
+            args: vec!["serve".into(), subcommand.into(), "--config".into(), file.into()],
             env: vec![],
         })
     }
 }
 
-/// Where a server serves its metrics: at any port, which its ready file names.
+/// The address for a server's metrics. The system chooses the port, and the server's ready file
+/// names it.
 fn metrics(config: &ClusterConfig) -> Option<SocketAddr> {
     Some(SocketAddr::new(config.metrics_address()?.ip(), 0))
 }
@@ -111,7 +113,7 @@ fn gateway_config(
 ) -> Result<String, String> {
     let listen = config.tuning.gateway_address(config.gateway_port);
     let listen = listen.ok_or_else(|| format!("gateway = {:?}", config.tuning.gateway))?;
-    let plain =
+    let defaults =
         GatewayConfig::new(listen, config.meta_addresses(), layout.key(), config.bucket.clone());
     let page = config.tuning.page_address(config.page_port);
     let (page_hosts, ready_file) = (config.tuning.page_hosts.clone(), Some(ready));
@@ -120,13 +122,13 @@ fn gateway_config(
         page_hosts,
         ready_file,
         metrics: metrics(config),
-        ..plain
+        ..defaults
     })
     .map_err(|e| e.to_string())
 }
 
-/// The embedded S3 server may carry out a request whose reply was lost until this time has passed.
-/// A server that is stopped for longer (SIGSTOP, a stalled disk) may break this.
+/// How long after a lost reply the embedded S3 server may still carry the request out. If the
+/// server is stopped for longer (SIGSTOP, a stalled disk), this assumption may fail.
 const EMBEDDED_REQUEST_VALID_MS: u64 = 15_000;
 
 fn meta_config(
@@ -136,17 +138,17 @@ fn meta_config(
     ready: PathBuf,
 ) -> Result<String, String> {
     let voters = config.voters();
-    let own =
+    let voter =
         voters.iter().find(|v| v.id == id).ok_or_else(|| format!("there is no voter {id}"))?;
     let mut meta = ebb_metaplane::MetaConfig::new(
         layout.meta(id),
-        format!("{}:{}", config.host, own.port),
+        format!("{}:{}", config.host, voter.port),
         config.cluster.0,
         layout.key(),
         bucket(config)?,
     );
     meta.node_id = id;
-    meta.join = own.join;
+    meta.join = voter.join;
     if voters.len() > 1 {
         let address = |port| format!("{}:{port}", config.host);
         meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
@@ -204,7 +206,8 @@ fn data_config(
         scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
         encrypt: true,
         name: Some(name.to_owned()),
-        // The controller stops a node after its drain, or together with all others.
+        // The node needs no time to hand its groups over: the controller stops it only after its
+        // drain, or together with all other nodes.
         hand_over_s: 0,
         metrics: metrics(config),
         ready_file: Some(ready),

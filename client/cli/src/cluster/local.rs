@@ -15,11 +15,12 @@ pub(crate) fn local_layout(cli: &Target) -> Option<Layout> {
 }
 
 /// A warning if the controller of this machine's cluster doesn't run.
-pub(crate) fn dead_controller(cli: &Target) -> Option<String> {
-    dead_controller_of(&local_layout(cli)?)
+pub(crate) fn dead_controller_warning(cli: &Target) -> Option<String> {
+    dead_controller_warning_in(&local_layout(cli)?)
 }
 
-pub(crate) fn dead_controller_of(layout: &Layout) -> Option<String> {
+/// Like [`dead_controller_warning`], for the cluster in a directory.
+pub(crate) fn dead_controller_warning_in(layout: &Layout) -> Option<String> {
     process::living(layout, "controller").is_none().then(|| {
         let dir = layout.dir().display();
         format!(
@@ -29,32 +30,32 @@ pub(crate) fn dead_controller_of(layout: &Layout) -> Option<String> {
     })
 }
 
-/// Checks that the disk and the memory have room for so many data nodes.
-pub(crate) fn check_room(
+/// Checks that this machine's disk and memory suffice for so many data nodes.
+pub(crate) fn check_capacity(
     layout: &Layout,
     config: &ClusterConfig,
     nodes: u32,
 ) -> Result<(), CliError> {
-    let (room, limit) = Room::measure(layout).most(config);
-    if nodes <= room || config.tuning.nodes_elsewhere {
+    let (nodes_max, limit) = Room::measure(layout).most(config);
+    if nodes <= nodes_max || config.tuning.nodes_elsewhere {
         return Ok(());
     }
     Err(CliError::usage(match limit {
         Limit::Memory => format!(
             "{nodes} data nodes that use up to {} each: {}. docs/CONFIG.md has smaller settings",
             output::bytes(config.tuning.node_memory_bytes()),
-            limit.clause(room),
+            limit.clause(nodes_max),
         ),
         _ => format!(
-            "{nodes} data nodes of {}: the disk of {} has room for {room}, beside a reserve for the metadata",
+            "{nodes} data nodes of {}: the disk of {} has room for {nodes_max}, beside a reserve for the metadata",
             output::bytes(config.node_capacity_bytes),
             layout.dir().display(),
         ),
     }))
 }
 
-/// Refuses more nodes than this machine has room for, if they would run here.
-pub(crate) fn check_room_if_local(local: Option<&Layout>, nodes: u32) -> Result<(), CliError> {
+/// Like [`check_capacity`], if the cluster is the one on this machine. Else any number passes.
+pub(crate) fn check_capacity_if_local(local: Option<&Layout>, nodes: u32) -> Result<(), CliError> {
     let local = local.and_then(|layout| Some((layout, layout.load().ok()?)));
-    local.map_or(Ok(()), |(layout, config)| check_room(layout, &config, nodes))
+    local.map_or(Ok(()), |(layout, config)| check_capacity(layout, &config, nodes))
 }

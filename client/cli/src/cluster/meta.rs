@@ -1,8 +1,9 @@
 //! `ebb meta`: the voters of the metadata plane.
 //!
-//! The group's Raft log names the voters; the file of voters says which processes the
-//! controller runs. A new server is started, then added: it catches up, then votes. An old one is
-//! removed from the group first, then stopped.
+//! The Raft log says which servers are voters. In a local cluster, the file of voters says which
+//! processes the controller runs. So a new server is first started, and then added to the group,
+//! where it catches up before it votes. An old server is first removed from the group, and then
+//! stopped.
 
 use super::dump;
 use super::ports::free_ports;
@@ -87,38 +88,38 @@ pub(crate) async fn meta(cli: &Target, args: &Meta) -> Result<(), CliError> {
         MetaWhat::Load(from) => dump::load(cli, from).await,
         MetaWhat::Add(MetaAdd { address: Some(address), id: Some(id) }) => {
             add(&find::meta(cli)?, *id, address).await?;
-            said(cli, "added", *id)
+            print_done(cli, "added", *id)
         }
         MetaWhat::Add(_) => {
-            let id = add_here(cli).await?;
-            said(cli, "added", id)
+            let id = add_local(cli).await?;
+            print_done(cli, "added", id)
         }
         MetaWhat::Remove(MetaId { voter }) => {
             remove(cli, *voter).await?;
-            said(cli, "removed", *voter)
+            print_done(cli, "removed", *voter)
         }
         MetaWhat::Replace(MetaId { voter }) => {
-            let known = seats(&find::meta(cli)?).await?;
+            let known = shard_voters(&find::meta(cli)?).await?;
             if !known.iter().any(|s| s.voter.id == *voter) {
                 return Err(CliError::usage(format!(
                     "there is no voter {voter}: see `ebb meta list`"
                 )));
             }
-            let id = add_here(cli).await?;
+            let id = add_local(cli).await?;
             remove(cli, *voter).await?;
-            said(cli, "added", id)
+            print_done(cli, "added", id)
         }
     }
 }
 
-fn said(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
+fn print_done(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
     if cli.json {
         return output::json(&serde_json::json!({ "voter": id, "done": what }));
     }
     output::line(&format!("{what}: voter {id}"))
 }
 
-/// The number of metadata shards, and of renames between them so far.
+/// Returns the number of metadata shards, and the number of renames between them so far.
 pub(crate) async fn shards(meta: &MetaClient) -> Result<(u8, u64), CliError> {
     match call(meta, AdminCall::Shards, CALL_TIMEOUT).await? {
         AdminReply::Shards { count, renames } => Ok((count, renames)),
@@ -193,7 +194,7 @@ pub(crate) async fn call_shard(
     }
 }
 
-/// The voters, as the leader reports them; with several metadata shards, those of the first.
+/// The voters, as the leader reports them. With several metadata shards, the voters of shard 0.
 pub(crate) async fn voters(meta: &MetaClient) -> Result<Vec<VoterStatus>, CliError> {
     voters_of(meta, 0).await
 }
@@ -205,21 +206,23 @@ async fn voters_of(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, Cli
     }
 }
 
-/// A voter of a metadata shard.
+/// A voter, with the metadata shard in which it votes.
 #[derive(Debug, Serialize)]
-struct Seat {
+struct ShardVoter {
     shard: u8,
     #[serde(flatten)]
     voter: VoterStatus,
 }
 
 /// The voters of all metadata shards.
-async fn seats(meta: &MetaClient) -> Result<Vec<Seat>, CliError> {
-    let mut seats = Vec::new();
+async fn shard_voters(meta: &MetaClient) -> Result<Vec<ShardVoter>, CliError> {
+    let mut shard_voters = Vec::new();
     for shard in 0..shards(meta).await?.0 {
-        seats.extend(voters_of(meta, shard).await?.into_iter().map(|voter| Seat { shard, voter }));
+        shard_voters.extend(
+            voters_of(meta, shard).await?.into_iter().map(|voter| ShardVoter { shard, voter }),
+        );
     }
-    Ok(seats)
+    Ok(shard_voters)
 }
 
 /// A metadata server that votes in several metadata shards.
@@ -231,7 +234,8 @@ struct Server {
     leads: Vec<u8>,
     /// The shards in which it votes.
     votes: Vec<u8>,
-    /// Longest time for which one of its leaders has had no reply; `None`: at least one never had.
+    /// The longest time since a leader of one of its shards last heard from the server. `None`: one
+    /// of these leaders has never heard from it.
     heard_ms: Option<u64>,
 }
 
@@ -252,9 +256,9 @@ impl fmt::Display for Server {
 }
 
 /// All metadata servers, by number.
-fn servers(seats: &[Seat]) -> BTreeMap<u64, Server> {
+fn servers(shard_voters: &[ShardVoter]) -> BTreeMap<u64, Server> {
     let mut servers: BTreeMap<u64, Server> = BTreeMap::new();
-    for Seat { shard, voter } in seats {
+    for ShardVoter { shard, voter } in shard_voters {
         let (id, address) = (voter.id, voter.address.clone());
         let new = || Server { id, address, leads: vec![], votes: vec![], heard_ms: Some(0) };
         let server = servers.entry(id).or_insert_with(new);
@@ -288,14 +292,14 @@ pub(crate) fn describe(v: &VoterStatus) -> String {
 
 async fn list(cli: &Target) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let seats = seats(&meta).await?;
+    let shard_voters = shard_voters(&meta).await?;
     if cli.json {
-        return output::json(&seats);
+        return output::json(&shard_voters);
     }
-    if seats.iter().any(|s| s.shard > 0) {
-        return servers(&seats).values().try_for_each(|s| output::line(&s.to_string()));
+    if shard_voters.iter().any(|s| s.shard > 0) {
+        return servers(&shard_voters).values().try_for_each(|s| output::line(&s.to_string()));
     }
-    seats.iter().try_for_each(|s| output::line(&describe(&s.voter)))
+    shard_voters.iter().try_for_each(|s| output::line(&describe(&s.voter)))
 }
 
 async fn add(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
@@ -304,7 +308,7 @@ async fn add(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> 
 }
 
 /// Reads the file of a local cluster's voters. Without a file there is one voter.
-fn load(layout: &Layout) -> Result<Voters, CliError> {
+fn load_voters(layout: &Layout) -> Result<Voters, CliError> {
     if let Some(voters) = Voters::load(layout)? {
         return Ok(voters);
     }
@@ -317,7 +321,7 @@ fn load(layout: &Layout) -> Result<Voters, CliError> {
 }
 
 /// Starts a server and makes it a voter.
-async fn add_here(cli: &Target) -> Result<u64, CliError> {
+async fn add_local(cli: &Target) -> Result<u64, CliError> {
     if cli.cluster.is_some() {
         return Err(CliError::usage(
             "only the cluster in --dir can start a server here: run `ebb serve meta` with `join = true` on \
@@ -326,12 +330,12 @@ async fn add_here(cli: &Target) -> Result<u64, CliError> {
     }
     let layout = find::layout(cli)?;
     let meta = find::meta(cli)?;
-    let used = seats(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
+    let highest_id = shard_voters(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
     let host = layout.load()?.host;
     let port = free_ports(&host, 1)?[0];
-    let mut all = load(&layout)?;
+    let mut all = load_voters(&layout)?;
     all.are_founded();
-    let new = all.add(port, used);
+    let new = all.add(port, highest_id);
     all.save(&layout)?;
     let spinner = output::spinner("starting a metadata server", cli.json);
     let added = async {
@@ -343,9 +347,10 @@ async fn add_here(cli: &Target) -> Result<u64, CliError> {
     spinner.finish_and_clear();
     if let Err(e) = added {
         // If the server has become a voter in spite of the error, `ebb meta remove` removes it.
-        let is_in = seats(&meta).await.is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
-        if !is_in {
-            forget(&layout, new.id)?;
+        let is_voter =
+            shard_voters(&meta).await.is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
+        if !is_voter {
+            remove_from_file(&layout, new.id)?;
         }
         return Err(e);
     }
@@ -356,9 +361,9 @@ async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
     let name = process_name(id);
     let end = Instant::now() + START_TIMEOUT;
     while !layout.run(&format!("{name}.ready")).exists() {
-        if let Ok(words) = std::fs::read_to_string(layout.run(&format!("{name}.failed"))) {
-            let words = words.split_once('\n').map_or(words.as_str(), |w| w.1).to_owned();
-            return Err(CliError::new(format!("{name} does not start: {words}")));
+        if let Ok(message) = std::fs::read_to_string(layout.run(&format!("{name}.failed"))) {
+            let message = message.split_once('\n').map_or(message.as_str(), |w| w.1).to_owned();
+            return Err(CliError::new(format!("{name} does not start: {message}")));
         }
         if Instant::now() > end {
             return Err(CliError::new(format!(
@@ -372,7 +377,7 @@ async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
 }
 
 /// Removes a server from the file of voters, so that the controller stops it.
-fn forget(layout: &Layout, id: u64) -> Result<(), CliError> {
+fn remove_from_file(layout: &Layout, id: u64) -> Result<(), CliError> {
     let Some(mut all) = Voters::load(layout)? else { return Ok(()) };
     all.voters.retain(|v| v.id != id);
     Ok(all.save(layout)?)
@@ -383,10 +388,10 @@ async fn remove(cli: &Target, id: u64) -> Result<(), CliError> {
     call(&meta, AdminCall::RemoveVoter { id }, CALL_TIMEOUT).await?;
     if cli.cluster.is_none() {
         let layout = find::layout(cli)?;
-        let mut all = load(&layout)?;
+        let mut all = load_voters(&layout)?;
         all.are_founded();
         all.save(&layout)?;
-        forget(&layout, id)?;
+        remove_from_file(&layout, id)?;
     }
     Ok(())
 }

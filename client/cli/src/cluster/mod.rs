@@ -1,4 +1,14 @@
 //! Commands that start, resize and stop a cluster.
+//!
+//! The path of `ebb up`: `up.rs` makes or loads the configuration in the cluster's directory. For
+//! that, `bucket_options.rs` applies the options for the bucket, `ports.rs` chooses free ports, and
+//! `local.rs` checks that the data nodes fit on this machine. Then `up.rs` starts the controller,
+//! and waits until each placement group has a node. The controller starts each server with the
+//! configuration file and the command line that `launch.rs` writes.
+//!
+//! While the cluster runs, `scale.rs` sets the number of data nodes, `node.rs` drains or abandons
+//! one, and `meta.rs` adds and removes metadata servers. `dump.rs` saves and loads the namespace.
+//! `down.rs` flushes all data, and stops the cluster.
 
 pub(crate) mod bucket_options;
 pub(crate) mod down;

@@ -12,9 +12,9 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Requ
 use serde::Serialize;
 use std::time::Duration;
 
-/// Timeout of a call. It waits for running uploads to S3.
+/// Timeout of a call that may wait for running uploads to S3.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Pause between two looks at a node that drains.
+/// Pause between two polls of a node that drains.
 const POLL: Duration = Duration::from_millis(100);
 
 /// `ebb node`
@@ -54,7 +54,7 @@ pub(crate) struct NodeAbandon {
 
 /// A node in the JSON output.
 #[derive(Serialize)]
-struct Listed {
+struct NodeRow {
     node: u32,
     name: String,
     state: NodeState,
@@ -77,16 +77,16 @@ pub(crate) async fn node(cli: &Target, args: &Node) -> Result<(), CliError> {
     }
 }
 
-fn listed(s: &ClusterStatus) -> Vec<Listed> {
-    let mut nodes: Vec<Listed> = s
+fn node_rows(s: &ClusterStatus) -> Vec<NodeRow> {
+    let mut nodes: Vec<NodeRow> = s
         .map
         .nodes
         .iter()
         .map(|n| {
             let report = s.nodes.iter().find(|r| r.node == n.id);
-            let cut = s.cut_off.iter().find(|c| c.node == n.id);
+            let outage = s.cut_off.iter().find(|c| c.node == n.id);
             let ports = n.ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
-            Listed {
+            NodeRow {
                 node: n.id.0,
                 name: s.name_of(n.id).to_owned(),
                 state: n.state,
@@ -94,8 +94,8 @@ fn listed(s: &ClusterStatus) -> Vec<Listed> {
                 groups: s.map.groups_of(n.id).count(),
                 dirty_bytes: report.map_or(0, |r| r.cores.iter().map(|c| c.dirty_bytes).sum()),
                 heartbeat_age_ms: report.and_then(|r| r.heartbeat_age_ms),
-                cut_off_ms: cut.map(|c| c.since_ms),
-                waiting_groups: cut.map_or(0, |c| c.waiting.len()),
+                cut_off_ms: outage.map(|c| c.since_ms),
+                waiting_groups: outage.map_or(0, |c| c.waiting.len()),
             }
         })
         .collect();
@@ -104,7 +104,7 @@ fn listed(s: &ClusterStatus) -> Vec<Listed> {
 }
 
 async fn list(cli: &Target) -> Result<(), CliError> {
-    let nodes = listed(&status_within(&find::meta(cli)?, STATUS_TIMEOUT).await?);
+    let nodes = node_rows(&status_within(&find::meta(cli)?, STATUS_TIMEOUT).await?);
     if cli.json {
         return output::json(&nodes);
     }
@@ -138,8 +138,8 @@ async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
         return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
     };
     let spinner = output::spinner("draining", cli.json);
-    while let Some(own) = listed(&status).into_iter().find(|n| n.node == node.0) {
-        if own.waiting_groups > 0 {
+    while let Some(row) = node_rows(&status).into_iter().find(|n| n.node == node.0) {
+        if row.waiting_groups > 0 {
             return Err(CliError::new(format!(
                 "node {name} is cut off, and may have the only copy of some files: start it, or \
                  see `ebb node abandon {node}`"
@@ -148,14 +148,14 @@ async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
         if status.shutting_down {
             return Err(CliError::new("the cluster is shutting down, and moves no group"));
         }
-        if own.state != NodeState::Leaving {
+        if row.state != NodeState::Leaving {
             let call = AdminCall::SetNodeState { node, state: NodeState::Leaving };
             ebb_cli::admin::admin(&meta, call).await?;
         }
         if !wait {
             break;
         }
-        let (groups, dirty) = (own.groups, output::bytes(own.dirty_bytes));
+        let (groups, dirty) = (row.groups, output::bytes(row.dirty_bytes));
         let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
         spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
         tokio::time::sleep(POLL).await;
@@ -196,9 +196,9 @@ fn print_report(node: u32, r: &AbandonReport) -> Result<(), CliError> {
         };
         output::line(&format!("{}: {what}", f.path))?;
     }
-    let named = r.files.len() as u64;
-    if named < r.reverted + r.lost {
-        output::line(&format!("… and {} more", r.reverted + r.lost - named))?;
+    let listed_files = r.files.len() as u64;
+    if listed_files < r.reverted + r.lost {
+        output::line(&format!("… and {} more", r.reverted + r.lost - listed_files))?;
     }
     let files =
         format!("{} files go back to their last object in S3, {} are lost", r.reverted, r.lost);

@@ -4,12 +4,12 @@ use ebb_cli::exit::CliError;
 use ebb_controller::ClusterConfig;
 use std::net::SocketAddr;
 
-/// Where free ports for servers are searched: below the ports that systems assign to outgoing
-/// connections and to port 0 (Linux: from 32768, IANA: from 49152). Another program could get one
-/// of those before the server listens, or while the cluster is down.
+/// The range in which free ports are searched. It is below the ports that systems assign to
+/// outgoing connections and to port 0 (Linux: from 32768, IANA: from 49152). Another program could
+/// be assigned such a port before the server listens, or while the cluster is down.
 const SERVER_PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-/// Tries for each port.
+/// How many ports are tried for each port that is needed.
 const PORT_TRIES: usize = 1_000;
 
 /// Ports on which no process listens. Voters must know each other's ports before they start.
@@ -35,16 +35,16 @@ pub(crate) fn free_ports(host: &str, n: usize) -> Result<Vec<u16>, CliError> {
     listeners.iter().map(|l| Ok(l.local_addr().map_err(failed)?.port())).collect()
 }
 
-/// Makes sure that a controller that starts now has a port for metrics. A port that the settings
-/// don't name is kept, unless another program has taken it.
+/// Makes sure that a controller that starts now has a port for metrics. A port in the settings must
+/// be free. Without one, the port of the last start is kept, unless another program has taken it.
 pub(crate) fn choose_metrics_port(
     config: &mut ClusterConfig,
-    of_voters: &[u16],
+    voter_ports: &[u16],
 ) -> Result<(), CliError> {
     let Some(address) = config.metrics_address() else { return Ok(()) };
-    let is_named = config.tuning.metrics.parse::<SocketAddr>().is_ok();
+    let is_configured = config.tuning.metrics.parse::<SocketAddr>().is_ok();
     match std::net::TcpListener::bind(address) {
-        Err(e) if is_named || e.kind() != std::io::ErrorKind::AddrInUse => {
+        Err(e) if is_configured || e.kind() != std::io::ErrorKind::AddrInUse => {
             return Err(CliError::usage(format!(
                 "metrics = {:?}: {e}: give an address of this machine, and a free port or none",
                 config.tuning.metrics
@@ -54,7 +54,7 @@ pub(crate) fn choose_metrics_port(
         _ => {
             // The cluster's servers don't listen yet, so their ports look free.
             let taken =
-                [of_voters, &[config.s3_port, config.gateway_port, config.page_port]].concat();
+                [voter_ports, &[config.s3_port, config.gateway_port, config.page_port]].concat();
             let free = free_ports(&address.ip().to_string(), taken.len() + 1)?;
             config.metrics_port = free.into_iter().find(|p| !taken.contains(p)).unwrap_or(0);
         }
@@ -62,7 +62,7 @@ pub(crate) fn choose_metrics_port(
     Ok(())
 }
 
-/// The address of the whole cluster's metrics, for people.
+/// The URL of the whole cluster's metrics.
 pub(crate) fn metrics_url(config: &ClusterConfig) -> Option<String> {
     let address = config.metrics_address().filter(|address| address.port() != 0)?;
     Some(format!("http://{address}/metrics"))

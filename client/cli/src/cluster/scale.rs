@@ -1,6 +1,6 @@
 //! `ebb scale`: sets the number of data nodes.
 
-use super::local::{check_room_if_local, local_layout};
+use super::local::{check_capacity_if_local, local_layout};
 use crate::files::flush::flush_subtrees;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
@@ -16,8 +16,9 @@ use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
-/// A decision of the controller arrives within this time after it has read the status.
-const CROSSING: Duration = Duration::from_secs(1);
+/// The controller sends a decision within this time after it has read the status. So a decision
+/// from before `ebb scale` can overwrite the command's number only this long.
+const RACE_WINDOW: Duration = Duration::from_secs(1);
 
 /// `ebb scale`
 #[derive(Args, Debug)]
@@ -56,11 +57,11 @@ fn parse_nodes(text: &str) -> Result<Nodes, String> {
     }
 }
 
-/// The call that sets the number of nodes. Automatic sizing stays on for zero nodes, unless it
-/// would start one again at once.
+/// The call that sets the number of nodes. It turns automatic sizing off. The exception is zero
+/// nodes: then automatic sizing stays on, unless it would start a node again at once.
 pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
-    let may_sleep = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
-    match nodes == 0 && status.jobs.jobs == 0 && may_sleep {
+    let allows_zero = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
+    match nodes == 0 && status.jobs.jobs == 0 && allows_zero {
         true => AdminCall::Resize { nodes, reason: "`ebb scale 0` stops the nodes".into() },
         false => AdminCall::SetDesired { nodes },
     }
@@ -79,7 +80,7 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
             return Err(CliError::usage("--wait is for a number of nodes: auto never ends"));
         }
         Nodes::Auto => {
-            check_room_if_local(local.as_ref(), args.min)?;
+            check_capacity_if_local(local.as_ref(), args.min)?;
             let sizing = Sizing { min: args.min, max: args.max, dry_run: args.dry_run };
             admin_within(&meta, AdminCall::Size(sizing), STATUS_TIMEOUT).await?;
             return match cli.json {
@@ -88,13 +89,13 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
             };
         }
     };
-    check_room_if_local(local.as_ref(), nodes)?;
+    check_capacity_if_local(local.as_ref(), nodes)?;
     let before = status_within(&meta, STATUS_TIMEOUT).await?;
     let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
     let call = call_to_scale(&before, nodes);
-    let stays_on = matches!(call, AdminCall::Resize { .. });
+    let sizing_stays_on = matches!(call, AdminCall::Resize { .. });
     admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
-    match (sizing, stays_on) {
+    match (sizing, sizing_stays_on) {
         (None, _) => {}
         (_, true) => {
             eprintln!("ebb: automatic sizing stays on: the next read or write starts a node")
@@ -119,23 +120,24 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
             }
             Err(e) => return Err(e.into()),
         };
-        if stays_on && s.desired_nodes > 0 && started.elapsed() < CROSSING {
-            // A decision of the controller crossed the call.
+        if sizing_stays_on && s.desired_nodes > 0 && started.elapsed() < RACE_WINDOW {
+            // An older decision of the controller has overwritten the number, so set it again.
             admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
         } else if nodes == 0 && s.desired_nodes > 0 {
             let why = "data nodes are wanted again, as when a client reads or writes; stop its \
                        programs, and repeat the command";
             return Err(CliError::new(why));
         }
-        let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
+        let placed = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
-        // Spares don't count.
-        let settled = s.map.nodes.iter().all(|n| !n.state.drains());
+        // Spare nodes, which have joined but are not active, don't count.
+        let none_drains = s.map.nodes.iter().all(|n| !n.state.drains());
         let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_in_memory(n.id);
-        let devices = s.map.nodes.iter().filter(serves).count();
-        let is_done = devices == nodes as usize && settled && held == groups && s.moves.is_empty();
-        let left = Duration::from_secs(args.deadline).saturating_sub(started.elapsed());
-        if is_done && (nodes > 0 || s.dirty_inodes == 0 || flushes_within(&meta, left).await) {
+        let active = s.map.nodes.iter().filter(serves).count();
+        let is_done =
+            active == nodes as usize && none_drains && placed == groups && s.moves.is_empty();
+        let remaining = Duration::from_secs(args.deadline).saturating_sub(started.elapsed());
+        if is_done && (nodes > 0 || s.dirty_inodes == 0 || flushes_within(&meta, remaining).await) {
             spinner.finish_and_clear();
             let ms = started.elapsed().as_millis() as u64;
             if cli.json {
@@ -144,7 +146,7 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
             return output::line(&format!("{nodes} data nodes, after {}", output::age(ms)));
         }
         spinner.set_message(format!(
-            "{devices} nodes, {held} of {} groups held, {} moving, {} files not in S3",
+            "{active} nodes, {placed} of {} groups held, {} moving, {} files not in S3",
             s.map.groups().count(),
             s.moves.len(),
             s.dirty_inodes
@@ -169,7 +171,8 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
     }
 }
 
-/// Whether a flush stores everything in time. Nodes that leave don't flush bodies (R142).
+/// Flushes everything, and returns whether that succeeded within `limit`. At zero nodes this is
+/// still needed, because nodes that leave don't flush inline data (R142).
 async fn flushes_within(meta: &MetaClient, limit: Duration) -> bool {
     let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
     matches!(flush.await, Ok(Ok(report)) if report.remaining == 0)

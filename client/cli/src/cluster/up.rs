@@ -1,7 +1,7 @@
-//! `ebb up` and `ebb down`: start and stop a whole cluster on this machine.
+//! `ebb up`: starts a whole cluster on this machine.
 
 use super::down::{Down, down};
-use super::local::check_room;
+use super::local::check_capacity;
 use super::ports::free_ports;
 use clap::Args;
 use ebb_cli::exit::CliError;
@@ -28,7 +28,7 @@ use std::time::Duration;
 /// Timeout for the start of a cluster. Formatting the devices takes most of it.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(100);
-/// Smallest device of a node: journal, checkpoints and some room.
+/// Smallest device of a node: its journal, its checkpoints, and some space for data.
 const NODE_CAPACITY_MIN: u64 = 256 << 20;
 /// Default of `--size`, the device space of a node.
 const NODE_CAPACITY: u64 = 2 << 30;
@@ -70,21 +70,22 @@ pub(crate) struct Up {
     #[arg(long)]
     pub steal_bucket: bool,
     #[command(flatten)]
-    pub access: crate::cluster::bucket_options::BucketOptions,
-    /// Takes the place of the global option in the help: `ebb up` refuses it.
+    pub bucket_options: crate::cluster::bucket_options::BucketOptions,
+    /// Hides the global option of this name from the help, because `ebb up` refuses it.
     #[arg(long, hide = true, global = true, env = "EBB_CLUSTER")]
     cluster: Option<String>,
-    /// The same.
+    /// Hides the global option, like `cluster`.
     #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty())]
     key_file: Option<PathBuf>,
-    /// The same.
+    /// Hides the global option, like `cluster`.
     #[arg(long, hide = true, global = true, env = "EBB_TOKEN_FILE", value_parser = maybe_empty())]
     token_file: Option<PathBuf>,
 }
 
 /// Starts a cluster, or takes over a running one.
 pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
-    // Else `--mount` would mount that cluster, and Ctrl-C would shut it down.
+    // With these options, `--mount` would mount another cluster, and Ctrl-C would shut that cluster
+    // down.
     if cli.cluster.is_some() || cli.key_file.is_some() || ebb_cli::find::token(cli)?.is_some() {
         return Err(CliError::usage(
             "`ebb up` starts the cluster in --dir, with a key of its own: leave out --cluster, --key-file and --token-file, and unset EBB_CLUSTER, EBB_KEY_FILE, EBB_TOKEN and EBB_TOKEN_FILE",
@@ -105,8 +106,8 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
         crate::mount::commands::prepare(dir)?;
     }
     let layout = find::layout(cli)?;
-    check_not_the_gateways(args, &layout)?;
-    let (config, fresh) = configure(args, &layout)?;
+    refuse_gateway_credentials(args, &layout)?;
+    let (config, is_new) = configure(args, &layout)?;
     let spinner = output::spinner("starting", cli.json);
     let mut started = start_controller(&layout)?;
     let progress = |what: &str| spinner.set_message(what.to_owned());
@@ -117,7 +118,7 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
         Ok(status) => status,
         Err(e) => {
             if started {
-                give_up(&layout, fresh).await;
+                undo_start(&layout, is_new).await;
             }
             return Err(e);
         }
@@ -138,7 +139,7 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
     if let Some(dir) = &args.mount {
         crate::mount::commands::mount_detached(cli, dir).await?;
     }
-    announce(cli, &layout, &config, &status, started, args)?;
+    print_summary(cli, &layout, &config, &status, started, args)?;
     if args.detach {
         return Ok(());
     }
@@ -156,7 +157,8 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
     down(cli, &Down { keep: false, abandon: false, end_jobs: false, timeout: 60 }).await
 }
 
-/// The stored configuration with the changes from `args`, or a new one; true if it is new.
+/// Returns the stored configuration with the changes from `args`, or a new configuration. The flag
+/// is true for a new one.
 fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliError> {
     let tuning = args.config.as_deref().map(Tuning::read).transpose()?;
     if !layout.exists() {
@@ -164,7 +166,7 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
     }
     let before = layout.load()?;
     let dir = layout.dir().display();
-    let fixed = |what: &str, is: String| {
+    let immutable = |what: &str, is: String| {
         Err(CliError::usage(format!(
             "{what} of the cluster in {dir} is {is} and can't be changed: use another --dir for a new cluster"
         )))
@@ -172,13 +174,13 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
     let other_bucket = args.bucket.as_ref().is_some_and(|b| *b != before.bucket);
     if other_bucket || args.s3_endpoint.is_some() && args.s3_endpoint != before.endpoint {
         let endpoint = before.endpoint.as_ref().map(|e| format!(" at {e}")).unwrap_or_default();
-        return fixed("the bucket", format!("{}{endpoint}", before.bucket));
+        return immutable("the bucket", format!("{}{endpoint}", before.bucket));
     }
     if args.size.is_some_and(|size| size != before.node_capacity_bytes) {
-        return fixed("the size", output::bytes(before.node_capacity_bytes));
+        return immutable("the size", output::bytes(before.node_capacity_bytes));
     }
     if args.address.is_some() && address(args)?.0 != before.host {
-        return fixed("the address", before.host);
+        return immutable("the address", before.host);
     }
     let voters = before.voters().len();
     if args.meta.is_some_and(|n| usize::from(n) != voters) {
@@ -194,13 +196,13 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
         automatic: before.automatic && args.nodes.is_none(),
         ..before.clone()
     };
-    args.access.change(&mut config, layout)?;
-    check(args, &config, voters)?;
+    args.bucket_options.apply_to_existing(&mut config, layout)?;
+    check_settings(args, &config, voters)?;
     if let Some(nodes) = args.nodes {
-        check_room(layout, &config, nodes)?;
+        check_capacity(layout, &config, nodes)?;
     }
     if config.tuning.cores_per_node != before.tuning.cores_per_node {
-        return fixed("cores_per_node", before.tuning.cores_per_node.to_string());
+        return immutable("cores_per_node", before.tuning.cores_per_node.to_string());
     }
     let shards = |c: &ClusterConfig| (c.tuning.meta_shards, c.tuning.meta_voters);
     if shards(&config) != shards(&before) && layout.has_metadata() {
@@ -221,26 +223,26 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
 }
 
 /// Checks that the settings fit together, for new and existing clusters.
-fn check(args: &Up, config: &ClusterConfig, servers: usize) -> Result<(), CliError> {
+fn check_settings(args: &Up, config: &ClusterConfig, servers: usize) -> Result<(), CliError> {
     let Tuning { min_in_sync, meta_shards, meta_voters, .. } = config.tuning;
-    let each = usize::from(meta_voters);
+    let voters_per_shard = usize::from(meta_voters);
     let why = if min_in_sync > config.replicas {
         format!(
             "min_in_sync = {min_in_sync} is more than the number of copies (--replicas {})",
             config.replicas
         )
-    } else if each == 0 && args.meta.is_some() && !matches!(servers, 1 | 3 | 5) {
+    } else if voters_per_shard == 0 && args.meta.is_some() && !matches!(servers, 1 | 3 | 5) {
         format!(
             "--meta {servers}: use 1, 3 or 5, or more with meta_voters; an even number tolerates no \
              more failures than the odd number below it"
         )
-    } else if each > servers {
+    } else if voters_per_shard > servers {
         format!(
-            "meta_voters = {each} needs at least {each} metadata servers, but there are {servers} (--meta)"
+            "meta_voters = {voters_per_shard} needs at least {voters_per_shard} metadata servers, but there are {servers} (--meta)"
         )
-    } else if each > 0 && usize::from(meta_shards) * each < servers {
+    } else if voters_per_shard > 0 && usize::from(meta_shards) * voters_per_shard < servers {
         format!(
-            "{servers} metadata servers are more than {meta_shards} shards with {each} voters each can \
+            "{servers} metadata servers are more than {meta_shards} shards with {voters_per_shard} voters each can \
              use: raise meta_shards or meta_voters"
         )
     } else {
@@ -287,7 +289,8 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         embedded_access_key: format!("EBB{}", hex::encode_upper(random(8)?)),
         embedded_secret_key: hex::encode(random(20)?),
         nodes: args.nodes.unwrap_or(replicas.max(tuning.min_in_sync).max(1).into()),
-        // An operator starts nodes by hand if no program does.
+        // Nodes on other machines are sized automatically only if a program (`exec`) can start
+        // them.
         automatic: args.nodes.is_none()
             && (!tuning.nodes_elsewhere || tuning.exec != Path::new("")),
         node_capacity_bytes: args.size.unwrap_or(NODE_CAPACITY),
@@ -305,21 +308,22 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         tuning,
         voters: vec![],
     };
-    args.access.begin(&mut config)?;
-    check(args, &config, voters)?;
+    args.bucket_options.apply_to_new(&mut config)?;
+    check_settings(args, &config, voters)?;
     if config.nodes < u32::from(config.tuning.min_in_sync) {
         return Err(CliError::usage(format!(
             "min_in_sync = {} needs at least as many nodes, but there are {}",
             config.tuning.min_in_sync, config.nodes
         )));
     }
-    check_room(layout, &config, config.nodes)?;
+    check_capacity(layout, &config, config.nodes)?;
     super::ports::choose_metrics_port(&mut config, &ports)?;
     layout.create(&config)?;
     if voters > 1 {
         Voters::found(&ports).save(layout)?;
     } else {
-        // Left from an earlier cluster in this directory, of which only the bucket was kept.
+        // The file may be left from an earlier cluster in this directory, of which only the bucket
+        // was kept.
         let _ = std::fs::remove_file(layout.voters());
     }
     Ok(config)
@@ -328,12 +332,12 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
 /// Host and port of `--address`; port 0 means any free port.
 fn address(args: &Up) -> Result<(String, u16), CliError> {
     let address = args.address.as_deref().unwrap_or("127.0.0.1");
-    let bare = || Ok((address.to_owned(), 0));
+    let without_port = || Ok((address.to_owned(), 0));
     // An IPv6 address contains colons; with a port it is in brackets.
     if address.parse::<std::net::Ipv6Addr>().is_ok() {
-        return bare();
+        return without_port();
     }
-    let Some((host, port)) = address.rsplit_once(':') else { return bare() };
+    let Some((host, port)) = address.rsplit_once(':') else { return without_port() };
     let usage = |why: String| CliError::usage(format!("--address {address}: {why}"));
     let port: u16 = port.parse().map_err(|_| usage(format!("{port:?} is not a port")))?;
     Ok((host.to_owned(), port))
@@ -341,7 +345,7 @@ fn address(args: &Up) -> Result<(String, u16), CliError> {
 
 /// Stops the servers that a failed start left running. If this start made the directory, its
 /// configuration is removed, so that the next try may name another bucket; older data stays.
-async fn give_up(layout: &Layout, fresh: bool) {
+async fn undo_start(layout: &Layout, is_new: bool) {
     if let Some(pid) = process::living(layout, "controller") {
         let _ = kill(pid, Signal::SIGTERM);
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -349,7 +353,7 @@ async fn give_up(layout: &Layout, fresh: bool) {
             tokio::time::sleep(POLL).await;
         }
     }
-    if fresh {
+    if is_new {
         let _ = std::fs::remove_file(layout.config());
     }
 }
@@ -359,7 +363,8 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
     if process::living(layout, "controller").is_some() {
         return Ok(false);
     }
-    // Servers that have outlived their controller keep their program.
+    // If servers have outlived their controller, the new controller runs the same program as they
+    // do.
     let program = program::of_cluster(layout).unwrap_or_else(|| program::OWN.into());
     let open =
         || std::fs::OpenOptions::new().create(true).append(true).open(layout.log("controller"));
@@ -391,57 +396,61 @@ async fn wait_until_serving(
     let key = layout.load_key()?;
     let voters: Vec<String> = layout.load()?.voters().iter().map(|v| process_name(v.id)).collect();
     let has_gateway = !layout.load()?.tuning.gateway.is_empty();
-    let begun = Instant::now();
-    let mut last = String::from("the controller did not start");
-    let mut silent_since = Instant::now();
+    let started_at = Instant::now();
+    let mut last_state = String::from("the controller did not start");
+    let mut controller_seen = Instant::now();
     loop {
         if let Ok(endpoints) = layout.load_endpoints() {
             let meta =
                 MetaClient::new(endpoints.meta, Identity::new(key.clone(), Role::Controller));
             match status(&meta).await {
                 Ok(s) => {
-                    let held = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
-                    let wish = s.desired_nodes;
+                    let placed = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
+                    let desired = s.desired_nodes;
                     let groups = s.map.groups().count();
-                    let all = groups > 0 && held == groups;
-                    let asleep = wish == 0 && s.wake_nodes > 0;
-                    // The shutdown of a killed `ebb down` ends by itself.
-                    let may_resume = s.shutting_down && begun.elapsed() < 2 * SHUTDOWN_LEASE;
-                    let waits = may_resume
+                    let all_placed = groups > 0 && placed == groups;
+                    let is_scaled_to_zero = desired == 0 && s.wake_nodes > 0;
+                    // If an `ebb down` was killed, its shutdown expires, and the cluster serves
+                    // again. Wait for that.
+                    let may_resume = s.shutting_down && started_at.elapsed() < 2 * SHUTDOWN_LEASE;
+                    let must_wait = may_resume
                         || (*started && has_gateway && !layout.run("gateway.ready").exists());
-                    if ((wish > 0 && (all || nodes_elsewhere)) || asleep) && !waits {
+                    if ((desired > 0 && (all_placed || nodes_elsewhere)) || is_scaled_to_zero)
+                        && !must_wait
+                    {
                         return Ok(s.only(Medium::Device));
                     }
-                    last = format!("{held} of {groups} placement groups have a node");
-                    s.controller_warnings.iter().for_each(|why| last += &format!("; {why}"));
-                    progress(&last);
+                    last_state = format!("{placed} of {groups} placement groups have a node");
+                    s.controller_warnings.iter().for_each(|why| last_state += &format!("; {why}"));
+                    progress(&last_state);
                 }
                 Err(ControllerError::Meta(e @ RpcError::WireVersion { .. })) => {
-                    // The cluster must go on: this program may be unable to read its dirty data.
+                    // The running cluster must not be stopped: this program may be unable to read
+                    // its dirty data.
                     *started = false;
                     return Err(e.into());
                 }
-                Err(e) => last = e.to_string(),
+                Err(e) => last_state = e.to_string(),
             }
         } else {
             progress("starting the servers");
         }
         let alive = process::living(layout, "controller").is_some();
         if alive {
-            silent_since = Instant::now();
+            controller_seen = Instant::now();
         } else if !*started {
-            // The controller that was found running was just ending.
+            // The controller that ran when this command began has ended since.
             *started = start_controller(layout)?;
-        } else if silent_since.elapsed() > Duration::from_secs(5) {
-            let words = process::last_words(layout, "controller");
-            return Err(CliError::new(format!("the controller does not start: {words}")));
+        } else if controller_seen.elapsed() > Duration::from_secs(5) {
+            let message = process::last_words(layout, "controller");
+            return Err(CliError::new(format!("the controller does not start: {message}")));
         }
-        if let Some((name, words)) = ailing(layout, &voters) {
-            return Err(trouble(layout, &name, &words));
+        if let Some((name, message)) = failed_server(layout, &voters) {
+            return Err(start_error(layout, &name, &message));
         }
-        if begun.elapsed() > START_TIMEOUT {
+        if started_at.elapsed() > START_TIMEOUT {
             return Err(CliError::new(format!(
-                "the cluster does not start: {last} (logs: {})",
+                "the cluster does not start: {last_state} (logs: {})",
                 layout.dir().join("log").display()
             )));
         }
@@ -458,43 +467,43 @@ fn clear_failures(layout: &Layout) {
     }
 }
 
-/// The error of a server that gave up; it is in a `.failed` file beside the server's ready file.
-/// The failure of one voter doesn't count while the others are a majority, unless it concerns all
-/// of them (S3, the bucket).
-fn ailing(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
+/// The name and the error of a server that failed to start. The error is in a `.failed` file beside
+/// the server's ready file. A voter's failure is ignored while the other voters are a majority,
+/// unless its cause concerns all voters (S3, the bucket).
+fn failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
     let dir = std::fs::read_dir(layout.dir().join("run")).ok()?;
     let mut failed_voters = Vec::new();
     for entry in dir.flatten() {
         let name = entry.file_name().into_string().ok()?;
         let Some(server) = name.strip_suffix(".failed") else { continue };
         if medium_of(server) == Some(Medium::Memory) {
-            // Its jobs use devices.
+            // The cluster works without a memory node: jobs then use the nodes with devices.
             continue;
         }
-        let words = std::fs::read_to_string(entry.path()).unwrap_or_default();
-        let failure = (server.to_owned(), words);
-        let own_trouble = failure.1.starts_with("1\n");
-        if own_trouble && voters.contains(&failure.0) {
+        let message = std::fs::read_to_string(entry.path()).unwrap_or_default();
+        let failure = (server.to_owned(), message);
+        let is_local_failure = failure.1.starts_with("1\n");
+        if is_local_failure && voters.contains(&failure.0) {
             failed_voters.push(failure);
         } else {
             return Some(failure);
         }
     }
     let majority = voters.len() / 2 + 1;
-    let enough = voters.len() - failed_voters.len() >= majority;
-    if enough { None } else { failed_voters.pop() }
+    let has_majority = voters.len() - failed_voters.len() >= majority;
+    if has_majority { None } else { failed_voters.pop() }
 }
 
-/// The error of a server that does not start. The first line of `words` is its exit code.
-fn trouble(layout: &Layout, name: &str, words: &str) -> CliError {
-    let (code, words) = words.split_once('\n').unwrap_or(("1", words));
+/// The error for a server that does not start. The first line of `message` is its exit code.
+fn start_error(layout: &Layout, name: &str, message: &str) -> CliError {
+    let (code, message) = message.split_once('\n').unwrap_or(("1", message));
     CliError::with_code(
-        format!("{name} does not start: {} (log: {})", words.trim(), layout.log(name).display()),
+        format!("{name} does not start: {} (log: {})", message.trim(), layout.log(name).display()),
         code.parse().unwrap_or(1),
     )
 }
 
-fn announce(
+fn print_summary(
     cli: &Target,
     layout: &Layout,
     config: &ClusterConfig,
@@ -502,7 +511,7 @@ fn announce(
     started: bool,
     args: &Up,
 ) -> Result<(), CliError> {
-    let page = crate::users::page_link::of_operator(layout);
+    let page = crate::users::page_link::operator_link(layout);
     if cli.json {
         return output::json(&serde_json::json!({
             "dir": layout.dir(), "started": started, "meta": layout.load_endpoints()?.meta,
@@ -530,12 +539,12 @@ fn announce(
         output::line(&format!("warning: {warning}"))?;
     }
     if config.tuning.nodes_elsewhere {
-        let who = match config.tuning.exec.as_os_str().is_empty() {
+        let starter = match config.tuning.exec.as_os_str().is_empty() {
             true => "start data nodes elsewhere".to_owned(),
             false => format!("{} starts data nodes", config.tuning.exec.display()),
         };
         output::line(&format!(
-            "{who} with `ebb serve data --config FILE`; FILE needs dir, listen, key_file, cluster = \"{}\", meta = {:?}",
+            "{starter} with `ebb serve data --config FILE`; FILE needs dir, listen, key_file, cluster = \"{}\", meta = {:?}",
             config.cluster.0,
             layout.load_endpoints()?.meta,
         ))?;
@@ -553,8 +562,9 @@ fn announce(
     Ok(())
 }
 
-/// Refuses to start servers that would take the variables of `ebb env` for those of their bucket.
-fn check_not_the_gateways(args: &Up, layout: &Layout) -> Result<(), CliError> {
+/// Refuses to start servers in a shell that has the variables of `ebb env`. The servers would use
+/// the gateway's credentials for their bucket.
+fn refuse_gateway_credentials(args: &Up, layout: &Layout) -> Result<(), CliError> {
     let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
     if is_elsewhere
         && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))

@@ -1,7 +1,7 @@
-//! Commands on files. They use the client library, so no mount is needed.
+//! `ebb cp`, `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`.
 
-use super::copy::{Copier, Place};
-use super::session::{inside, on, with_fs};
+use super::copy::{Copier, Location};
+use super::session::{cluster_path, error_at, with_fs};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
@@ -34,7 +34,7 @@ pub(crate) struct Ls {
     pub path: String,
 }
 
-/// Commands on several paths.
+/// The arguments of `ebb cat` and `ebb stat`.
 #[derive(Args, Debug)]
 pub(crate) struct Paths {
     /// Paths in the file system (ebb:/path or /path)
@@ -76,7 +76,7 @@ pub(crate) struct Rm {
     pub paths: Vec<String>,
 }
 
-fn me() -> Owner {
+fn own_ids() -> Owner {
     Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
 }
 
@@ -86,33 +86,34 @@ pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
         return Err(CliError::usage("ebb cp SOURCE… TARGET"));
     };
     let must_be_directory = sources.len() > 1 || (target.ends_with('/') && !args.recursive);
-    let target = Place::parse(target);
+    let target = Location::parse(target);
     let started = std::time::Instant::now();
     let (mut files, mut directories, mut bytes) = (0, 0, 0);
     with_fs(cli, async |fs| {
-        if let Place::Local(path) = &target
+        if let Location::Local(path) = &target
             && path.is_symlink()
         {
-            // An earlier copy may have made this link, from an object of a stranger.
+            // An earlier copy may have made this link, from an object that another writer put into
+            // the bucket.
             return Err(CliError::usage(format!(
                 "{target} is a symbolic link: remove it, or write {target}/ to copy into the \
                  directory that it points to"
             )));
         }
-        let into = is_directory(fs, &target).await;
-        if must_be_directory && !into {
+        let into_directory = is_directory(fs, &target).await;
+        if must_be_directory && !into_directory {
             return Err(CliError::usage(format!("{target} is not a directory")));
         }
         for source in sources {
-            let source = Place::parse(source);
-            let exact = match (into, source.name()) {
+            let source = Location::parse(source);
+            let destination = match (into_directory, source.name()) {
                 (true, Some(name)) => target.join(&name),
                 _ => target.clone(),
             };
             let bar = output::bar(0, cli.json);
             bar.set_message(source.to_string());
             let copied = Copier::new(fs.clone(), bar.clone(), usize::from(args.jobs))
-                .copy(&source, &exact, args.recursive)
+                .copy(&source, &destination, args.recursive)
                 .await;
             bar.finish_and_clear();
             let copied = copied?;
@@ -136,10 +137,10 @@ pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
     ))
 }
 
-async fn is_directory(fs: &FileSystem, place: &Place) -> bool {
+async fn is_directory(fs: &FileSystem, place: &Location) -> bool {
     match place {
-        Place::Local(path) => path.is_dir(),
-        Place::Ebb(path) => {
+        Location::Local(path) => path.is_dir(),
+        Location::Ebb(path) => {
             fs.resolve_following(path).await.is_ok_and(|a| a.kind == FileKind::Directory)
         }
     }
@@ -148,12 +149,13 @@ async fn is_directory(fs: &FileSystem, place: &Place) -> bool {
 /// `ebb ls`
 pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
-        let attr = fs.resolve_following(inside(&args.path)).await.map_err(on(&args.path))?;
+        let attr =
+            fs.resolve_following(cluster_path(&args.path)).await.map_err(error_at(&args.path))?;
         if attr.kind == FileKind::Directory && !args.long && !cli.json {
             let mut after = Vec::new();
             loop {
                 let page = fs.read_names(attr.inode, &after, u32::MAX).await;
-                let (mut page, end) = page.map_err(on(&args.path))?;
+                let (mut page, end) = page.map_err(error_at(&args.path))?;
                 page.iter().try_for_each(|e| output::line(&String::from_utf8_lossy(&e.name)))?;
                 let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
                 after = last.name;
@@ -162,21 +164,21 @@ pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
         let entries = if attr.kind == FileKind::Directory {
             fs.list(attr.inode)
                 .await
-                .map_err(on(&args.path))?
+                .map_err(error_at(&args.path))?
                 .into_iter()
                 .map(|e| (e.name, e.attr))
                 .collect()
         } else {
-            vec![(inside(&args.path).to_vec(), attr)]
+            vec![(cluster_path(&args.path).to_vec(), attr)]
         };
         if cli.json {
-            let rows: Vec<_> = entries.iter().map(|(n, a)| describe(n, a)).collect();
+            let rows: Vec<_> = entries.iter().map(|(n, a)| file_json(n, a)).collect();
             return output::json(&rows);
         }
         for (name, attr) in &entries {
             let name = String::from_utf8_lossy(name);
             if args.long {
-                output::line(&long(&name, attr))?;
+                output::line(&long_line(&name, attr))?;
             } else {
                 output::line(&name)?;
             }
@@ -190,8 +192,9 @@ pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
 pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {
-            let file = fs.open_path(inside(path)).await.map_err(on(path))?;
-            fs.advise(file.handle, 0..file.attr.size, Advice::Sequential).map_err(on(path))?;
+            let file = fs.open_path(cluster_path(path)).await.map_err(error_at(path))?;
+            fs.advise(file.handle, 0..file.attr.size, Advice::Sequential)
+                .map_err(error_at(path))?;
             let mut at = 0;
             let result = loop {
                 match fs.read(file.handle, at, 1 << 20).await {
@@ -202,7 +205,7 @@ pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
                             break Err(CliError::of_printing(&e));
                         }
                     }
-                    Err(e) => break Err(on(path)(e)),
+                    Err(e) => break Err(error_at(path)(e)),
                 }
             };
             let _ = fs.release(file.handle).await;
@@ -218,15 +221,15 @@ pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let mut rows = Vec::new();
         for path in &args.paths {
-            let attr = fs.resolve(inside(path)).await.map_err(on(path))?;
-            let is_through = fs.is_through(attr.inode).await.map_err(on(path))?;
+            let attr = fs.resolve(cluster_path(path)).await.map_err(error_at(path))?;
+            let is_write_through = fs.is_through(attr.inode).await.map_err(error_at(path))?;
             if cli.json {
-                let mut row = describe(inside(path), &attr);
-                row["durability"] = if is_through { "through" } else { "back" }.into();
+                let mut row = file_json(cluster_path(path), &attr);
+                row["durability"] = if is_write_through { "through" } else { "back" }.into();
                 rows.push(row);
                 continue;
             }
-            output::line(&long(path, &attr))?;
+            output::line(&long_line(path, &attr))?;
             output::line(&format!(
                 "  inode {}, id {:#x}, generation {}, content {}, {}{}",
                 attr.inode.number(),
@@ -234,7 +237,7 @@ pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
                 attr.generation,
                 attr.content,
                 if attr.dirty { "not in S3" } else { "in S3" },
-                if is_through { ", write-through" } else { "" }
+                if is_write_through { ", write-through" } else { "" }
             ))?;
         }
         if cli.json { output::json(&rows) } else { Ok(()) }
@@ -255,7 +258,8 @@ fn kind(kind: FileKind) -> (char, &'static str) {
     }
 }
 
-pub(crate) fn describe(name: &[u8], a: &Attr) -> serde_json::Value {
+/// A file as a row of `ebb ls --json`.
+pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
     serde_json::json!({
         "name": String::from_utf8_lossy(name), "inode": a.inode.number(), "id": a.inode.0,
         "kind": kind(a.kind).1,
@@ -264,7 +268,8 @@ pub(crate) fn describe(name: &[u8], a: &Attr) -> serde_json::Value {
     })
 }
 
-fn long(name: &str, a: &Attr) -> String {
+/// A file as a line of `ebb ls -l`. A star marks a dirty file.
+fn long_line(name: &str, a: &Attr) -> String {
     let kind = kind(a.kind).0;
     let bits: String = (0..9)
         .rev()
@@ -293,29 +298,31 @@ pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {
             if !args.parents {
-                let (parent, name) = fs.resolve_parent(inside(path)).await.map_err(on(path))?;
-                fs.mkdir(parent.inode, &name, 0o755, me()).await.map_err(on(path))?;
+                let (parent, name) =
+                    fs.resolve_parent(cluster_path(path)).await.map_err(error_at(path))?;
+                fs.mkdir(parent.inode, &name, 0o755, own_ids()).await.map_err(error_at(path))?;
                 continue;
             }
-            let mut dir = fs.resolve(b"/").await.map_err(on("/"))?.inode;
-            for name in ebb_client::path::components(inside(path)).map_err(on(path))? {
-                // Where no directory may be made, one may still exist: `.ebb/jobs`, for example.
+            let mut dir = fs.resolve(b"/").await.map_err(error_at("/"))?.inode;
+            for name in ebb_client::path::components(cluster_path(path)).map_err(error_at(path))? {
+                // The lookup comes first, because a directory may exist where mkdir is refused:
+                // `.ebb/jobs`, for example.
                 if let Ok(attr) = fs.lookup(dir, &name).await
                     && attr.kind == FileKind::Directory
                 {
                     dir = attr.inode;
                     continue;
                 }
-                dir = match fs.mkdir(dir, &name, 0o755, me()).await {
+                dir = match fs.mkdir(dir, &name, 0o755, own_ids()).await {
                     Ok(attr) => attr.inode,
                     Err(e) if e.errno() == nix::libc::EEXIST => {
-                        let attr = fs.lookup(dir, &name).await.map_err(on(path))?;
+                        let attr = fs.lookup(dir, &name).await.map_err(error_at(path))?;
                         if attr.kind != FileKind::Directory {
-                            return Err(on(path)(e));
+                            return Err(error_at(path)(e));
                         }
                         attr.inode
                     }
-                    Err(e) => return Err(on(path)(e)),
+                    Err(e) => return Err(error_at(path)(e)),
                 };
             }
         }
@@ -328,16 +335,20 @@ pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
 pub(crate) async fn mv(cli: &Target, args: &Mv) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let (parent, name) =
-            fs.resolve_parent(inside(&args.source)).await.map_err(on(&args.source))?;
-        let (new_parent, new_name) = match fs.resolve_following(inside(&args.target)).await {
+            fs.resolve_parent(cluster_path(&args.source)).await.map_err(error_at(&args.source))?;
+        let (new_parent, new_name) = match fs.resolve_following(cluster_path(&args.target)).await {
             Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
             _ => {
-                let (dir, name) =
-                    fs.resolve_parent(inside(&args.target)).await.map_err(on(&args.target))?;
+                let (dir, name) = fs
+                    .resolve_parent(cluster_path(&args.target))
+                    .await
+                    .map_err(error_at(&args.target))?;
                 (dir.inode, name)
             }
         };
-        fs.rename(parent.inode, &name, new_parent, &new_name, 0).await.map_err(on(&args.source))
+        fs.rename(parent.inode, &name, new_parent, &new_name, 0)
+            .await
+            .map_err(error_at(&args.source))
     })
     .await
 }
@@ -370,11 +381,11 @@ async fn remove(fs: &FileSystem, path: &str, recursive: bool) -> Result<(), Remo
         if e.errno() == nix::libc::ENOENT {
             RemoveError::Missing
         } else {
-            RemoveError::Other(on(path)(e))
+            RemoveError::Other(error_at(path)(e))
         }
     };
-    let attr = fs.resolve(inside(path)).await.map_err(with_path)?;
-    let (parent, name) = fs.resolve_parent(inside(path)).await.map_err(with_path)?;
+    let attr = fs.resolve(cluster_path(path)).await.map_err(with_path)?;
+    let (parent, name) = fs.resolve_parent(cluster_path(path)).await.map_err(with_path)?;
     if attr.kind == FileKind::Directory && !recursive {
         return Err(RemoveError::Other(CliError::usage(format!(
             "{path} is a directory: use --recursive"

@@ -1,5 +1,5 @@
 //! `ebb cp`: copies local files into and out of the file system, many at a time. Like `cp -a`, it
-//! keeps modes, times and symbolic links; for root it also keeps owners. [`crate::files::local_tree`] says
+//! keeps modes, times and symbolic links; for root it also keeps owners. [`super::local_tree`] says
 //! what a copy to this machine leaves out.
 
 use super::local_tree::{LocalTree, is_sink};
@@ -28,16 +28,16 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// Files queued ahead of the workers.
 const QUEUE_MAX: usize = 256;
 
-/// One side of a copy.
+/// The source or the target of a copy.
 #[derive(Clone, Debug)]
-pub(crate) enum Place {
+pub(crate) enum Location {
     /// On this machine.
     Local(PathBuf),
     /// In the file system.
     Ebb(Vec<u8>),
 }
 
-impl Place {
+impl Location {
     /// `ebb:/path` or a local path.
     pub(crate) fn parse(text: &str) -> Self {
         match text.strip_prefix("ebb:") {
@@ -60,7 +60,7 @@ impl Place {
         }
     }
 
-    /// This place with one more component.
+    /// This location with one more path component.
     pub(crate) fn join(&self, name: &[u8]) -> Self {
         match self {
             Self::Local(p) => Self::Local(p.join(OsStr::from_bytes(name))),
@@ -74,7 +74,7 @@ impl Place {
     }
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for Location {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Local(p) => write!(f, "{}", p.display()),
@@ -87,42 +87,42 @@ impl std::fmt::Display for Place {
 pub(crate) struct Copier {
     fs: FileSystem,
     bar: ProgressBar,
-    jobs: Arc<Semaphore>,
+    concurrency: Arc<Semaphore>,
     tasks: JoinSet<Result<u64, CliError>>,
     copied: Copied,
     keep_owner: bool,
-    /// The numbers of the directories that this copy writes into.
-    targets: HashSet<u64>,
+    /// The inode numbers of the directories that this copy writes into.
+    target_dirs: HashSet<u64>,
 }
 
 impl Copier {
-    /// Copies at most `jobs` files at a time.
-    pub(crate) fn new(fs: FileSystem, bar: ProgressBar, jobs: usize) -> Self {
+    /// Copies at most `concurrency` files at a time.
+    pub(crate) fn new(fs: FileSystem, bar: ProgressBar, concurrency: usize) -> Self {
         Self {
             fs,
             bar,
-            jobs: Arc::new(Semaphore::new(jobs)),
+            concurrency: Arc::new(Semaphore::new(concurrency)),
             tasks: JoinSet::new(),
             copied: Copied::default(),
             keep_owner: nix::unistd::geteuid().is_root(),
-            targets: HashSet::new(),
+            target_dirs: HashSet::new(),
         }
     }
 
     /// Copies one source to exactly `target`; a directory only if `recursive` is set.
     pub(crate) async fn copy(
         mut self,
-        source: &Place,
-        target: &Place,
+        source: &Location,
+        target: &Location,
         recursive: bool,
     ) -> Result<Copied, CliError> {
         let result = match (source, target) {
-            (Place::Local(s), Place::Ebb(t)) => self.inward(s, t, recursive).await,
-            (Place::Ebb(s), Place::Local(t)) => self.outward(s, t, recursive).await,
-            (Place::Local(_), Place::Local(_)) => Err(CliError::usage(
+            (Location::Local(s), Location::Ebb(t)) => self.copy_in(s, t, recursive).await,
+            (Location::Ebb(s), Location::Local(t)) => self.copy_out(s, t, recursive).await,
+            (Location::Local(_), Location::Local(_)) => Err(CliError::usage(
                 "one side must be ebb:/path. For local copies use cp, and for s3:// an S3 tool",
             )),
-            (Place::Ebb(s), Place::Ebb(t)) => {
+            (Location::Ebb(s), Location::Ebb(t)) => {
                 let failed = |e| CliError::from(e).context(format!("{source} to {target}"));
                 if !recursive
                     && self.fs.resolve_following(s).await.map_err(failed)?.kind
@@ -147,10 +147,11 @@ impl Copier {
         F: Future<Output = Result<u64, CliError>> + Send + 'static,
     {
         self.drain(QUEUE_MAX).await?;
-        let jobs = Arc::clone(&self.jobs);
+        let concurrency = Arc::clone(&self.concurrency);
         let bar = self.bar.clone();
         self.tasks.spawn(async move {
-            let _job = jobs.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
+            let _permit =
+                concurrency.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
             let n = work.await?;
             bar.inc(0);
             Ok(n)
@@ -158,9 +159,9 @@ impl Copier {
         Ok(())
     }
 
-    /// Waits until at most `left` files are in flight.
-    async fn drain(&mut self, left: usize) -> Result<(), CliError> {
-        while self.tasks.len() > left {
+    /// Waits until at most `in_flight_max` files are in flight.
+    async fn drain(&mut self, in_flight_max: usize) -> Result<(), CliError> {
+        while self.tasks.len() > in_flight_max {
             match self.tasks.join_next().await {
                 Some(Ok(Ok(bytes))) => {
                     self.copied.files += 1;
@@ -176,7 +177,7 @@ impl Copier {
 
     // --- in ------------------------------------------------------------------
 
-    async fn inward(
+    async fn copy_in(
         &mut self,
         source: &Path,
         target: &[u8],
@@ -196,10 +197,10 @@ impl Copier {
             self.fs.resolve_parent(target).await.map_err(|e| {
                 CliError::new(format!("ebb:{}: {e}", String::from_utf8_lossy(target)))
             })?;
-        self.entry_in(source.to_owned(), meta, parent.inode, name).await
+        self.copy_entry_in(source.to_owned(), meta, parent.inode, name).await
     }
 
-    fn entry_in(
+    fn copy_entry_in(
         &mut self,
         source: PathBuf,
         meta: std::fs::Metadata,
@@ -212,7 +213,7 @@ impl Copier {
             if meta.is_file() {
                 return self
                     .spawn(async move {
-                        file_in(&fs, &bar, &source, &meta, parent, &name, keep_owner).await
+                        copy_file_in(&fs, &bar, &source, &meta, parent, &name, keep_owner).await
                     })
                     .await;
             }
@@ -226,8 +227,8 @@ impl Copier {
                 self.copied.files += 1;
                 return Ok(());
             }
-            if let Some(special) = special(&meta) {
-                let made = replace_with_special(&fs, parent, &name, special, &meta).await;
+            if let Some((kind, device)) = special_kind(&meta) {
+                let made = replace_with_special(&fs, parent, &name, kind, device, &meta).await;
                 let made = made.map_err(|e| failed(e.to_string()))?;
                 let set = attributes(&meta, keep_owner);
                 fs.setattr(made.inode, set).await.map_err(|e| failed(e.to_string()))?;
@@ -248,13 +249,13 @@ impl Copier {
                 }
                 Err(e) => return Err(failed(e.to_string())),
             };
-            self.targets.insert(dir.number());
+            self.target_dirs.insert(dir.number());
             self.copied.directories += 1;
             let entries = std::fs::read_dir(&source).map_err(|e| failed(e.to_string()))?;
             for entry in entries {
                 let entry = entry.map_err(|e| failed(e.to_string()))?;
                 let meta = entry.path().symlink_metadata().map_err(|e| failed(e.to_string()))?;
-                self.entry_in(entry.path(), meta, dir, entry.file_name().into_vec()).await?;
+                self.copy_entry_in(entry.path(), meta, dir, entry.file_name().into_vec()).await?;
             }
             // The directory's times are set after all its entries were created.
             self.drain(0).await?;
@@ -267,28 +268,30 @@ impl Copier {
     /// Whether a local directory is one that this copy writes into, seen through a mount.
     fn is_target(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
         use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
-        self.targets.contains(&meta.ino())
+        self.target_dirs.contains(&meta.ino())
             && statfs(path).is_ok_and(|of| of.filesystem_type() == FUSE_SUPER_MAGIC)
     }
 
     // --- out -----------------------------------------------------------------
 
-    async fn outward(
+    async fn copy_out(
         &mut self,
         source: &[u8],
         target: &Path,
         recursive: bool,
     ) -> Result<(), CliError> {
-        let shown = String::from_utf8_lossy(source).into_owned();
-        let failed = |e: String| CliError::new(format!("ebb:{shown}: {e}"));
+        let source_text = String::from_utf8_lossy(source).into_owned();
+        let failed = |e: String| CliError::new(format!("ebb:{source_text}: {e}"));
         let root = self.fs.resolve(source).await.map_err(|e| failed(e.to_string()))?;
         if root.kind == FileKind::Directory && !recursive {
-            return Err(CliError::usage(format!("ebb:{shown} is a directory: use --recursive")));
+            return Err(CliError::usage(format!(
+                "ebb:{source_text} is a directory: use --recursive"
+            )));
         }
         if root.kind == FileKind::File && is_sink(target) {
             let sink = std::fs::OpenOptions::new().write(true).open(target);
             let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
-            self.copied.bytes += file_out(&self.fs, &self.bar, &root, target, sink).await?.0;
+            self.copied.bytes += copy_file_out(&self.fs, &self.bar, &root, target, sink).await?.0;
             self.copied.files += 1;
             return Ok(());
         }
@@ -338,10 +341,12 @@ impl Copier {
                     let (fs, bar, tree) = (self.fs.clone(), self.bar.clone(), Arc::clone(&tree));
                     self.spawn(async move {
                         let with_path = |e| CliError::new(format!("{}: {e}", path.display()));
-                        let (draft, file) = tree.draft(&entry.path).map_err(with_path)?;
-                        let (bytes, file) = file_out(&fs, &bar, &entry.attr, &path, file).await?;
+                        let (temporary, file) =
+                            tree.create_temporary(&entry.path).map_err(with_path)?;
+                        let (bytes, file) =
+                            copy_file_out(&fs, &bar, &entry.attr, &path, file).await?;
                         tree.finish(&file, &entry.attr).map_err(with_path)?;
-                        draft.replace().map_err(with_path)?;
+                        temporary.rename_into_place().map_err(with_path)?;
                         Ok(bytes)
                     })
                     .await?;
@@ -384,17 +389,18 @@ fn attributes(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
     }
 }
 
-/// Whether a local file is this file, seen through a mount. A mount shows the inodes' own numbers.
+/// Whether `local` is `file`, seen through a mount. A mount shows the cluster's inode numbers.
 fn is_same_file(local: &std::fs::Metadata, file: &Attr) -> bool {
     let ctime = local.ctime().saturating_mul(1_000_000_000).saturating_add(local.ctime_nsec());
     local.ino() == file.inode.number() && (local.len() == file.size || ctime == file.ctime.0)
 }
 
-/// Opens the target of a copy. If a file has the name, it stays until the copy is complete: then
-/// this returns a file without a name, and `true`.
+/// Opens the target of a copy. An existing file must stay until the copy is complete. So in that
+/// case this returns a tmpfile, and `true`: the caller then gives the tmpfile the name.
 async fn open_target(
     fs: &FileSystem,
-    (parent, name): (InodeId, &[u8]),
+    parent: InodeId,
+    name: &[u8],
     source: &std::fs::Metadata,
     owner: Owner,
 ) -> ebb_client::Result<(OpenedFile, bool)> {
@@ -410,7 +416,7 @@ async fn open_target(
     Ok((fs.begin_file(&dir, name).await?, true))
 }
 
-async fn file_in(
+async fn copy_file_in(
     fs: &FileSystem,
     bar: &ProgressBar,
     source: &Path,
@@ -425,7 +431,7 @@ async fn file_in(
     let owner = Owner { uid: meta.uid(), gid: meta.gid() };
     let mode = meta.mode() & 0o7777;
     let (file, replaces) =
-        open_target(fs, (parent, name), meta, owner).await.map_err(|e| with_path(&e))?;
+        open_target(fs, parent, name, meta, owner).await.map_err(|e| with_path(&e))?;
     let result: Result<u64, CliError> = async {
         let mut block = vec![0u8; BLOCK_BYTES.min(meta.len().max(1) as usize)];
         let mut at = 0u64;
@@ -443,8 +449,8 @@ async fn file_in(
             let named = fs.name_file(file.handle, (parent, name), (mode, owner), Replace::Any);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
-        // After the data, because writes would change the times. The commit at the close sends
-        // both.
+        // The attributes are set after the data, because writes would change the times. The commit
+        // at the close sends size and attributes together.
         fs.setattr(inode, attributes(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
         fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
         Ok(at)
@@ -473,7 +479,7 @@ async fn replace_with_symlink(
 }
 
 /// The kind of a special file, and a device's number.
-fn special(meta: &std::fs::Metadata) -> Option<(FileKind, u32)> {
+fn special_kind(meta: &std::fs::Metadata) -> Option<(FileKind, u32)> {
     // The lower 32 bits of the C library's device number are Linux's number.
     let (kind, device) = (meta.file_type(), meta.rdev() as u32);
     match () {
@@ -489,21 +495,22 @@ async fn replace_with_special(
     fs: &FileSystem,
     parent: InodeId,
     name: &[u8],
-    special: (FileKind, u32),
+    kind: FileKind,
+    device: u32,
     meta: &std::fs::Metadata,
 ) -> ebb_client::Result<Attr> {
     let owner = Owner { uid: meta.uid(), gid: meta.gid() };
-    match fs.mknod(parent, name, special, meta.mode(), owner).await {
+    match fs.mknod(parent, name, (kind, device), meta.mode(), owner).await {
         Err(e) if e.errno() == nix::libc::EEXIST => {
             fs.unlink(parent, name).await?;
-            fs.mknod(parent, name, special, meta.mode(), owner).await
+            fs.mknod(parent, name, (kind, device), meta.mode(), owner).await
         }
         other => other,
     }
 }
 
-/// Copies a file's bytes into a local file. Returns their number, and that file.
-async fn file_out(
+/// Copies a file's bytes into `local`. Returns the number of bytes, and `local`.
+async fn copy_file_out(
     fs: &FileSystem,
     bar: &ProgressBar,
     attr: &Attr,
@@ -515,14 +522,14 @@ async fn file_out(
     if path.symlink_metadata().is_ok_and(|target| is_same_file(&target, attr)) {
         return Err(with_path(&"the source is the same file"));
     }
-    let of_source = |e| CliError::from(e).context(format!("the source of {}", path.display()));
-    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(of_source)?;
+    let source_error = |e| CliError::from(e).context(format!("the source of {}", path.display()));
+    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(source_error)?;
     let result: Result<_, CliError> = async {
         fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
         let mut local = tokio::fs::File::from_std(local);
         let mut at = 0u64;
         loop {
-            let block = fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(of_source)?;
+            let block = fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(source_error)?;
             if block.is_empty() {
                 break;
             }

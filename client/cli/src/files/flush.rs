@@ -18,7 +18,7 @@ use std::time::Duration;
 const TREE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of a flush that makes progress.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
-/// How often `ebb flush --wait` looks at the progress.
+/// How often `ebb flush --wait` polls the progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// `ebb flush`
@@ -35,7 +35,7 @@ pub(crate) struct FlushArgs {
     pub timeout: u64,
 }
 
-/// Commands on one path.
+/// The argument of `ebb evict` and `ebb warm`.
 #[derive(Args, Debug)]
 pub(crate) struct OnePath {
     /// Path in the file system
@@ -48,18 +48,19 @@ pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError
     let meta = find::meta(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
-    let before = conflicts(&meta).await;
+    let old_conflicts = conflicts(&meta).await;
     let report = tokio::select! {
         report = flush_subtrees(&meta, &subtrees, args.wait) => report,
         error = until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
     let report = report?;
-    let mut found = conflicts(&meta).await;
-    found.retain(|conflict| !before.contains(conflict));
-    print_flush(cli, args, &report, &found)
+    let mut new_conflicts = conflicts(&meta).await;
+    new_conflicts.retain(|conflict| !old_conflicts.contains(conflict));
+    print_flush(cli, args, &report, &new_conflicts)
 }
 
+/// Flushes each subtree, and returns the sum of the reports.
 pub(crate) async fn flush_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],
@@ -69,7 +70,7 @@ pub(crate) async fn flush_subtrees(
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::Flush { inode, wait });
         match report_of(meta.call(&call, FLUSH_TIMEOUT).await?) {
-            // One of several volumes is only for reading.
+            // The token may only read this volume. The other volumes are still flushed.
             Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
             report => sum.add(report?),
         }
@@ -77,7 +78,7 @@ pub(crate) async fn flush_subtrees(
     Ok(sum)
 }
 
-/// The last conflicts with other programs.
+/// The last conflicts with other writers of the bucket.
 async fn conflicts(meta: &MetaClient) -> Vec<Conflict> {
     status_within(meta, STATUS_TIMEOUT).await.map_or(Vec::new(), |s| s.unstored.conflicts)
 }
@@ -90,36 +91,40 @@ fn report_of(reply: Response) -> Result<FlushReport, CliError> {
     }
 }
 
-/// Shows the progress of flushes. Returns when there was none for `timeout`.
+/// Polls and shows the progress of the flush. Returns an error when there was no progress for
+/// `timeout`.
 async fn until_stalled(meta: &MetaClient, timeout: Duration, show: impl Fn(String)) -> CliError {
-    const PROGRESS: [&str; 4] = ["flushed", "upload_steps", "keys_deleted", "moves_pending"];
-    let (mut seen, mut since) = (Vec::new(), Instant::now());
+    const PROGRESS_COUNTERS: [&str; 4] =
+        ["flushed", "upload_steps", "keys_deleted", "moves_pending"];
+    let (mut last_counters, mut last_progress) = (Vec::new(), Instant::now());
     loop {
         tokio::time::sleep(PROGRESS_EVERY).await;
         let mut status = match status_within(meta, STATUS_TIMEOUT).await.map_err(CliError::from) {
             Ok(status) => status,
-            // A user sees no progress. The leader gives the flush up if S3 takes nothing.
+            // A user's token may not read the status, so no timeout applies here. The leader itself
+            // gives the flush up if S3 takes nothing.
             Err(e) if e.code() == DENIED => std::future::pending().await,
-            Err(e) if since.elapsed() >= timeout => return e,
+            Err(e) if last_progress.elapsed() >= timeout => return e,
             Err(_) => continue,
         };
-        status.counters.retain(|(name, _)| PROGRESS.contains(&name.as_str()));
-        if std::mem::replace(&mut seen, status.counters) != seen {
-            since = Instant::now();
+        status.counters.retain(|(name, _)| PROGRESS_COUNTERS.contains(&name.as_str()));
+        if std::mem::replace(&mut last_counters, status.counters) != last_counters {
+            last_progress = Instant::now();
         }
-        let left = format!("{} files and {} keys left", status.dirty_inodes, status.pending_keys);
+        let remaining =
+            format!("{} files and {} keys left", status.dirty_inodes, status.pending_keys);
         let overdue = status.unstored.overdue.first();
         show(format!(
-            "flushing to S3: {left}{}",
+            "flushing to S3: {remaining}{}",
             overdue.map_or(String::new(), |w| format!("; {w}"))
         ));
-        if since.elapsed() >= timeout {
+        if last_progress.elapsed() >= timeout {
             let errors =
                 status.nodes.into_iter().map(|node| node.s3_error).chain([status.s3_error]);
             let recent = errors.flatten().filter(|(_, ms)| Duration::from_millis(*ms) < timeout);
             let reasons = status.unstored.overdue.into_iter().chain(recent.map(|(text, _)| text));
             return CliError::s3(format!(
-                "S3 has taken nothing for {} s; {left}. The cluster keeps trying.{}",
+                "S3 has taken nothing for {} s; {remaining}. The cluster keeps trying.{}",
                 timeout.as_secs(),
                 reasons.map(|reason| format!("\n  {reason}")).collect::<String>()
             ));
@@ -168,8 +173,8 @@ fn print_flush(
     Ok(())
 }
 
-/// Before a shutdown stops all writers: tries again what S3 has refused, and fails if it still
-/// does.
+/// Retries the changes that S3 has refused, and fails if S3 still refuses them. `ebb down` calls
+/// this before it stops all writers.
 pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
     let status = status_within(meta, STATUS_TIMEOUT).await;
     if !status.is_ok_and(|s| s.unstored.is_refused) {
@@ -217,29 +222,30 @@ pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
 
 /// `ebb evict`
 pub(crate) async fn evict(cli: &Target, args: &OnePath) -> Result<(), CliError> {
-    for_subtrees(cli, &args.path, |inode| AdminCall::Evict { inode }).await
+    call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
 }
 
 /// `ebb warm`
 pub(crate) async fn warm(cli: &Target, args: &OnePath) -> Result<(), CliError> {
-    for_subtrees(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
+    call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
     if !cli.json {
         eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
     }
     Ok(())
 }
 
-async fn for_subtrees(
+async fn call_for_path(
     cli: &Target,
     path: &str,
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     let subtrees = subtrees(cli, path).await?;
-    call_for_each(&find::meta(cli)?, &subtrees, call).await
+    call_for_subtrees(&find::meta(cli)?, &subtrees, call).await
 }
 
-/// Sends a call for each subtree. Of several, those that the token may only read are left out.
-pub(crate) async fn call_for_each(
+/// Sends a call for each subtree. If there are several subtrees, skips those that the token may
+/// only read.
+pub(crate) async fn call_for_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],
     call: fn(InodeId) -> AdminCall,

@@ -2,8 +2,8 @@
 //! with a key for the bucket may have written. So nothing here follows a symbolic link, writes into
 //! an existing file, or makes a device or a set-ID bit (docs/PROTOCOL.md, R104).
 //!
-//! Each call goes from the directory above the target down, one name at a time. So a link that
-//! appears during the copy leads nowhere either.
+//! Each call walks down from the target's parent directory, one name at a time. So it doesn't
+//! follow a link that appears during the copy either.
 
 use ebb_client::{Attr, FileKind, Time};
 use nix::errno::Errno;
@@ -20,14 +20,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
-/// Opens a directory only to name things in it.
-const PLACE: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
+/// Flags that open a directory only as the base for calls such as `openat`.
+const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 /// The bits of a mode that a copy keeps: all but set-user-ID and set-group-ID.
-const KEPT_BITS: u32 = 0o1777;
+const COPIED_MODE_BITS: u32 = 0o1777;
 
-/// The target of a copy. Paths are relative to it, and the empty one is the target itself.
+/// The local target of a copy. The methods take paths relative to the target; the empty path is the
+/// target itself.
 pub(crate) struct LocalTree {
-    above: OwnedFd,
+    parent: OwnedFd,
     name: Vec<u8>,
     keep_owner: bool,
 }
@@ -38,16 +39,16 @@ struct Entry<'a> {
     name: &'a [u8],
 }
 
-/// A file that is being copied. If it is dropped, it is removed.
-pub(crate) struct Draft {
+/// A file under a temporary name, while it is being copied. Dropping it removes the file.
+pub(crate) struct TemporaryFile {
     dir: OwnedFd,
     name: Vec<u8>,
     temporary: Option<String>,
 }
 
-impl Draft {
-    /// Gives the file its name.
-    pub(crate) fn replace(mut self) -> io::Result<()> {
+impl TemporaryFile {
+    /// Gives the file its final name, and replaces any file of that name.
+    pub(crate) fn rename_into_place(mut self) -> io::Result<()> {
         if let Some(temporary) = &self.temporary {
             renameat(&self.dir, &**temporary, &self.dir, &*self.name)?;
         }
@@ -56,7 +57,7 @@ impl Draft {
     }
 }
 
-impl Drop for Draft {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if let Some(temporary) = &self.temporary {
             let _ = unistd::unlinkat(&self.dir, &**temporary, UnlinkatFlags::NoRemoveDir);
@@ -72,7 +73,7 @@ pub(crate) fn is_sink(path: &Path) -> bool {
 impl LocalTree {
     pub(crate) fn at(target: &Path, keep_owner: bool) -> io::Result<Self> {
         let text = target.as_os_str().as_bytes();
-        let (above, name): (&[u8], &[u8]) = match text.iter().rposition(|b| *b == b'/') {
+        let (parent, name): (&[u8], &[u8]) = match text.iter().rposition(|b| *b == b'/') {
             Some(_) if text.ends_with(b"/") && target.exists() => (text, b"."),
             Some(_) if text.ends_with(b"/") => {
                 return Self::at(target.components().as_path(), keep_owner);
@@ -80,25 +81,26 @@ impl LocalTree {
             Some(slash) => text.split_at(slash + 1),
             None => (b".", text),
         };
-        let above = openat(AT_FDCWD, above, PLACE, Mode::empty())?;
-        Ok(Self { above, name: name.to_vec(), keep_owner })
+        let parent = openat(AT_FDCWD, parent, PATH_FLAGS, Mode::empty())?;
+        Ok(Self { parent, name: name.to_vec(), keep_owner })
     }
 
     fn entry<'a>(&'a self, path: &'a [u8]) -> io::Result<Entry<'a>> {
-        let mut at = Entry { dir: self.above.try_clone()?, name: &self.name };
+        let mut at = Entry { dir: self.parent.try_clone()?, name: &self.name };
         for name in path.split(|b| *b == b'/').filter(|name| !name.is_empty()) {
-            let dir = openat(&at.dir, at.name, PLACE | OFlag::O_NOFOLLOW, Mode::empty())?;
+            let dir = openat(&at.dir, at.name, PATH_FLAGS | OFlag::O_NOFOLLOW, Mode::empty())?;
             at = Entry { dir, name };
         }
         Ok(at)
     }
 
-    /// Makes a directory, unless there is one. It is private until [`Self::finish_directory`].
+    /// Makes a directory, unless one exists. Only its owner has rights in a new directory until
+    /// [`Self::finish_directory`].
     pub(crate) fn directory(&self, path: &[u8]) -> io::Result<()> {
         let entry = self.entry(path)?;
         match entry.kind()? {
             Some(SFlag::S_IFDIR) => return Ok(()),
-            Some(SFlag::S_IFLNK) => entry.clear()?,
+            Some(SFlag::S_IFLNK) => entry.remove_existing()?,
             _ => {}
         }
         Ok(stat::mkdirat(&entry.dir, entry.name, Mode::S_IRWXU)?)
@@ -106,22 +108,24 @@ impl LocalTree {
 
     pub(crate) fn finish_directory(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
         let Entry { dir, name } = self.entry(path)?;
-        let how = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        self.finish(&openat(dir, name, how, Mode::empty())?.into(), attr)
+        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        self.finish(&openat(dir, name, flags, Mode::empty())?.into(), attr)
     }
 
-    /// Begins a new file under a temporary name. An old one stays until [`Draft::replace`].
-    pub(crate) fn draft(&self, path: &[u8]) -> io::Result<(Draft, File)> {
-        static DRAFTS: AtomicU64 = AtomicU64::new(0);
+    /// Creates a file under a temporary name. An old file at `path` stays until
+    /// [`TemporaryFile::rename_into_place`].
+    pub(crate) fn create_temporary(&self, path: &[u8]) -> io::Result<(TemporaryFile, File)> {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let entry = self.entry(path)?;
         entry.check_replaceable()?;
-        let number = DRAFTS.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let temporary = format!(".ebb-copy-{now:x}-{}-{number}", std::process::id());
-        let how = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-        let file = openat(&entry.dir, &*temporary, how, Mode::S_IRUSR | Mode::S_IWUSR)?;
-        let draft = Draft { dir: entry.dir, name: entry.name.to_vec(), temporary: Some(temporary) };
-        Ok((draft, file.into()))
+        let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+        let file = openat(&entry.dir, &*temporary, flags, Mode::S_IRUSR | Mode::S_IWUSR)?;
+        let pending =
+            TemporaryFile { dir: entry.dir, name: entry.name.to_vec(), temporary: Some(temporary) };
+        Ok((pending, file.into()))
     }
 
     /// Sets owner, mode and times of an open file or directory.
@@ -135,7 +139,7 @@ impl LocalTree {
 
     pub(crate) fn symlink(&self, path: &[u8], link: &[u8], attr: &Attr) -> io::Result<()> {
         let entry = self.entry(path)?;
-        entry.clear()?;
+        entry.remove_existing()?;
         unistd::symlinkat(link, &entry.dir, entry.name)?;
         entry.set_owner_and_times(attr, self.keep_owner)
     }
@@ -143,7 +147,7 @@ impl LocalTree {
     /// Makes a named pipe or a socket.
     pub(crate) fn pipe(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
         let entry = self.entry(path)?;
-        entry.clear()?;
+        entry.remove_existing()?;
         let kind = if attr.kind == FileKind::Socket { SFlag::S_IFSOCK } else { SFlag::S_IFIFO };
         stat::mknodat(&entry.dir, entry.name, kind, Mode::empty(), 0)?;
         stat::fchmodat(&entry.dir, entry.name, mode(attr), FchmodatFlags::NoFollowSymlink)?;
@@ -160,7 +164,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Whether something has the name. A directory or a device stays, and is an error.
+    /// Whether a file has this name. Fails for a directory or a device, which a copy never
+    /// replaces.
     fn check_replaceable(&self) -> io::Result<bool> {
         match self.kind()? {
             Some(SFlag::S_IFDIR) => Err(Errno::EISDIR.into()),
@@ -171,8 +176,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Frees the name.
-    fn clear(&self) -> io::Result<()> {
+    /// Removes the file that has this name, if there is one.
+    fn remove_existing(&self) -> io::Result<()> {
         if self.check_replaceable()? {
             unistd::unlinkat(&self.dir, self.name, UnlinkatFlags::NoRemoveDir)?;
         }
@@ -191,7 +196,7 @@ impl Entry<'_> {
 }
 
 fn mode(attr: &Attr) -> Mode {
-    Mode::from_bits_truncate(attr.mode & KEPT_BITS)
+    Mode::from_bits_truncate(attr.mode & COPIED_MODE_BITS)
 }
 
 fn time(t: Time) -> TimeSpec {

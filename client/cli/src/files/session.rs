@@ -7,9 +7,9 @@ use ebb_client::{ClientError, Cluster, Config, FileSystem, InodeId};
 use std::path::{Path, PathBuf};
 
 /// Connects to the cluster with a session for this command.
-async fn connect(cli: &Target, what: &str) -> Result<FileSystem, CliError> {
+async fn connect(cli: &Target, label_prefix: &str) -> Result<FileSystem, CliError> {
     let (addresses, key) = find::cluster(cli)?;
-    let label = format!("{what}, pid {}", std::process::id());
+    let label = format!("{label_prefix}, pid {}", std::process::id());
     let timeout = std::time::Duration::from_secs(30);
     let config = Config { patience: timeout, queues_changes: true, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
@@ -24,13 +24,13 @@ pub(crate) async fn with_fs<T>(
     with_fs_as(cli, "ebb command", work).await
 }
 
-/// The same. `ebb status --verbose` shows `what` for the session.
+/// Like [`with_fs`]. `ebb status --verbose` lists the session under `label_prefix` and the pid.
 pub(crate) async fn with_fs_as<T>(
     cli: &Target,
-    what: &str,
+    label_prefix: &str,
     work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    let fs = connect(cli, what).await?;
+    let fs = connect(cli, label_prefix).await?;
     let result = work(&fs).await;
     let closed = fs.close().await;
     let value = result?;
@@ -39,11 +39,13 @@ pub(crate) async fn with_fs_as<T>(
 }
 
 /// A path argument without its prefix `ebb:`.
-pub(crate) fn inside(path: &str) -> &[u8] {
+pub(crate) fn cluster_path(path: &str) -> &[u8] {
     path.strip_prefix("ebb:").unwrap_or(path).as_bytes()
 }
 
-pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
+/// Returns a function that adds `path` to an error. If the user gave a local path below a mount,
+/// the error says which path to write instead.
+pub(crate) fn error_at(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
     move |e| match below_mount(path.as_ref()) {
         Some(below) if e.errno() == nix::libc::ENOENT => CliError::new(format!(
             "{path}: {e}; paths begin at the cluster's root, not at a mount: write /{}",
@@ -53,15 +55,17 @@ pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
     }
 }
 
-/// The inode at a path, for commands on subtrees. Above a token's volumes: those below the path.
+/// The roots of the subtrees that a path names. Mostly that is the path's own inode. A directory
+/// above the volumes of a token is synthetic, and stands for the volumes below it.
 pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, CliError> {
     with_fs(cli, async |fs| {
-        let mut todo = vec![fs.resolve(inside(path)).await.map_err(on(path))?.inode];
+        let mut pending = vec![fs.resolve(cluster_path(path)).await.map_err(error_at(path))?.inode];
         let mut found = Vec::new();
-        while let Some(inode) = todo.pop() {
+        while let Some(inode) = pending.pop() {
             if fs.cluster().is_made_up(inode) {
-                let (entries, _) = fs.readdir(inode, b"", u32::MAX).await.map_err(on(path))?;
-                todo.extend(entries.iter().map(|entry| entry.attr.inode));
+                let (entries, _) =
+                    fs.readdir(inode, b"", u32::MAX).await.map_err(error_at(path))?;
+                pending.extend(entries.iter().map(|entry| entry.attr.inode));
             } else {
                 found.push(inode);
             }
@@ -71,7 +75,7 @@ pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, C
     .await
 }
 
-/// The path below a mount's root, if a local path is in a mount.
+/// If a local path is in an Ebbtide mount, returns its part below the mount point.
 pub(crate) fn below_mount(path: &Path) -> Option<PathBuf> {
     let mounts = ebb_fuse::mounts();
     mounts.iter().rev().find_map(|mount| path.strip_prefix(mount).ok()).map(Path::to_owned)

@@ -1,7 +1,7 @@
-//! `ebb job`: directories that live as long as they are held (docs/JOBS.md).
+//! `ebb job`: the arguments of its subcommands, and all subcommands but `run`.
 
 use super::run::JobRun;
-use crate::files::session::{inside, on, with_fs};
+use crate::files::session::{cluster_path, error_at, with_fs};
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{Target, parse_bytes};
@@ -50,16 +50,16 @@ pub(crate) enum JobWhat {
 /// The probable needs of a job. Hints limit nothing.
 #[derive(Args, Debug)]
 pub(crate) struct Hints {
-    /// Keep the job's files in memory while there is room; a reboot loses them
+    /// Keep the job's files in memory while they fit; a reboot loses them
     #[arg(long)]
     pub latency_sensitive: bool,
-    /// Number of its workers
+    /// Number of the job's workers
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub concurrency: u32,
-    /// Space for its files
+    /// Space for the job's files
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
     pub capacity: u64,
-    /// Bytes that it reads and writes in a second
+    /// Bytes that the job reads and writes in a second
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
     pub peak: u64,
 }
@@ -141,33 +141,34 @@ async fn begin(cli: &Target, args: &JobBegin) -> Result<(), CliError> {
         Ok(fs.cluster().begin_job(&args.label, (&args.hints).into(), hold).await?)
     })
     .await?;
-    if cli.json { output::json(&describe(&job)) } else { output::line(&job.path()) }
+    if cli.json { output::json(&job_json(&job)) } else { output::line(&job.path()) }
 }
 
 async fn hold(cli: &Target, args: &JobHold) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
     let job = with_fs(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
-        Ok(fs.cluster().hold_job(named(&jobs, &args.job)?.number, hold).await?)
+        Ok(fs.cluster().hold_job(find_job(&jobs, &args.job)?.number, hold).await?)
     })
     .await?;
-    if cli.json { output::json(&describe(&job)) } else { Ok(()) }
+    if cli.json { output::json(&job_json(&job)) } else { Ok(()) }
 }
 
 pub(crate) async fn end(cli: &Target, names: &[String]) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
-        let asked: Result<Vec<_>, _> = names.iter().map(|name| named(&jobs, name)).collect();
-        for job in asked? {
-            end_and_tell(cli, fs, job.number).await?;
+        let wanted: Result<Vec<_>, _> = names.iter().map(|name| find_job(&jobs, name)).collect();
+        for job in wanted? {
+            end_and_report(cli, fs, job.number).await?;
         }
         Ok(())
     })
     .await
 }
 
-/// Ends a job, and tells what it has used, on standard error: standard output is its command's.
-pub(crate) async fn end_and_tell(
+/// Ends a job, and prints its usage. That goes to standard error, because standard output belongs
+/// to the job's command.
+pub(crate) async fn end_and_report(
     cli: &Target,
     fs: &ebb_client::FileSystem,
     number: u64,
@@ -176,8 +177,8 @@ pub(crate) async fn end_and_tell(
     fs.cluster().end_job(number).await?;
     if let Some(job) = jobs.iter().find(|job| job.number == number && job.peak_bytes > 0) {
         let text = match cli.json {
-            true => describe(job).to_string(),
-            false => format!("ebb: {}", crate::users::usage::of_job(job)),
+            true => job_json(job).to_string(),
+            false => format!("ebb: {}", crate::users::usage::job_usage_text(job)),
         };
         let _ = writeln!(std::io::stderr(), "{text}");
     }
@@ -185,12 +186,12 @@ pub(crate) async fn end_and_tell(
 }
 
 async fn list(cli: &Target) -> Result<(), CliError> {
-    let jobs = all(cli).await?;
+    let jobs = all_jobs(cli).await?;
     if cli.json {
-        return output::json(&jobs.iter().map(describe).collect::<Vec<_>>());
+        return output::json(&jobs.iter().map(job_json).collect::<Vec<_>>());
     }
     for job in &jobs {
-        output::line(&format!("{:<24} {}", job.name(), state(job)))?;
+        output::line(&format!("{:<24} {}", job.name(), holder_text(job)))?;
     }
     Ok(())
 }
@@ -198,7 +199,7 @@ async fn list(cli: &Target) -> Result<(), CliError> {
 async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
-        let job = named(&jobs, name)?;
+        let job = find_job(&jobs, name)?;
         let (mut files, mut bytes) = (0u64, 0);
         let path = job.path();
         fs.walk(path.as_bytes(), |entry| {
@@ -208,17 +209,17 @@ async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
             Ok(())
         })
         .await
-        .map_err(on(&path))?;
-        let room = fs.statfs().await?.capacity_bytes;
+        .map_err(error_at(&path))?;
+        let capacity = fs.statfs().await?.capacity_bytes;
         if cli.json {
-            let mut all = describe(job);
+            let mut all = job_json(job);
             all["files"] = files.into();
             all["bytes"] = bytes.into();
-            all["nodes_bytes"] = room.into();
+            all["nodes_bytes"] = capacity.into();
             return output::json(&all);
         }
         output::line(&path)?;
-        output::line(&format!("  {}", state(job)))?;
+        output::line(&format!("  {}", holder_text(job)))?;
         output::line(&format!("  {files} files, {}", output::bytes(bytes)))?;
         let hints = &job.hints;
         let text = [
@@ -229,7 +230,7 @@ async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
                 format!(
                     "{} (the data nodes have {})",
                     output::bytes(hints.capacity_bytes),
-                    output::bytes(room)
+                    output::bytes(capacity)
                 ),
             ),
             (hints.peak_bytes_per_s > 0, format!("{}/s", output::bytes(hints.peak_bytes_per_s))),
@@ -246,13 +247,14 @@ async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
 
 async fn keep(cli: &Target, args: &JobKeep) -> Result<(), CliError> {
     let bytes = with_fs(cli, async |fs| {
-        let target = crate::jobs::paths::target(fs, &args.target).await;
-        let (from, mut to) = (inside(in_jobs(&args.source)), inside(&target).to_vec());
+        let target = crate::jobs::paths::keep_target(fs, &args.target).await;
+        let (from, mut to) =
+            (cluster_path(without_mount_point(&args.source)), cluster_path(&target).to_vec());
         if fs.resolve_following(&to).await.is_ok_and(|a| a.kind == FileKind::Directory) {
             let names = ebb_client::path::components(from)?;
             to = [&to[..], names.last().map_or(b"", Vec::as_slice)].join(&b'/');
         }
-        Ok(fs.copy(from, &to).await.map_err(on(&args.source))?.bytes)
+        Ok(fs.copy(from, &to).await.map_err(error_at(&args.source))?.bytes)
     })
     .await?;
     match cli.json {
@@ -261,28 +263,28 @@ async fn keep(cli: &Target, args: &JobKeep) -> Result<(), CliError> {
     }
 }
 
-/// The path in the cluster of a path in a job. It may be one below a mount, such as `$EBB_JOB/f`.
-fn in_jobs(path: &str) -> &str {
+/// Strips the mount point from a path in a job, such as `$EBB_JOB/f`. Other paths stay as they are.
+fn without_mount_point(path: &str) -> &str {
     path.find("/.ebb/jobs/").map_or(path, |at| &path[at..])
 }
 
 /// The live job of this name, path or number, or the only one with this label.
-fn named<'a>(jobs: &'a [JobInfo], asked: &str) -> Result<&'a JobInfo, CliError> {
-    let asked = in_jobs(asked);
-    let asked = asked.strip_prefix("/.ebb/jobs/").unwrap_or(asked).trim_end_matches('/');
+fn find_job<'a>(jobs: &'a [JobInfo], wanted: &str) -> Result<&'a JobInfo, CliError> {
+    let wanted = without_mount_point(wanted);
+    let wanted = wanted.strip_prefix("/.ebb/jobs/").unwrap_or(wanted).trim_end_matches('/');
     let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
-    let is_it = |job: &&&JobInfo| job.name() == asked || job.number.to_string() == asked;
-    if let Some(job) = live.iter().find(is_it) {
+    let matches = |job: &&&JobInfo| job.name() == wanted || job.number.to_string() == wanted;
+    if let Some(job) = live.iter().find(matches) {
         return Ok(job);
     }
-    let labelled: Vec<&JobInfo> = live.into_iter().filter(|job| job.label == asked).collect();
+    let labelled: Vec<&JobInfo> = live.into_iter().filter(|job| job.label == wanted).collect();
     match labelled.as_slice() {
         [job] => Ok(job),
-        [] => Err(CliError::new(format!("there is no job {asked}: see `ebb job list`"))),
+        [] => Err(CliError::new(format!("there is no job {wanted}: see `ebb job list`"))),
         several => {
             let names: Vec<String> = several.iter().map(|job| job.name()).collect();
             let names = names.join(", ");
-            Err(CliError::usage(format!("several jobs have the label {asked}: {names}")))
+            Err(CliError::usage(format!("several jobs have the label {wanted}: {names}")))
         }
     }
 }
@@ -292,28 +294,32 @@ fn now_ns() -> i64 {
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// Milliseconds between two times, 0 if they are in another order.
+/// Milliseconds from `from_ns` to `to_ns`; 0 if `to_ns` is earlier.
 fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
     to_ns.saturating_sub(from_ns).max(0) as u64 / 1_000_000
 }
 
 /// Describes a job's holder and age.
-pub(crate) fn state(job: &JobInfo) -> String {
+pub(crate) fn holder_text(job: &JobInfo) -> String {
     let begun = output::age(ms_between(job.begun.0, now_ns()));
     if job.has_ended {
         return format!("began {begun} ago; its files are being removed");
     }
-    let left = ms_between(now_ns(), job.until.0);
-    let until = if left > 0 { format!("for {} more", output::age(left)) } else { String::new() };
+    let remaining_ms = ms_between(now_ns(), job.until.0);
+    let until = if remaining_ms > 0 {
+        format!("for {} more", output::age(remaining_ms))
+    } else {
+        String::new()
+    };
     let held = match &job.holder {
-        Some(holder) if left > 0 => format!("by \"{holder}\", and {until}"),
+        Some(holder) if remaining_ms > 0 => format!("by \"{holder}\", and {until}"),
         Some(holder) => format!("by \"{holder}\""),
         None => until,
     };
     format!("began {begun} ago, held {held}")
 }
 
-pub(crate) fn describe(job: &JobInfo) -> serde_json::Value {
+pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
     serde_json::json!({
         "byte_seconds": crate::users::usage::used_json(job.used), "peak_bytes": job.peak_bytes,
         "number": job.number, "name": job.name(), "label": job.label, "path": job.path(),
@@ -322,8 +328,8 @@ pub(crate) fn describe(job: &JobInfo) -> serde_json::Value {
     })
 }
 
-/// All jobs. Needs no session, so it works during a shutdown.
-pub(crate) async fn all(cli: &Target) -> Result<Vec<JobInfo>, CliError> {
+/// Lists all jobs. The query needs no session, so it works during a shutdown.
+pub(crate) async fn all_jobs(cli: &Target) -> Result<Vec<JobInfo>, CliError> {
     let query = Request::Query { session: SessionId(0), query: Query::Jobs };
     match find::meta(cli)?.call(&query, TIMEOUT).await? {
         Response::Query(reply) => match reply? {

@@ -1,7 +1,7 @@
 //! `ebb job run`: holds a job for as long as a command runs (docs/JOBS.md).
 //!
-//! The session of this process holds the job. A stopped process renews no session. So before a
-//! terminal stops this process, it holds the job by time.
+//! The session of this process holds the job. A stopped process doesn't renew its session. So
+//! before Ctrl-Z stops this process, it asks the leader to hold the job for [`STOPPED_HOLD`].
 
 use super::commands::Hints;
 use crate::files::session::with_fs_as;
@@ -19,10 +19,10 @@ use std::io::Write;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// For how long a job outlives the stop of its process. A process that is killed while it is
-/// stopped can't end its job.
+/// How long a job is held after its process was stopped. The hold must end, because a process that
+/// is killed while it is stopped can't end its job.
 const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
-/// For how long Ctrl-Z waits for the cluster.
+/// Timeout of the call that holds the job after Ctrl-Z.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `ebb job run`
@@ -41,17 +41,15 @@ pub(crate) struct JobRun {
 /// Runs a command in a job, and exits with the command's exit code.
 pub(crate) async fn run(cli: &Target, args: &JobRun) -> Result<(), CliError> {
     use Signal::{SIGHUP, SIGINT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU};
-    let what = format!("ebb job run {}", args.command[0].to_string_lossy());
-    let (code, ended) = with_fs_as(cli, &what, async |fs| {
+    let session_label = format!("ebb job run {}", args.command[0].to_string_lossy());
+    let (code, ended) = with_fs_as(cli, &session_label, async |fs| {
         let cluster = fs.cluster();
         // From here on, signals don't end this process before its job.
-        let signals = [
-            Signals::catch(&[SIGTERM, SIGHUP, SIGINT])?,
-            Signals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?,
-        ];
+        let end_signals = Signals::catch(&[SIGTERM, SIGHUP, SIGINT])?;
+        let stop_signals = Signals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?;
         let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
-        let code = execute(cli, fs, &args.command, &job, signals).await;
-        let ended = crate::jobs::commands::end_and_tell(cli, fs, job.number).await;
+        let code = execute(cli, fs, &args.command, &job, end_signals, stop_signals).await;
+        let ended = crate::jobs::commands::end_and_report(cli, fs, job.number).await;
         Ok((code?, ended))
     })
     .await?;
@@ -71,17 +69,19 @@ pub(crate) async fn run(cli: &Target, args: &JobRun) -> Result<(), CliError> {
 }
 
 /// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
-/// has it.
+/// reports it.
 async fn execute(
     cli: &Target,
     fs: &FileSystem,
     command: &[OsString],
     job: &JobInfo,
-    [mut ends, mut stops]: [Signals; 2],
+    mut end_signals: Signals,
+    mut stop_signals: Signals,
 ) -> Result<u8, CliError> {
-    let shown = command[0].to_string_lossy();
-    let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {shown}: {e}"), 127);
-    // Calls of `ebb` in the command mean the job's cluster, in any working directory.
+    let program = command[0].to_string_lossy();
+    let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {program}: {e}"), 127);
+    // These variables let calls of `ebb` in the command find the job's cluster, from any working
+    // directory.
     let paths = [
         ("EBB_DIR", &cli.dir),
         ("EBB_KEY_FILE", &cli.key_file),
@@ -94,16 +94,16 @@ async fn execute(
         .args(&command[1..])
         .envs(paths)
         .envs(cli.cluster.iter().map(|cluster| ("EBB_CLUSTER", cluster)))
-        .env("EBB_JOB", crate::jobs::paths::directory(fs, &job.path()).await)
+        .env("EBB_JOB", crate::jobs::paths::job_directory(fs, &job.path()).await)
         .env("EBB_JOB_PATH", job.path())
         .spawn()
         .map_err(failed)?;
     loop {
         let signal = tokio::select! {
             ended = child.wait() => return ended.map(exit_code).map_err(failed),
-            signal = ends.next() => signal,
-            signal = stops.next() => {
-                stop(fs, job, &mut stops, signal == Signal::SIGTSTP).await?;
+            signal = end_signals.next() => signal,
+            signal = stop_signals.next() => {
+                suspend(fs, job, &mut stop_signals, signal == Signal::SIGTSTP).await?;
                 continue;
             }
         };
@@ -115,21 +115,21 @@ async fn execute(
     }
 }
 
-/// Stops this process, with the job held. Returns when the process continues. `may_print`: the
-/// process is in the foreground.
-async fn stop(
+/// Has the leader hold the job, and stops this process. Returns when the process continues. Prints
+/// a notice only if the process is in the foreground.
+async fn suspend(
     fs: &FileSystem,
     job: &JobInfo,
-    stops: &mut Signals,
-    may_print: bool,
+    stop_signals: &mut Signals,
+    is_in_foreground: bool,
 ) -> Result<(), CliError> {
     let (cluster, name) = (fs.cluster(), job.name());
-    let say = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
+    let notify = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
     let mut continued = Signals::catch(&[Signal::SIGCONT])?;
     let held = tokio::time::timeout(HOLD_TIMEOUT, cluster.hold_job(job.number, STOPPED_HOLD)).await;
-    if may_print {
+    if is_in_foreground {
         let hours = STOPPED_HOLD.as_secs() / 3_600;
-        say(match held {
+        notify(match held {
             Ok(Ok(_)) => format!("job {name} waits {hours} hours for its command to continue"),
             Ok(Err(e)) => format!("cannot hold job {name}: {e}"),
             Err(_) => format!(
@@ -138,13 +138,13 @@ async fn stop(
         });
     }
     // A second Ctrl-Z meanwhile counts as the same one.
-    while stops.next().now_or_never().is_some() {}
+    while stop_signals.next().now_or_never().is_some() {}
     if continued.next().now_or_never().is_none() {
         let _ = raise(Signal::SIGSTOP);
     }
-    // The session may have ended. Then a new one holds the job from now on.
+    // The session may have expired meanwhile. Then a new session holds the job from now on.
     if let Err(e) = cluster.hold_job(job.number, Duration::ZERO).await {
-        say(format!("cannot hold job {name} again: {e}"));
+        notify(format!("cannot hold job {name} again: {e}"));
     }
     Ok(())
 }

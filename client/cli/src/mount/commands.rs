@@ -29,11 +29,11 @@ pub(crate) struct Mount {
     /// Stay in the foreground
     #[arg(long, short)]
     pub foreground: bool,
-    /// Have this program serve the mount at DIR from now on; programs on it notice nothing
+    /// Replace the server of the mount at DIR by this program; open files stay open
     #[arg(long, conflicts_with_all = ["foreground", "options", "fd"])]
     pub upgrade: bool,
-    /// Serve a descriptor of /dev/fuse that the caller has mounted at DIR, in the foreground. With
-    /// that of a file for the journal, a later `ebb mount` goes on where this one ends
+    /// Serve a descriptor of /dev/fuse that the caller has mounted at DIR, in the foreground.
+    /// JOURNAL is the descriptor of a file from which a later `ebb mount` resumes
     #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
     pub fd: Vec<i32>,
     /// Mount options, separated by commas: ro, allow_other, local_locks, metrics=IP:PORT,
@@ -80,9 +80,10 @@ pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
         return if cli.json { Ok(()) } else { output::line(&done) };
     }
     let dir = prepare(dir)?;
-    // Reports wrong addresses and keys here, not in the mount's log.
+    // This call reports a wrong address or key to the user. The mount would only write it to its
+    // log.
     find::meta(cli)?;
-    detached(cli, &dir, args.source.as_deref(), &args.options).await?;
+    spawn_mount(cli, &dir, args.source.as_deref(), &args.options).await?;
     if !cli.json {
         output::line(&format!("mounted on {}", dir.display()))?;
     }
@@ -91,10 +92,11 @@ pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
 
 /// Mounts in a separate process, for `ebb up --mount`.
 pub(crate) async fn mount_detached(cli: &Target, dir: &Path) -> Result<(), CliError> {
-    detached(cli, &prepare(dir)?, None, &[]).await
+    spawn_mount(cli, &prepare(dir)?, None, &[]).await
 }
 
-async fn detached(
+/// Starts `ebb mount --foreground` as a new process, and waits until the mount appears.
+async fn spawn_mount(
     cli: &Target,
     dir: &Path,
     source: Option<&str>,
@@ -136,7 +138,7 @@ async fn detached(
         command.arg("-o").arg(options.join(","));
     }
     command.arg("--").args(source).arg(dir);
-    // This is no service of systemd, even if its caller is one.
+    // The mount must not send notifications to systemd, even if the caller is a service.
     command.env_remove("NOTIFY_SOCKET");
     if std::env::var_os("EBB_LOG").is_none() {
         command.env("EBB_LOG", "warn");
@@ -152,10 +154,11 @@ async fn detached(
     while !ebb_fuse::is_mounted(dir) {
         if let Ok(Some(status)) = child.try_wait() {
             let text = std::fs::read_to_string(&log_path).unwrap_or_default();
-            let words = text.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or("no message");
+            let last_line =
+                text.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or("no message");
             return Err(CliError::new(format!(
                 "cannot mount ({status}): {}",
-                words.trim_start_matches("ebb: ")
+                last_line.trim_start_matches("ebb: ")
             )));
         }
         if Instant::now() > deadline {
@@ -171,8 +174,8 @@ async fn detached(
     Ok(())
 }
 
-/// The mounts of the cluster on this machine, by the labels of their sessions.
-pub(crate) async fn mounts_here(cli: &Target) -> Vec<String> {
+/// The mount points of this cluster on this machine, found by the labels of the cluster's sessions.
+pub(crate) async fn local_mounts(cli: &Target) -> Vec<String> {
     let mut mounts: Vec<String> =
         ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();
     let Some(meta) = find::meta(cli).ok().filter(|_| !mounts.is_empty()) else { return Vec::new() };
@@ -187,16 +190,17 @@ pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {
         return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));
     }
-    let mut has_lost = false;
+    let mut has_lost_changes = false;
     if !args.lazy {
-        // The kernel doesn't wait until the mount has sent its queue. In a process of its own: a
-        // call that still waits would keep the mount busy.
+        // The kernel's unmount doesn't wait until the mount has sent its queued changes, so sync
+        // first. The sync runs in a process that can be killed, because a waiting call would keep
+        // the mount busy.
         let mut sync = Command::new("timeout");
         sync.args(["--foreground", "-s", "KILL", "2", "sync", "--"]).arg(&args.target);
         let (is_synced, began) = (sync.output().is_ok_and(|o| o.status.success()), Instant::now());
         while !is_synced && let Ok(MountStats { client, .. }) = MountStats::read(&args.target) {
             if client.queued_batches == 0 {
-                has_lost = client.has_lost_changes;
+                has_lost_changes = client.has_lost_changes;
                 break;
             }
             if began.elapsed() > QUEUE_TIMEOUT {
@@ -210,7 +214,7 @@ pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
         }
     }
     unmount(&args.target, args.lazy)?;
-    match has_lost {
+    match has_lost_changes {
         true => Err(CliError::new("unmounted, but its last changes are lost: see the mount's log")),
         false => Ok(()),
     }

@@ -38,7 +38,7 @@ pub(crate) struct Helper {
 }
 
 /// Whether mount(8) has started this program.
-pub(crate) fn is_called() -> bool {
+pub(crate) fn is_invoked() -> bool {
     let name = std::env::args_os().next();
     let name = name.as_deref().and_then(|n| Path::new(n).file_name());
     name.is_some_and(|n| NAMES.iter().any(|known| n == *known))

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 /// A mount with the option `metrics`.
-pub(crate) struct WatchedMount {
+pub(crate) struct MountMetrics {
     pub(crate) fs: FileSystem,
     pub(crate) meter: Arc<Meter>,
     pub(crate) mount_point: PathBuf,
 }
 
-impl Watched for WatchedMount {
+impl Watched for MountMetrics {
     fn write(&self, sheet: &mut Sheet) {
         let stats = self.meter.stats(&self.fs);
         let seconds = |us: u64| us as f64 / 1e6;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 pub(crate) struct MountOptions {
     /// Refuse all changes.
     pub read_only: bool,
-    /// All users may use the mount, even if another user than root mounts it.
+    /// All users may use the mount. For a mount by root that is the default.
     pub allow_other: bool,
     /// flock and fcntl locks hold on this machine only.
     pub local_locks: bool,
@@ -17,18 +17,19 @@ pub(crate) struct MountOptions {
 }
 
 /// An option's name, and the change that it makes.
-type Known = (&'static str, fn(&mut MountOptions));
+type KnownOption = (&'static str, fn(&mut MountOptions));
 
 /// All known options.
-const KNOWN: [Known; 15] = [
+const KNOWN_OPTIONS: [KnownOption; 15] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
-    // `Cli::completed` has moved these two to their own options; here they are only for errors.
+    // `Cli::completed` has moved these two to the global options. They are listed only so that the
+    // error for an unknown option names them.
     ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
-    // `parse` takes this one itself.
+    // `MountOptions::parse` handles this option, because it has a value.
     ("metrics=IP:PORT", |_| {}),
     // Every mount has these three.
     ("nosuid", |_| {}),
@@ -53,7 +54,7 @@ impl MountOptions {
                 all.metrics = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
                 continue;
             }
-            let Some((_, set)) = KNOWN.iter().find(|(name, _)| name == option) else {
+            let Some((_, set)) = KNOWN_OPTIONS.iter().find(|(name, _)| name == option) else {
                 let name = option.split('=').next().unwrap_or_default();
                 if ["uid", "gid", "umask", "fmask", "dmask", "file_mode", "dir_mode"]
                     .contains(&name)
@@ -64,7 +65,7 @@ impl MountOptions {
                          --file-mode MODE --dir-mode MODE`"
                     )));
                 }
-                let names: Vec<&str> = KNOWN.iter().map(|(name, _)| *name).collect();
+                let names: Vec<&str> = KNOWN_OPTIONS.iter().map(|(name, _)| *name).collect();
                 let names = names.join(", ");
                 return Err(CliError::usage(format!(
                     "unknown mount option {option:?}; the known options are {names}"
@@ -90,7 +91,7 @@ mod tests {
         let read_only = MountOptions { read_only: true, local_locks: true, ..Default::default() };
         assert_eq!(parse("noatime,rw,_netdev,local_locks,ro"), Ok(read_only));
         let error = parse("ro,sticky").expect_err("a typo");
-        for (name, _) in KNOWN {
+        for (name, _) in KNOWN_OPTIONS {
             assert!(error.contains(name), "{name} is not in {error}");
         }
     }

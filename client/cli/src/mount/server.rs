@@ -1,6 +1,6 @@
-//! The two processes of `ebb mount --foreground`: the keeper, and the server that it starts.
+//! The two processes of `ebb mount --foreground`: the supervisor, and the server that it starts.
 
-use super::metrics::WatchedMount;
+use super::metrics::MountMetrics;
 use super::options::MountOptions;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
@@ -23,54 +23,58 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How far a mount reads ahead in one file. Each MiB of a cold file has its own connection to S3.
 const READ_WINDOW_BYTES: u64 = 16 << 20;
 
-/// What a server leaves to its successors. Files that it has read may be gone by then.
+/// The settings that a server leaves with the supervisor, for the next server. The files from which
+/// the first server read them may be gone by then.
 #[derive(Serialize, Deserialize)]
-struct Memo {
+struct SavedSettings {
     mount_point: OsString,
     addresses: Vec<String>,
     /// `None`: the mount has a token.
     key: Option<String>,
-    /// The token as this server has read it, for a successor that can't read the token's file.
+    /// The token as this server has read it, in case the next server can't read the token's file.
     #[serde(default)]
     token: Option<String>,
 }
 
-impl Memo {
-    fn of(text: Option<&str>) -> Option<Self> {
+impl SavedSettings {
+    fn parse(text: Option<&str>) -> Option<Self> {
         serde_json::from_str(text?).ok()
     }
 }
 
-/// The cluster of the memo, or else that of the arguments.
-fn cluster(cli: &Target, memo: Option<&Memo>) -> Result<(Vec<String>, Credential), CliError> {
-    let Some(memo) = memo else { return find::cluster(cli) };
-    let key = memo.key.as_deref().and_then(|key| ClusterKey::from_hex(key).ok());
-    let token = memo.token.as_deref().and_then(|token| Token::of_text(token).ok());
+/// The cluster's addresses and credential: from the saved settings, or else from the arguments.
+fn cluster(
+    cli: &Target,
+    saved: Option<&SavedSettings>,
+) -> Result<(Vec<String>, Credential), CliError> {
+    let Some(saved) = saved else { return find::cluster(cli) };
+    let key = saved.key.as_deref().and_then(|key| ClusterKey::from_hex(key).ok());
+    let token = saved.token.as_deref().and_then(|token| Token::of_text(token).ok());
     let credential = match (key, token) {
         (Some(key), _) => key.into(),
         (None, Some(token)) => {
             let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
             Credential::Token { token, file }.renewed()
         }
-        // The memo is from an older program.
+        // An older program has saved the settings, without the token.
         (None, None) => {
             find::token(cli)?.ok_or_else(|| CliError::no_cluster("the mount's token is gone"))?
         }
     };
-    Ok((memo.addresses.clone(), credential))
+    Ok((saved.addresses.clone(), credential))
 }
 
-/// Returns only if this process can't become the keeper.
-pub(crate) fn become_keeper(fds: &[i32]) -> CliError {
+/// Replaces this process by the mount's supervisor. Returns only if that fails.
+pub(crate) fn exec_supervisor(fds: &[i32]) -> CliError {
     if fds.len() > 2 || fds.first().is_some_and(|device| fds[1..].contains(device)) {
         return CliError::usage("--fd takes the descriptor of /dev/fuse, and at most one other");
     }
-    CliError::new(format!("cannot start the mount's keeper: {}", ebb_fuse::become_keeper(fds)))
+    CliError::new(format!("cannot start the mount's supervisor: {}", ebb_fuse::become_keeper(fds)))
 }
 
-/// Runs the keeper. It logs only warnings and errors, whatever `EBB_LOG` says.
-pub(crate) fn keep() -> ExitCode {
-    let (is_json, _) = log::format_of(&std::env::var("EBB_LOG").unwrap_or_default());
+/// Runs the supervisor. It logs only warnings and errors, whatever `EBB_LOG` says.
+pub(crate) fn supervise_mount() -> ExitCode {
+    let (is_json, _) = log::parse_setting(&std::env::var("EBB_LOG").unwrap_or_default());
     let lines = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
     let lines = lines.with_writer(Mutex::new(log::Log::of_server()));
     if is_json {
@@ -93,30 +97,34 @@ pub(crate) async fn serve(
     options: MountOptions,
 ) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(e.to_string());
-    let (stop, keeper) = (ebb_fuse::stop_signal(), ToKeeper::new().map_err(failed)?);
+    let (stop, supervisor) = (ebb_fuse::stop_signal(), ToKeeper::new().map_err(failed)?);
     if Role::own() == Role::Upgrade {
-        let memo = Memo::of(keeper.memo().map_err(failed)?.as_deref());
-        try_cluster(cli, memo.as_ref()).await.inspect_err(|e| keeper.refuse(e.to_string()))?;
+        let saved = SavedSettings::parse(supervisor.memo().map_err(failed)?.as_deref());
+        check_cluster(cli, saved.as_ref())
+            .await
+            .inspect_err(|e| supervisor.refuse(e.to_string()))?;
     }
-    let handed = keeper.take().map_err(failed)?;
-    let memo = Memo::of(handed.memo.as_deref());
-    let dir = match &memo {
-        Some(memo) => memo.mount_point.clone().into(),
-        None if handed.is_mounted() => {
+    let handover = supervisor.take().map_err(failed)?;
+    let saved = SavedSettings::parse(handover.memo.as_deref());
+    let dir = match &saved {
+        Some(saved) => saved.mount_point.clone().into(),
+        None if handover.is_mounted() => {
             std::path::absolute(dir).map_err(failed)?.components().collect()
         }
         None => crate::mount::commands::prepare(dir)?,
     };
-    let (addresses, credential) = cluster(cli, memo.as_ref())?;
+    let (addresses, credential) = cluster(cli, saved.as_ref())?;
     let MountOptions { read_only, allow_other, local_locks, metrics } = options;
     let mut config = MountConfig::new(&dir);
-    // As the user wrote it: mount(8) recognises a mounted file system by its source.
+    // The source stays as the user wrote it, because mount(8) recognises a mounted file system by
+    // it.
     config.source = source.map_or_else(|| addresses.join(","), str::to_owned);
     (config.read_only, config.local_locks) = (read_only, local_locks);
     config.allow_other |= allow_other;
     let monitor = match Monitor::open("mount", metrics).await {
-        // A dead server may have the port until one of its threads has got a reply.
-        Err(_) if memo.is_some() => None,
+        // The previous server may keep the port until its last thread has ended. Then
+        // `serve_metrics` opens the port later.
+        Err(_) if saved.is_some() => None,
         opened => Some(opened.map_err(|e| CliError::usage(e.to_string()))?),
     };
     let key = match &credential {
@@ -124,8 +132,9 @@ pub(crate) async fn serve(
         _ => None,
     };
     let token = credential.token().map(Token::text);
-    let memo = Memo { mount_point: dir.clone().into(), addresses: addresses.clone(), key, token };
-    let memo = serde_json::to_string(&memo).map_err(|e| failed(e.into()))?;
+    let saved =
+        SavedSettings { mount_point: dir.clone().into(), addresses: addresses.clone(), key, token };
+    let saved = serde_json::to_string(&saved).map_err(|e| failed(e.into()))?;
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let label =
         format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host.trim());
@@ -138,36 +147,36 @@ pub(crate) async fn serve(
             ..Config::default()
         };
         let fs = FileSystem::take_over(addresses, credential, &label, config, takeover).await?;
-        tokio::spawn(show(
+        tokio::spawn(serve_metrics(
             monitor,
             metrics,
-            WatchedMount { fs: fs.clone(), meter, mount_point: dir },
+            MountMetrics { fs: fs.clone(), meter, mount_point: dir },
         ));
         Ok(fs)
     };
-    keeper.serve(handed, config, memo, connect, stop).await.map_err(|e| match e {
+    supervisor.serve(handover, config, saved, connect, stop).await.map_err(|e| match e {
         MountError::Client(e) => e.into(),
         e => CliError::new(e.to_string()),
     })
 }
 
-/// Checks that this program and the cluster understand each other.
-async fn try_cluster(cli: &Target, memo: Option<&Memo>) -> Result<(), CliError> {
-    let (addresses, credential) = cluster(cli, memo)?;
+/// Checks before an upgrade that this program can connect to the cluster.
+async fn check_cluster(cli: &Target, saved: Option<&SavedSettings>) -> Result<(), CliError> {
+    let (addresses, credential) = cluster(cli, saved)?;
     let config = Config { patience: UPGRADE_TIMEOUT, ..Config::default() };
     Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)
 }
 
 /// Serves the metrics, as soon as their port is free.
-async fn show(
+async fn serve_metrics(
     mut monitor: Option<Monitor>,
     address: Option<std::net::SocketAddr>,
-    watched: WatchedMount,
+    metrics: MountMetrics,
 ) {
     while monitor.is_none() {
         tokio::time::sleep(Duration::from_millis(200)).await;
         monitor = Monitor::open("mount", address).await.ok();
     }
-    monitor.iter().zip([watched]).for_each(|(monitor, watched)| monitor.watch(watched));
+    monitor.iter().zip([metrics]).for_each(|(monitor, metrics)| monitor.watch(metrics));
     std::future::pending().await
 }

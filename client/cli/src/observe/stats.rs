@@ -12,7 +12,7 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The kernel closes a program's files after its end. The figures are final when they have not
+/// The kernel closes a program's files after its end. The stats are final when they have not
 /// changed for this time, or after [`SETTLE_MAX`].
 const SETTLED_AFTER: Duration = Duration::from_millis(20);
 const SETTLE_MAX: Duration = Duration::from_millis(200);
@@ -22,14 +22,14 @@ const SETTLE_MAX: Duration = Duration::from_millis(200);
 pub(crate) struct Stats {
     /// The mount point, or a path below it
     mount: PathBuf,
-    /// Print the figures since the mount began, and end; the default outside of a terminal
+    /// Print the stats since the mount began, and end; the default outside of a terminal
     #[arg(long, conflicts_with_all = ["every", "command"])]
     once: bool,
-    /// Print the figures of each period of so many seconds; default in a terminal: 1
+    /// Print the stats of each period of so many seconds; default in a terminal: 1
     #[arg(long, value_name = "SECONDS", conflicts_with = "command")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     every: Option<u64>,
-    /// Run this command, and print the figures of its time to standard error
+    /// Run this command, and print the stats of its run to standard error
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -39,7 +39,7 @@ pub(crate) async fn stats(cli: &Target, args: &Stats) -> Result<(), CliError> {
     let mount = mount_point(&args.mount)?;
     let first = read(&mount)?;
     if !args.command.is_empty() {
-        return of_command(cli, &mount, &first, &args.command).await;
+        return measure_command(cli, &mount, &first, &args.command).await;
     }
     let is_screen = std::io::stdout().is_terminal() && !cli.json;
     match args.every.or((is_screen && !args.once).then_some(1)) {
@@ -49,44 +49,43 @@ pub(crate) async fn stats(cli: &Target, args: &Stats) -> Result<(), CliError> {
     }
 }
 
-/// The Ebbtide mount that has a path.
+/// The mount point of the Ebbtide mount that contains `path`.
 fn mount_point(path: &Path) -> Result<PathBuf, CliError> {
     let mounts = ebb_fuse::mounts();
-    // A look at the path would be a call, and would wait if the cluster doesn't answer.
+    // A mount point is recognised without a stat of the path, which would count as a call, and
+    // would wait if the cluster doesn't answer.
     if let Some(point) = std::path::absolute(path).ok().filter(|path| mounts.contains(path)) {
         return Ok(point);
     }
-    let shown = path.display();
-    let real = path.canonicalize().map_err(|e| CliError::usage(format!("{shown}: {e}")))?;
+    let name = path.display();
+    let real = path.canonicalize().map_err(|e| CliError::usage(format!("{name}: {e}")))?;
     let point = real.ancestors().find(|dir| mounts.iter().any(|mount| mount == dir));
     point.map(Path::to_owned).ok_or_else(|| {
         let known: Vec<_> = mounts.iter().map(|mount| mount.display().to_string()).collect();
         CliError::usage(match known.is_empty() {
-            true => format!("{shown} is no Ebbtide mount: `ebb mount DIR` makes one"),
-            false => format!("{shown} is no Ebbtide mount; these are: {}", known.join(", ")),
+            true => format!("{name} is no Ebbtide mount: `ebb mount DIR` makes one"),
+            false => format!("{name} is no Ebbtide mount; these are: {}", known.join(", ")),
         })
     })
 }
 
 fn read(mount: &Path) -> Result<MountStats, CliError> {
     MountStats::read(mount).map_err(|e| {
-        let shown = mount.display();
+        let name = mount.display();
         CliError::new(match e.raw_os_error() {
             Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED) => {
-                format!(
-                    "the process of the mount {shown} has died: `ebb mount {shown}` mounts anew"
-                )
+                format!("the process of the mount {name} has died: `ebb mount {name}` mounts anew")
             }
-            Some(nix::libc::EACCES) => format!("{shown} is the mount of another user"),
+            Some(nix::libc::EACCES) => format!("{name} is the mount of another user"),
             _ if !ebb_fuse::mounts().iter().any(|known| known == mount) => {
-                format!("{shown} was unmounted")
+                format!("{name} was unmounted")
             }
-            _ => format!("{shown} has no figures ({e}): if an older ebb serves it, mount it anew"),
+            _ => format!("{name} has no stats ({e}): if an older ebb serves it, mount it anew"),
         })
     })
 }
 
-/// A later reading of the same mount.
+/// Reads the stats again. Fails if another process serves the mount by now.
 fn read_again(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError> {
     let now = read(mount)?;
     if now.pid != earlier.pid {
@@ -103,39 +102,39 @@ async fn live(
     period: Duration,
     is_screen: bool,
 ) -> Result<(), CliError> {
-    let mut lately = MountStats::default();
+    let mut last_period = MountStats::default();
     loop {
         if is_screen {
             // Moves to the top, clears the rest of each line, and clears the lines below.
-            let text = table(mount, "since it was mounted; Ctrl-C ends", &last, Some(&lately));
+            let text = table(mount, "since it was mounted; Ctrl-C ends", &last, Some(&last_period));
             let text = output::harmless(&text).replace('\n', "\x1b[K\n");
             writeln!(std::io::stdout(), "\x1b[H{text}\x1b[J")
                 .map_err(|e| CliError::of_printing(&e))?;
         }
         tokio::time::sleep(period).await;
         let now = read_again(mount, &last)?;
-        (lately, last) = (now.since(&last), now);
+        (last_period, last) = (now.since(&last), now);
         if cli.json {
-            output::line(&serde_json::json!(lately).to_string())?;
+            output::line(&serde_json::json!(last_period).to_string())?;
         } else if !is_screen {
-            output::line(&(table(mount, "in this period", &lately, None) + "\n"))?;
+            output::line(&(table(mount, "in this period", &last_period, None) + "\n"))?;
         }
     }
 }
 
-/// Runs a command, prints the figures of its time, and exits with the command's exit code.
-async fn of_command(
+/// Runs a command, prints the stats of its run, and exits with the command's exit code.
+async fn measure_command(
     cli: &Target,
     mount: &Path,
     before: &MountStats,
     command: &[OsString],
 ) -> Result<(), CliError> {
-    let shown = command[0].to_string_lossy();
-    let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {shown}: {e}"), 127);
+    let name = command[0].to_string_lossy();
+    let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {name}: {e}"), 127);
     let mut signals = Signals::catch(&[Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT])?;
     let mut child = tokio::process::Command::new(&command[0]);
     if cli.json {
-        // Standard output has only the figures.
+        // Standard output has only the stats.
         child.stdout(std::io::stderr());
     }
     let mut child = child.args(&command[1..]).spawn().map_err(failed)?;
@@ -150,11 +149,11 @@ async fn of_command(
             let _ = kill(nix::unistd::Pid::from_raw(pid), signal);
         }
     };
-    let during = settled(mount, before).await?.since(before);
+    let during = settled_stats(mount, before).await?.since(before);
     if cli.json {
         output::json(&during)?;
     } else {
-        let text = table(mount, &format!("while {shown} ran"), &during, None);
+        let text = table(mount, &format!("while {name} ran"), &during, None);
         let _ = writeln!(std::io::stderr(), "\n{}", output::harmless(&text));
     }
     match exit_code(ended) {
@@ -163,8 +162,9 @@ async fn of_command(
     }
 }
 
-/// The figures after a command's last calls, with the time of its end.
-async fn settled(mount: &Path, before: &MountStats) -> Result<MountStats, CliError> {
+/// The stats after a command's last calls have arrived. Their elapsed time is that of the command's
+/// end.
+async fn settled_stats(mount: &Path, before: &MountStats) -> Result<MountStats, CliError> {
     let (mut last, begun) = (read_again(mount, before)?, Instant::now());
     loop {
         tokio::time::sleep(SETTLED_AFTER).await;
@@ -190,15 +190,15 @@ fn mean(total_us: u64, count: u64) -> String {
 }
 
 /// "98 % of 1200 reads"
-fn share(hits: u64, all: u64, of: &str) -> String {
+fn hit_rate(hits: u64, all: u64, of: &str) -> String {
     (hits * 100).checked_div(all).map_or(format!("no {of}"), |n| format!("{n} % of {all} {of}"))
 }
 
-/// The figures as text. With `lately`, the rates are those of that period.
-fn table(mount: &Path, when: &str, stats: &MountStats, lately: Option<&MountStats>) -> String {
-    let rated = lately.unwrap_or(stats);
-    let rate = |count: u64| (count * 1_000 / rated.elapsed_ms.max(1)).to_string();
-    let rate_head = if lately.is_some() { "now/s" } else { "per s" };
+/// The stats as text. With `last_period`, the rates are those of that period.
+fn table(mount: &Path, when: &str, stats: &MountStats, last_period: Option<&MountStats>) -> String {
+    let rate_source = last_period.unwrap_or(stats);
+    let rate = |count: u64| (count * 1_000 / rate_source.elapsed_ms.max(1)).to_string();
+    let rate_head = if last_period.is_some() { "now/s" } else { "per s" };
     let mut text = format!("{}: {} {when}\n", mount.display(), time(stats.elapsed_ms * 1_000));
     let mut row = |name: &str, cells: [&str; 5]| {
         let [count, rate, total, mean, last] = cells;
@@ -214,14 +214,16 @@ fn table(mount: &Path, when: &str, stats: &MountStats, lately: Option<&MountStat
             0 => "-".into(),
             _ => calls.within_us(99).map_or_else(longest, time),
         };
-        let rate = rate(rated.calls.get(name).map_or(0, |calls| calls.count));
+        let rate = rate(rate_source.calls.get(name).map_or(0, |calls| calls.count));
         let (total, mean) = (time(calls.total_us), mean(calls.total_us, calls.ended()));
         row(name, [&calls.count.to_string(), &rate, &total, &mean, &within]);
     }
     row("", [""; 5]);
     row("request", ["count", rate_head, "time", "mean", "data"]);
     let c = &stats.client;
-    for ((to, kind, sent), (.., recent)) in c.requests().into_iter().zip(rated.client.requests()) {
+    for ((to, kind, sent), (.., recent)) in
+        c.requests().into_iter().zip(rate_source.client.requests())
+    {
         let name = format!("{} {kind}", if to == "s3" { "S3" } else { to });
         let data = if sent.bytes == 0 { String::new() } else { output::bytes(sent.bytes) };
         let (total, mean) = (time(sent.total_us), mean(sent.total_us, sent.count));
@@ -231,8 +233,8 @@ fn table(mount: &Path, when: &str, stats: &MountStats, lately: Option<&MountStat
         text,
         "\n\ncache hits      {} at the nodes; {} in the mount\n\
          memory          {} (at most {}): {} to be written, {} read ahead",
-        share(c.node_reads.count.saturating_sub(c.s3_reads.count), c.node_reads.count, "reads"),
-        share(c.metadata_hits, c.metadata_hits + c.metadata_misses, "look-ups"),
+        hit_rate(c.node_reads.count.saturating_sub(c.s3_reads.count), c.node_reads.count, "reads"),
+        hit_rate(c.metadata_hits, c.metadata_hits + c.metadata_misses, "look-ups"),
         output::bytes(stats.resident_bytes),
         output::bytes(stats.resident_bytes_max),
         output::bytes(c.write_buffer_bytes),

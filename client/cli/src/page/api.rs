@@ -12,10 +12,10 @@ use ebb_metaplane_protocol::admin::Sizing;
 use hyper::Method;
 use serde::Serialize;
 
-/// The bill is that of this time, as in `ebb usage`.
-const BILL_S: u64 = 30 * 86_400;
+/// The period of the bill: the default of `ebb usage`.
+const BILL_PERIOD_S: u64 = 30 * 86_400;
 
-fn bad(why: impl Into<String>) -> Refusal {
+fn bad_request(why: impl Into<String>) -> Refusal {
     Refusal(StatusCode::BAD_REQUEST, why.into())
 }
 
@@ -36,20 +36,20 @@ pub(super) async fn answer(
         let mut all = form_urlencoded::parse(query.as_bytes());
         all.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
     };
-    let path = || argument("path").ok_or_else(|| bad("give path=/DIRECTORY"));
-    let acts = matches!(name, "flush" | "warm" | "evict" | "scale");
-    let wanted = if acts { Method::POST } else { Method::GET };
+    let path = || argument("path").ok_or_else(|| bad_request("give path=/DIRECTORY"));
+    let is_action = matches!(name, "flush" | "warm" | "evict" | "scale");
+    let wanted = if is_action { Method::POST } else { Method::GET };
     if *method != wanted {
         return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, format!("use {wanted}")));
     }
-    if acts && !caller.may_act {
+    if is_action && !caller.may_act {
         return Err(Refusal(StatusCode::FORBIDDEN, "this link may only read".into()));
     }
     let watcher = &caller.watcher;
     let outcome = match name {
         "top" => {
             let after = argument("after_ms").map_or(Ok(0), |ms| ms.parse::<u64>());
-            let after = after.map_err(|_| bad("after_ms is a time in ms since 1970"))?;
+            let after = after.map_err(|_| bad_request("after_ms is a time in ms since 1970"))?;
             let mut overview = watcher.overview().await?;
             if let Some(cluster) = &mut overview.cluster {
                 cluster.safety.add_local_facts(layout);
@@ -60,7 +60,8 @@ pub(super) async fn answer(
         }
         "status" => return json(&StatusJson::fetch(&watcher.meta).await?),
         "usage" => {
-            let lines = usage::bill(&watcher.meta, now_s().saturating_sub(BILL_S), None).await?;
+            let lines =
+                usage::bill(&watcher.meta, now_s().saturating_sub(BILL_PERIOD_S), None).await?;
             return json(&lines.iter().map(usage::line_json).collect::<Vec<_>>());
         }
         "ls" => {
@@ -71,7 +72,8 @@ pub(super) async fn answer(
             let ids = argument("ids").unwrap_or_default();
             let ids = ids.split(',').map(|id| Some((String::new(), InodeId(id.parse().ok()?))));
             let ids = ids.collect::<Option<Vec<_>>>().filter(|ids| ids.len() <= PAGE_FILES);
-            let ids = ids.ok_or_else(|| bad(format!("give ids=1,2,3: at most {PAGE_FILES}")))?;
+            let ids =
+                ids.ok_or_else(|| bad_request(format!("give ids=1,2,3: at most {PAGE_FILES}")))?;
             let files = watcher.files(ids).await?;
             return json(&files.iter().map(|f| f.as_ref().map(File::json)).collect::<Vec<_>>());
         }
@@ -83,7 +85,10 @@ pub(super) async fn answer(
                 "auto" => None,
                 text => {
                     let nodes = text.parse().ok().filter(|nodes| *nodes <= Sizing::NODES_MAX);
-                    Some(nodes.ok_or_else(|| bad("give a whole number of nodes, or auto"))?)
+                    Some(
+                        nodes
+                            .ok_or_else(|| bad_request("give a whole number of nodes, or auto"))?,
+                    )
                 }
             };
             watcher.scale(nodes, layout).await?

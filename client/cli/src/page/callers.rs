@@ -1,7 +1,7 @@
 //! Finds the caller of a request from its token, and keeps the connections to the leader (R130).
 //!
-//! The page checks a token's secret itself, so a stranger causes no call. What the token may do is
-//! left to the leader.
+//! The page verifies a token's secret itself, so an unauthenticated peer causes no call to the
+//! leader. The leader decides what the token may do.
 
 use super::{Refusal, StatusCode};
 use crate::observe::watch::Watcher;
@@ -16,27 +16,28 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Requests of one user in progress.
+/// The most requests of one user that are in progress.
 const REQUESTS_MAX: usize = 32;
-/// Tokens of one user that keep a connection to the leader.
+/// The most tokens of one user that keep a connection to the leader.
 const TOKENS_MAX: usize = 4;
 /// A user's connections are closed after this time without a request.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// What the page keeps for a user.
-struct User {
+/// A user's connections to the leader, and the limit on the user's requests.
+struct UserConnections {
     requests: Arc<Semaphore>,
-    /// The last used one is at the end.
+    /// A client for each token. The most recently used one is last.
     clients: Vec<(Claims, MetaClient)>,
-    used: Instant,
+    last_used: Instant,
 }
 
 pub(super) struct Callers {
     key: ClusterKey,
-    /// Has the cluster key. It connects at its first call.
+    /// The client for page tokens, which uses the cluster key. It connects at its first call.
     operator: MetaClient,
-    /// By name and epoch, so that a revoked token takes nothing from its user's next one.
-    users: Mutex<HashMap<(String, u64), User>>,
+    /// Keyed by name and epoch, so that a revoked token can't use up the limits of its user's next
+    /// token.
+    users: Mutex<HashMap<(String, u64), UserConnections>>,
 }
 
 pub(super) struct Caller {
@@ -56,7 +57,7 @@ impl Callers {
     }
 
     /// The token of a header `Authorization`, if this cluster has made it and it has not ended.
-    pub(super) fn token(&self, header: Option<&str>) -> Result<Token, Refusal> {
+    pub(super) fn verify_token(&self, header: Option<&str>) -> Result<Token, Refusal> {
         let text = header.and_then(|header| header.strip_prefix("Bearer "));
         let text = text
             .ok_or_else(|| unauthorized("this needs a token: `ebb page` prints a link with one"))?;
@@ -72,27 +73,31 @@ impl Callers {
         Ok(token)
     }
 
-    /// A turn of the token's user, and the client for the token.
-    fn seat(&self, token: &Token) -> Result<(OwnedSemaphorePermit, MetaClient), Refusal> {
+    /// Takes a permit for one request of the token's user, and returns it with the token's client.
+    fn admit(&self, token: &Token) -> Result<(OwnedSemaphorePermit, MetaClient), Refusal> {
         let claims = token.claims();
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
-        users.retain(|_, user| user.used.elapsed() < IDLE || Arc::strong_count(&user.requests) > 1);
-        let user = users.entry((claims.user.clone(), claims.epoch)).or_insert_with(|| User {
-            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            clients: Vec::new(),
-            used: Instant::now(),
+        users.retain(|_, user| {
+            user.last_used.elapsed() < IDLE || Arc::strong_count(&user.requests) > 1
         });
-        user.used = Instant::now();
-        let turn = Arc::clone(&user.requests).try_acquire_owned().map_err(|_| {
+        let user =
+            users.entry((claims.user.clone(), claims.epoch)).or_insert_with(|| UserConnections {
+                requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+                clients: Vec::new(),
+                last_used: Instant::now(),
+            });
+        user.last_used = Instant::now();
+        let permit = Arc::clone(&user.requests).try_acquire_owned().map_err(|_| {
             Refusal(StatusCode::TOO_MANY_REQUESTS, "too many of your requests wait".into())
         })?;
         if is_page_token(claims) {
-            return Ok((turn, self.operator.clone()));
+            return Ok((permit, self.operator.clone()));
         }
         let client = match user.clients.iter().position(|(known, _)| known == claims) {
             Some(at) => user.clients.remove(at).1,
             None => {
-                // A holder can put any server key into a token's text.
+                // The server's public key is taken from the cluster key, because the holder of a
+                // token can put any key into the token's text.
                 let server = ebb_rpc::tls::public_key(&self.key);
                 let token = Token::of_parts(claims.clone(), token.secret(), server);
                 MetaClient::new(self.operator.known_addresses(), Identity::new(token, Role::Client))
@@ -100,23 +105,23 @@ impl Callers {
         };
         user.clients.push((claims.clone(), client.clone()));
         user.clients.drain(..user.clients.len().saturating_sub(TOKENS_MAX));
-        Ok((turn, client))
+        Ok((permit, client))
     }
 
-    /// The caller with a result of [`Self::token`].
-    pub(super) async fn of(&self, token: Token) -> Result<Caller, Refusal> {
+    /// The caller for a token that [`Self::verify_token`] has returned.
+    pub(super) async fn caller(&self, token: Token) -> Result<Caller, Refusal> {
         let claims = token.claims();
         let user = Some(claims.user.as_str()).filter(|_| !is_page_token(claims));
         if user.is_none() && claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))) {
             return Err(unauthorized("an operator's link can't be narrowed to volumes"));
         }
-        let (turn, meta) = self.seat(&token)?;
+        let (permit, meta) = self.admit(&token)?;
         let mut watcher = Watcher::new(meta, user).await.map_err(|e| match e.code() {
             DENIED => unauthorized(e.to_string()),
             _ => e.into(),
         })?;
         let may_act = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
-        watcher.turn = Some(Arc::new(turn));
+        watcher.permit = Some(Arc::new(permit));
         Ok(Caller { watcher, may_act })
     }
 }

@@ -1,9 +1,14 @@
 //! The cluster's web page (docs/WATCH.md). The gateway's process serves it.
 //!
+//! The path of a request: [`check_site`] refuses it if another site may have caused it. A file of
+//! `assets/` needs no token, because it is the same for all users. For a request below `/api/`,
+//! `callers.rs` verifies the token, and finds a connection to the leader that has the token's
+//! rights. `api.rs` then calls `observe::watch`, and returns JSON. The link with the token comes
+//! from `ebb page` (`users/page_link.rs`).
+//!
 //! The page has a port of its own, so it never shares an origin with objects that users upload. It
-//! shows names and sizes, and never a file's data. Its own files are the same for all, and need no
-//! token. Each request below `/api/` has one in a header, which no other site can make a browser
-//! send: there are no cookies (R130).
+//! shows names and sizes, and never a file's data. The token is in a header, which no other site
+//! can make a browser send: there are no cookies (R130).
 
 mod api;
 mod callers;
@@ -22,7 +27,7 @@ use s3s::{Body, HttpResponse};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// Connections of browsers.
+/// The most connections of browsers.
 const CONNECTIONS_MAX: usize = 256;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -52,7 +57,7 @@ const HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
-/// Why a request gets no answer, for people.
+/// The status and the message of a request that fails.
 struct Refusal(StatusCode, String);
 
 impl From<CliError> for Refusal {
@@ -68,18 +73,19 @@ impl From<CliError> for Refusal {
     }
 }
 
-/// Refuses requests that another site may have caused. A site can point its own name at this
-/// address (DNS rebinding), so a name must be in `hosts`. It can't do that with an address.
+/// Refuses requests that another site may have caused. A site can point its own host name at this
+/// server (DNS rebinding), so a host name must be in `hosts`. An IP address is always accepted,
+/// because it can't be rebound.
 fn check_site(headers: &HeaderMap, hosts: &[String], is_api: bool) -> Result<(), Refusal> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text("host").unwrap_or_default();
-    let is_ours = |authority: Authority| {
+    let is_allowed = |authority: Authority| {
         let name = authority.host();
         name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok()
             || name.eq_ignore_ascii_case("localhost")
             || hosts.iter().any(|known| name.eq_ignore_ascii_case(known))
     };
-    if host.contains('@') || !host.parse().is_ok_and(is_ours) {
+    if host.contains('@') || !host.parse().is_ok_and(is_allowed) {
         let why = "the page is not served under this host name: add it to the setting page_hosts";
         return Err(Refusal(StatusCode::FORBIDDEN, why.into()));
     }
@@ -114,12 +120,13 @@ impl Page {
             return file.map(|(_, kind, text)| (*kind, (*text).to_owned())).ok_or_else(missing);
         };
         let token = request.headers.get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
-        let token = self.callers.token(token)?;
-        // Before the first wait: else a flood could close the connection as a stranger's.
+        let token = self.callers.verify_token(token)?;
+        // Marks the connection as authenticated before the first await. Otherwise the port could
+        // close it in a flood of unauthenticated peers.
         if let Some(OnProof(proved)) = request.extensions.get() {
             proved();
         }
-        let caller = self.callers.of(token).await?;
+        let caller = self.callers.caller(token).await?;
         let query = request.uri.query().unwrap_or_default();
         let answer = api::answer(&caller, self.layout.as_ref(), &request.method, name, query);
         Ok(("application/json", answer.await?))
@@ -157,7 +164,8 @@ pub(crate) fn start(
         let page = Arc::new(Page { callers, hosts: config.page_hosts, layout });
         Box::new(move |request| {
             let page = Arc::clone(&page);
-            // A task: the leader's work goes on if the browser leaves, and so must its turn.
+            // The request runs as a task: if the browser leaves, the leader still works on it, so
+            // it must keep its permit.
             let reply = tokio::spawn(async move { page.reply(request.into_parts().0).await });
             Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
         })

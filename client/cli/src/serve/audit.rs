@@ -1,8 +1,8 @@
 //! Writes a server's audit trail: a JSON object on each line (docs/PROTOCOL.md, R125).
 //!
 //! Logins and operators' calls have a file of their own, so that no flood of other lines rotates
-//! them away. No request waits for a line: one that finds no room is dropped and counted, and the
-//! next line of that file names the number.
+//! them away. No request waits for its line to be written: if the queue is full, the line is
+//! dropped and counted, and the file's next line reports the count.
 
 use ebb_rpc::{AUDIT, AUDIT_ADMIN};
 use std::fs::{File, OpenOptions};
@@ -16,14 +16,14 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tracing::field::{Field, Visit};
 
-/// Lines that wait for a file.
+/// The most lines in the queue of one file.
 const WAITING_MAX: usize = 16_384;
-/// Bytes of one value. The rest is cut off.
+/// The most bytes of one value. A longer value is truncated.
 const VALUE_BYTES_MAX: usize = 2_048;
 /// Size of a file at which a new one begins.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Lines gather for this long, and then share a write.
-const GATHER: Duration = Duration::from_millis(20);
+/// Pause after each write, so that the next write has many lines.
+const BATCH_PAUSE: Duration = Duration::from_millis(20);
 
 /// Whether events of this target belong to the audit trail.
 pub(crate) fn is_audit(target: &str) -> bool {
@@ -49,7 +49,7 @@ impl Visit for Fields {
 
 type Line = (OffsetDateTime, Fields);
 
-/// One file of the trail. Its thread and the file begin with the first line.
+/// One file of the audit trail. The file and its writer thread are created with the first line.
 struct Trail {
     /// `None`: standard error.
     path: Option<PathBuf>,
@@ -92,10 +92,10 @@ fn write_all(path: Option<&Path>, waiting: &Receiver<Line>, lost: &AtomicU64) {
         if let Err(error) = written
             && lost.fetch_add(missing + lines, Ordering::Relaxed) + missing == 0
         {
-            // This module's own target is that of the trail.
+            // The warning goes to the log, not to the audit trail.
             tracing::warn!(target: "ebb", %error, ?path, "the audit trail loses lines until its file can be written");
         }
-        std::thread::sleep(GATHER);
+        std::thread::sleep(BATCH_PAUSE);
     }
 }
 

@@ -1,5 +1,5 @@
-//! The metrics and the readiness of the processes that only this program puts together: the
-//! controller, the embedded S3 server, and a mount.
+//! The metrics and the readiness of the controller and of the embedded S3 server. The crates of
+//! these two servers have no port for metrics, so this program adds it.
 
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::auth::Role;
@@ -13,9 +13,9 @@ use std::time::Duration;
 /// The pause before the controller tries a port again that is in use.
 const BIND_PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps the controller's port open. The controller must run without it, too: only it restarts the
-/// servers.
-pub(crate) async fn watch_cluster(layout: Layout) {
+/// Serves the controller's metrics, and retries while their port is in use. The controller must run
+/// without the port, too, because nothing else restarts the servers.
+pub(crate) async fn serve_controller_metrics(layout: Layout) {
     let Some(address) = layout.load().ok().and_then(|config| config.metrics_address()) else {
         return;
     };
@@ -28,17 +28,18 @@ pub(crate) async fn watch_cluster(layout: Layout) {
         }
         tokio::time::sleep(BIND_PAUSE).await;
     };
-    monitor.watch(WatchedCluster { layout, leader: Mutex::default() });
+    monitor.watch(ControllerMetrics { layout, leader: Mutex::default() });
     std::future::pending().await
 }
 
-/// The controller shows the whole cluster, at an address that stays when the leader changes.
-struct WatchedCluster {
+/// The controller serves the metrics of the whole cluster, at an address that stays when the leader
+/// changes.
+struct ControllerMetrics {
     layout: Layout,
     leader: Mutex<Option<LeaderClient>>,
 }
 
-impl WatchedCluster {
+impl ControllerMetrics {
     /// A client of the voters that the controller has published.
     fn leader(&self) -> Option<LeaderClient> {
         let addresses = self.layout.load_endpoints().ok()?.meta;
@@ -65,7 +66,7 @@ impl WatchedCluster {
     }
 }
 
-impl Watched for WatchedCluster {
+impl Watched for ControllerMetrics {
     fn write(&self, _: &mut Sheet) {}
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -75,16 +76,16 @@ impl Watched for WatchedCluster {
     fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
         Box::pin(async {
             let leader = self.leader()?;
-            let asked =
+            let replies =
                 tokio::try_join!(ebb_metrics::status(&leader), ebb_metrics::voters(&leader));
-            asked.ok().map(|(status, voters)| ClusterFigures { status, voters })
+            replies.ok().map(|(status, voters)| ClusterFigures { status, voters })
         })
     }
 
     /// Only the controller's target has the cluster's metrics, so each series exists once. The
     /// label `instance` is the process's name, because a server's port changes with each start.
     fn targets(&self, host: Option<&str>) -> Option<String> {
-        let own = ("controller".to_owned(), self.layout.load().ok()?.metrics_address()?);
+        let controller = ("controller".to_owned(), self.layout.load().ok()?.metrics_address()?);
         let target = |(name, address): (String, SocketAddr)| {
             let address = match host.filter(|_| address.ip().is_unspecified()) {
                 Some(host) => format!("{host}:{}", address.port()),
@@ -94,15 +95,15 @@ impl Watched for WatchedCluster {
             let labels = serde_json::json!({ "instance": name, "__metrics_path__": path });
             serde_json::json!({ "targets": [address], "labels": labels })
         };
-        let targets = [own].into_iter().chain(self.servers()).map(target);
+        let targets = [controller].into_iter().chain(self.servers()).map(target);
         Some(targets.collect::<serde_json::Value>().to_string())
     }
 }
 
 /// The embedded S3 server, which is ready as soon as it serves.
-pub(crate) struct WatchedS3(pub(crate) Arc<Replies>);
+pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
 
-impl Watched for WatchedS3 {
+impl Watched for S3Metrics {
     fn write(&self, sheet: &mut Sheet) {
         ebb_metrics::replies(sheet, &self.0);
     }

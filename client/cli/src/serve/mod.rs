@@ -1,4 +1,12 @@
 //! `ebb serve …`: runs one server of a cluster. `ebb up` starts these; in production systemd does.
+//!
+//! The path of `ebb serve data --config FILE`: `main` has already connected the audit trail
+//! (`audit.rs`) to the log. [`serve`] makes a panic end the process (`panics.rs`), reads the file,
+//! and fills in its `${VARIABLES}`. `permissions.rs` takes the rights of other users from the
+//! server's directory and key file. Then the server's own crate runs until SIGTERM or SIGINT. If
+//! the server fails, [`record_failure`] writes the error to a file in which `ebb up` finds it.
+//!
+//! `metrics.rs` has the metrics of the controller and of the embedded S3 server.
 
 pub(crate) mod audit;
 pub(crate) mod metrics;
@@ -13,7 +21,7 @@ use ebb_controller::Layout;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
 use ebb_metrics::{Monitor, memory_limit};
-use panics::Then;
+use panics::AfterPanic;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -53,42 +61,42 @@ pub(crate) struct ConfigFile {
 
 /// Runs a server until SIGTERM or SIGINT.
 pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
-    panics::end_the_process(match args.what {
-        ServeWhat::Controller { .. } => Then::BeginAnew,
-        ServeWhat::Gateway(_) => Then::EndUnlessInS3s,
-        _ => Then::End,
+    panics::set_hook(match args.what {
+        ServeWhat::Controller { .. } => AfterPanic::Restart,
+        ServeWhat::Gateway(_) => AfterPanic::AbortUnlessInS3s,
+        _ => AfterPanic::Abort,
     });
     // The kernel names a process after its file, and that may have been /proc/self/exe.
     let _ = nix::sys::prctl::set_name(c"ebb");
-    allow_connections();
+    raise_open_files_limit();
     match &args.what {
         ServeWhat::S3(file) => {
-            let config: S3Config = read(file)?;
-            permissions::close(&config.server.dir)?;
+            let config: S3Config = read_config(file)?;
+            permissions::restrict_dir(&config.server.dir)?;
             record_failure(config.ready_file.clone(), s3(config).await)
         }
         ServeWhat::Meta(file) => {
             ebb_rpc::awake::follow_runtime();
-            let mut config: ebb_metaplane::MetaConfig = read(file)?;
+            let mut config: ebb_metaplane::MetaConfig = read_config(file)?;
             config.planner = Some(ebb_controller::plan::plan_elsewhere);
-            permissions::check_secret(&config.key_file)?;
-            permissions::close_servers(&config.dir)?;
+            permissions::restrict_secret(&config.key_file)?;
+            permissions::restrict_server_dir(&config.dir)?;
             let ready = config.ready_file.clone();
             if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
-                return record_failure(ready, Err(of_meta(e)));
+                return record_failure(ready, Err(meta_error(e)));
             }
             let result = ebb_metaplane::run(config, stop()?).await;
-            record_failure(ready, result.map_err(of_meta))
+            record_failure(ready, result.map_err(meta_error))
         }
         ServeWhat::Data(file) => {
-            let mut config: ebb_dataplane::NodeConfig = read(file)?;
-            permissions::check_secret(&config.key_file)?;
-            permissions::close_servers(&config.dir)?;
+            let mut config: ebb_dataplane::NodeConfig = read_config(file)?;
+            permissions::restrict_secret(&config.key_file)?;
+            permissions::restrict_server_dir(&config.dir)?;
             let ready = config.ready_file.clone();
             if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
                 return record_failure(ready, Err(CliError::new(e.to_string())));
             }
-            let result = ebb_dataplane::run(config, stop_and_then_exit()?).await;
+            let result = ebb_dataplane::run(config, stop_or_exit()?).await;
             if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
                 // This is the normal end of a replaced node, and must not cause a restart.
                 tracing::info!(%why, "another process has replaced this node, which ends now");
@@ -97,21 +105,21 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             record_failure(ready, result.map_err(|e| CliError::new(e.to_string())))
         }
         ServeWhat::Gateway(file) => {
-            let config: ebb_gateway::GatewayConfig = read(file)?;
-            permissions::check_secret(&config.key_file)?;
+            let config: ebb_gateway::GatewayConfig = read_config(file)?;
+            permissions::restrict_secret(&config.key_file)?;
             record_failure(config.ready_file.clone(), gateway(config).await)
         }
         ServeWhat::Controller { directory } => {
-            permissions::close(directory)?;
+            permissions::restrict_dir(directory)?;
             let layout = Layout::new(directory);
-            tokio::spawn(metrics::watch_cluster(layout.clone()));
+            tokio::spawn(metrics::serve_controller_metrics(layout.clone()));
             Ok(ebb_controller::run(layout, LocalLaunch, stop()?).await?)
         }
     }
 }
 
-/// Errors of S3 have their own exit code.
-fn of_meta(e: ebb_metaplane::MetaError) -> CliError {
+/// Gives the errors of a metadata server their exit codes.
+fn meta_error(e: ebb_metaplane::MetaError) -> CliError {
     use ebb_metaplane::MetaError;
     let text = e.to_string();
     match e {
@@ -128,34 +136,34 @@ fn of_meta(e: ebb_metaplane::MetaError) -> CliError {
 fn record_failure(ready: Option<PathBuf>, result: Result<(), CliError>) -> Result<(), CliError> {
     if let (Some(ready), Err(e)) = (ready, &result) {
         // Atomically, because `ebb up` reads the file as soon as it exists.
-        let words = format!("{}\n{e}", e.code());
-        let _ = write_atomically(&ready.with_extension("failed"), words.as_bytes());
+        let report = format!("{}\n{e}", e.code());
+        let _ = write_atomically(&ready.with_extension("failed"), report.as_bytes());
     }
     result
 }
 
 /// Raises the limit of open files as far as allowed. The usual limit is too low for a server with
 /// many connections.
-fn allow_connections() {
+fn raise_open_files_limit() {
     use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
-    let raised =
-        getrlimit(RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(RLIMIT_NOFILE, most, most));
+    let raised = getrlimit(RLIMIT_NOFILE)
+        .and_then(|(_, hard_limit)| setrlimit(RLIMIT_NOFILE, hard_limit, hard_limit));
     if let Err(error) = raised {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
 }
 
-fn read<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {
+fn read_config<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {
     let text = std::fs::read_to_string(&file.config)
         .map_err(|e| CliError::usage(format!("{}: {e}", file.config.display())))?;
-    permissions::check_secret(&file.config)?;
+    permissions::restrict_secret(&file.config)?;
     let wrong = |why: String| CliError::usage(format!("{}: {why}", file.config.display()));
     let text = with_variables(&text, |name| std::env::var(name).ok()).map_err(wrong)?;
     toml::from_str(&text).map_err(|e| wrong(e.to_string()))
 }
 
-/// Replaces each `${NAME}` outside of comment lines by a variable, escaped as for a string of TOML.
-/// `$${` stands for `${`.
+/// Replaces each `${NAME}` by the value of that variable, escaped for a TOML string. Comment lines
+/// stay as they are. `$${` stands for a literal `${`.
 fn with_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, String> {
     let mut done = String::new();
     for mut line in text.split_inclusive('\n') {
@@ -177,8 +185,8 @@ fn with_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> Resu
     Ok(done)
 }
 
-/// Like [`stop`]. A second signal ends the process, which loses no acknowledged write.
-fn stop_and_then_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+/// Like [`stop`], but a second signal ends the process at once. That loses no acknowledged write.
+fn stop_or_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
     let first = stop()?;
     Ok(async {
         first.await;
@@ -196,7 +204,7 @@ async fn s3(config: S3Config) -> Result<(), CliError> {
     let monitor = Monitor::open("s3", config.metrics).await;
     let monitor = monitor.map_err(|e| CliError::new(e.to_string()))?;
     let server = ebb_s3::server::EmbeddedServer::start(config.server).await.map_err(failed)?;
-    monitor.watch(metrics::WatchedS3(server.replies()));
+    monitor.watch(metrics::S3Metrics(server.replies()));
     if let Some(path) = &config.ready_file {
         write_ready(path, server.local_addr(), monitor.address(), None)?;
     }

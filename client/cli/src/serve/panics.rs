@@ -12,27 +12,27 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// What happens after a panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Then {
+pub(crate) enum AfterPanic {
     /// The process ends; the controller or systemd starts a new one.
-    End,
-    /// The same process runs the program from its start.
-    BeginAnew,
-    /// Like `End`. But a panic in s3s, which parses what any stranger sends, ends only its
-    /// connection: a gateway would lose all its uploads.
-    EndUnlessInS3s,
+    Abort,
+    /// The process executes its program again, and keeps its pid.
+    Restart,
+    /// Like `Abort`, but a panic in s3s ends only its connection. s3s parses the bytes of
+    /// unauthenticated peers, who must not be able to end a gateway with all its uploads.
+    AbortUnlessInS3s,
 }
 
 /// Sets the hook for panics in any thread.
-pub(crate) fn end_the_process(then: Then) {
-    let say = std::panic::take_hook();
+pub(crate) fn set_hook(after: AfterPanic) {
+    let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        say(panic);
-        if then == Then::EndUnlessInS3s
+        print_panic(panic);
+        if after == AfterPanic::AbortUnlessInS3s
             && panic.location().is_some_and(|at| at.file().contains("/s3s"))
         {
             return;
         }
-        if then == Then::BeginAnew {
+        if after == AfterPanic::Restart {
             std::thread::sleep(PAUSE);
             let mut command = program::command(program::OWN);
             let error = command.args(std::env::args_os().skip(1)).exec();
@@ -52,7 +52,7 @@ mod tests {
     const MARK: &str = "EBB_TEST_PANICS";
 
     /// Runs one test of this program in a new process, which may panic.
-    fn again(test: &str, mark: PathBuf) -> Output {
+    fn run_in_child(test: &str, mark: PathBuf) -> Output {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--exact", &format!("serve::panics::tests::{test}"), "--nocapture"]);
         command.env(MARK, mark).output().expect("it runs")
@@ -68,30 +68,30 @@ mod tests {
     #[test]
     fn a_panic_in_a_task_ends_its_server() {
         if std::env::var_os(MARK).is_some() {
-            end_the_process(Then::End);
+            set_hook(AfterPanic::Abort);
             return panic_in_a_task();
         }
-        let ended = again("a_panic_in_a_task_ends_its_server", PathBuf::new());
+        let ended = run_in_child("a_panic_in_a_task_ends_its_server", PathBuf::new());
         assert_eq!(ended.status.signal(), Some(nix::libc::SIGABRT), "{ended:?}");
         assert!(String::from_utf8_lossy(&ended.stderr).contains("a bug"), "{ended:?}");
     }
 
     #[test]
-    fn a_controller_begins_anew_after_a_panic() {
+    fn a_controller_restarts_after_a_panic() {
         if let Some(mark) = std::env::var_os(MARK) {
-            if std::fs::exists(&mark).expect("a look") {
+            if std::fs::exists(&mark).expect("a lookup") {
                 return println!("here again, as {}", std::process::id());
             }
             std::fs::write(&mark, "").expect("written");
             println!("first, as {}", std::process::id());
-            end_the_process(Then::BeginAnew);
+            set_hook(AfterPanic::Restart);
             return panic_in_a_task();
         }
         let dir = tempfile::tempdir().expect("a directory");
-        let ended = again("a_controller_begins_anew_after_a_panic", dir.path().join("mark"));
-        let said = String::from_utf8_lossy(&ended.stdout);
+        let ended = run_in_child("a_controller_restarts_after_a_panic", dir.path().join("mark"));
+        let stdout = String::from_utf8_lossy(&ended.stdout);
         let pid = |before: &str| {
-            let (_, rest) = said.split_once(before).unwrap_or_else(|| panic!("{ended:?}"));
+            let (_, rest) = stdout.split_once(before).unwrap_or_else(|| panic!("{ended:?}"));
             rest.lines().next().map(str::to_owned)
         };
         assert!(ended.status.success(), "{ended:?}");

@@ -9,11 +9,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// Mode bits of the group and of others.
-const OTHERS: u32 = 0o077;
+const GROUP_AND_OTHERS: u32 = 0o077;
 /// Mode bits of others.
-const EVERYBODY: u32 = 0o007;
+const OTHERS: u32 = 0o007;
 /// First parts of the names that metadata servers and data nodes use in their directories.
-const SERVERS_OWN: &[&str] = &[
+const SERVER_FILE_PREFIXES: &[&str] = &[
     "building.",
     "incoming.",
     "lock",
@@ -27,19 +27,19 @@ const SERVERS_OWN: &[&str] = &[
 ];
 
 /// From now on only the owner can open files that this process makes.
-pub(crate) fn begin() {
-    umask(Mode::from_bits_truncate(OTHERS));
+pub(crate) fn set_private_umask() {
+    umask(Mode::from_bits_truncate(GROUP_AND_OTHERS));
 }
 
-/// Removes the rights of others from a directory that only Ebbtide uses. A missing one will get the
-/// right mode when it is made.
-pub(crate) fn close(dir: &Path) -> Result<(), CliError> {
-    strip(dir, OTHERS)
+/// Removes the rights of others from a directory that only Ebbtide uses. A missing directory gets
+/// the right mode from the umask when it is made.
+pub(crate) fn restrict_dir(dir: &Path) -> Result<(), CliError> {
+    clear_mode_bits(dir, GROUP_AND_OTHERS)
 }
 
 /// Removes the rights of others from the directory of a metadata server or a data node. If it also
 /// contains files of other programs, only Ebbtide's files in it are changed.
-pub(crate) fn close_servers(dir: &Path) -> Result<(), CliError> {
+pub(crate) fn restrict_server_dir(dir: &Path) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", dir.display()));
     let entries = match std::fs::read_dir(dir) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -49,24 +49,24 @@ pub(crate) fn close_servers(dir: &Path) -> Result<(), CliError> {
     for entry in entries {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !SERVERS_OWN.iter().any(|own| name.starts_with(own)) {
+        if !SERVER_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             let path = entry.path();
             tracing::warn!(path = %path.display(), "this file is not Ebbtide's, so others may still read its directory");
             is_shared = true;
         } else if !entry.file_type().map_err(failed)?.is_symlink() {
-            strip(&entry.path(), OTHERS)?;
+            clear_mode_bits(&entry.path(), GROUP_AND_OTHERS)?;
         }
     }
-    if is_shared { Ok(()) } else { close(dir) }
+    if is_shared { Ok(()) } else { restrict_dir(dir) }
 }
 
 /// Removes the rights of others from a file with a secret that the user wrote for a server. Its
 /// group may keep its rights.
-pub(crate) fn check_secret(file: &Path) -> Result<(), CliError> {
-    strip(file, EVERYBODY)
+pub(crate) fn restrict_secret(file: &Path) -> Result<(), CliError> {
+    clear_mode_bits(file, OTHERS)
 }
 
-fn strip(path: &Path, bits: u32) -> Result<(), CliError> {
+fn clear_mode_bits(path: &Path, bits: u32) -> Result<(), CliError> {
     let change = || -> std::io::Result<()> {
         let mode = std::fs::metadata(path)?.mode() & 0o7777;
         if mode & bits == 0 {
@@ -77,7 +77,8 @@ fn strip(path: &Path, bits: u32) -> Result<(), CliError> {
     match change() {
         // The file isn't made yet, or was a temporary file of a server that is just ending.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        // Such as a Secret of Kubernetes, or the root of a volume. Only its owner could mend that.
+        // The file may be a Secret of Kubernetes, or the root of a volume. Only its owner could
+        // change its mode.
         Err(e) if path.exists() => {
             let path = path.display();
             tracing::warn!(error = %e, "other users can read {path}, and its mode can't be changed");
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_there_before_is_closed_and_others_things_are_left_alone() {
+    fn an_existing_directory_becomes_private_and_foreign_files_keep_their_modes() {
         let dir = tempfile::tempdir().expect("a directory");
         let make = |dir: &Path, name: &str| {
             let path = dir.join(name);
@@ -111,9 +112,9 @@ mod tests {
         let (own, shared) = (dir.path().join("own"), dir.path().join("shared"));
         let ours = [make(&own, "shard-0.ebb"), make(&shared, "shard-0.ebb")];
         let theirs = make(&shared, "thesis.tex");
-        close_servers(&own).expect("closed");
-        close_servers(&shared).expect("closed");
-        close_servers(&dir.path().join("missing")).expect("nothing to close");
+        restrict_server_dir(&own).expect("closed");
+        restrict_server_dir(&shared).expect("closed");
+        restrict_server_dir(&dir.path().join("missing")).expect("nothing to close");
         assert_eq!(ours.each_ref().map(|f| mode(f)), [0o600, 0o600]);
         assert_eq!((mode(&own), mode(&shared), mode(&theirs)), (0o700, 0o755, 0o644));
     }
@@ -124,7 +125,7 @@ mod tests {
         let key = dir.path().join("key");
         std::fs::write(&key, "").expect("written");
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).expect("opened");
-        check_secret(&key).expect("closed");
+        restrict_secret(&key).expect("closed");
         assert_eq!(mode(&key), 0o640);
     }
 }

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 /// `ebb env`
 #[derive(Args, Debug)]
 pub(crate) struct Env {
-    /// Those of the bucket itself, which has a change only after its flush
+    /// Print the variables of the bucket itself, which gets each change only at its flush
     #[arg(long)]
     bucket: bool,
     /// The gateway, if it isn't that of the local cluster
@@ -51,7 +51,7 @@ pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
 }
 
 fn endpoint(url: String) -> Variables {
-    // s5cmd reads the second one.
+    // s5cmd reads S3_ENDPOINT_URL.
     vec![("AWS_ENDPOINT_URL", url.clone()), ("S3_ENDPOINT_URL", url)]
 }
 
@@ -80,7 +80,7 @@ fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables
             return Err(CliError::usage("give the gateway's URL with --gateway or EBB_GATEWAY"));
         }
     };
-    // The URL goes into a shell.
+    // A shell evaluates the output, so the URL must have no special characters.
     let is_plain =
         |host: &str| host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_:[]".contains(&b));
     let Some((scheme @ ("http" | "https"), host)) =
@@ -88,14 +88,15 @@ fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables
     else {
         return Err(CliError::usage("--gateway is http://HOST:PORT or https://HOST:PORT"));
     };
-    // DuckDB puts the bucket in front of the host's name, and no variable changes that.
-    let named =
+    // DuckDB puts the bucket in front of the host's name, and no variable changes that. So it needs
+    // a name, not an IP address.
+    let duckdb_endpoint =
         host.strip_prefix("127.0.0.1:").map_or(host.into(), |port| format!("localhost:{port}"));
-    let of_tools = [
+    let tool_variables = [
         ("AWS_DEFAULT_REGION", "us-east-1"),
         // For the crate object_store, and so for polars and obstore.
         ("AWS_ALLOW_HTTP", "true"),
-        ("DUCKDB_S3_ENDPOINT", &named),
+        ("DUCKDB_S3_ENDPOINT", &duckdb_endpoint),
         ("DUCKDB_S3_USE_SSL", if scheme == "http" { "false" } else { "true" }),
         // The remote `ebb:` of rclone.
         ("RCLONE_CONFIG_EBB_TYPE", "s3"),
@@ -103,8 +104,8 @@ fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables
         ("RCLONE_CONFIG_EBB_ENV_AUTH", "true"),
         ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
     ];
-    let of_tools = of_tools.map(|(name, value)| (name, value.to_owned())).to_vec();
-    Ok([endpoint(url), credentials(find::s3_key(cli, layout)?), of_tools].concat())
+    let tool_variables = tool_variables.map(|(name, value)| (name, value.to_owned())).to_vec();
+    Ok([endpoint(url), credentials(find::s3_key(cli, layout)?), tool_variables].concat())
 }
 
 /// `ebb login`

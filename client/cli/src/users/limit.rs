@@ -2,8 +2,9 @@
 
 use ebb_cli::target::parse_bytes;
 
-pub(crate) fn limit(most: u64) -> Option<u64> {
-    (most != u64::MAX).then_some(most)
+/// `None` for the value that stands for no limit.
+pub(crate) fn if_limited(limit: u64) -> Option<u64> {
+    (limit != u64::MAX).then_some(limit)
 }
 
 pub(crate) fn parse_limit(text: &str) -> Result<u64, String> {

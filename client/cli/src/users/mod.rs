@@ -1,4 +1,13 @@
-//! Users, volumes and tokens.
+//! Users, their volumes, their credentials and their bill (docs/USERS.md).
+//!
+//! The path of a new user: `ebb user add` (`user.rs`) has the leader add the user to the user
+//! table. `ebb volume create` (`volume.rs`) gives the user a directory, with a quota that
+//! `limit.rs` parses. `ebb token create` (`token.rs`) gets the user's token from the leader, and
+//! narrows it on this machine. Or the user gets a token from a gateway, with `ebb login`
+//! (`env.rs`).
+//!
+//! With that token, `ebb env` (`env.rs`) prints the variables for S3 tools, and `ebb page`
+//! (`page_link.rs`) prints a link to the web page. `ebb usage` (`usage.rs`) shows the user's bill.
 
 pub(crate) mod env;
 pub(crate) mod limit;

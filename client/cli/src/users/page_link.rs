@@ -1,7 +1,8 @@
 //! `ebb page`: the link to the page. Its token is in the fragment, which browsers don't send.
 //!
-//! An operator has the cluster key, and no token. So the link gets a *page token*: a token of
-//! epoch 0, which no user has. Only the page takes it, and it needs no roster (R130).
+//! An operator has the cluster key, and no token. So an operator's link gets a *page token*: a
+//! token of epoch 0, which no user has. Only the page accepts it, and it needs no entry in the user
+//! table (R130).
 
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
@@ -63,7 +64,7 @@ fn local_url(layout: &Layout) -> Result<String, CliError> {
 }
 
 /// The link that `ebb up` prints. `None`: the cluster has no page.
-pub(crate) fn of_operator(layout: &Layout) -> Option<String> {
+pub(crate) fn operator_link(layout: &Layout) -> Option<String> {
     link(&local_url(layout).ok()?, page_token(&layout.load_key().ok()?), VALID_S).ok()
 }
 

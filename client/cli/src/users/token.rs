@@ -1,6 +1,6 @@
 //! `ebb token`: makes, narrows and shows tokens (docs/USERS.md).
 
-use super::limit::limit;
+use super::limit::if_limited;
 use super::volume::{parse_volume, volumes};
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{admin, unexpected};
@@ -49,7 +49,7 @@ pub(crate) struct Caveats {
 pub(crate) async fn token(cli: &Target, what: &TokenCommand) -> Result<(), CliError> {
     let token = match what {
         TokenCommand::Create { user, caveats } => {
-            narrowed(created(cli, user.as_deref(), &caveats.volume).await?, caveats)?
+            narrowed(token_for(cli, user.as_deref(), &caveats.volume).await?, caveats)?
         }
         TokenCommand::Narrow(caveats) => narrowed(own_token(cli)?, caveats)?,
         TokenCommand::Show => return show(cli, &own_token(cli)?),
@@ -60,11 +60,11 @@ pub(crate) async fn token(cli: &Target, what: &TokenCommand) -> Result<(), CliEr
     }
 }
 
-fn narrowed(token: Token, asked: &Caveats) -> Result<Token, CliError> {
-    let volumes = (!asked.volume.is_empty()).then(|| Caveat::Volumes(asked.volume.clone()));
-    let until = asked.seconds.map(|seconds| Caveat::Until(now_s().saturating_add(seconds)));
+fn narrowed(token: Token, caveats: &Caveats) -> Result<Token, CliError> {
+    let volumes = (!caveats.volume.is_empty()).then(|| Caveat::Volumes(caveats.volume.clone()));
+    let until = caveats.seconds.map(|seconds| Caveat::Until(now_s().saturating_add(seconds)));
     let mut all =
-        [volumes, asked.read_only.then_some(Caveat::ReadOnly), until].into_iter().flatten();
+        [volumes, caveats.read_only.then_some(Caveat::ReadOnly), until].into_iter().flatten();
     all.try_fold(token, Token::narrow).map_err(|e| CliError::usage(e.to_string()))
 }
 
@@ -73,13 +73,14 @@ fn own_token(cli: &Target) -> Result<Token, CliError> {
     token.ok_or_else(|| CliError::usage("no token: set EBB_TOKEN, or use --token-file"))
 }
 
-/// A token that may use these volumes, before its new caveats.
-async fn created(cli: &Target, user: Option<&str>, paths: &[String]) -> Result<Token, CliError> {
+/// A token of `user`, before the new caveats are added. Fails if that user may not use one of the
+/// volumes at `paths`.
+async fn token_for(cli: &Target, user: Option<&str>, paths: &[String]) -> Result<Token, CliError> {
     let meta = find::meta(cli)?;
     let all = volumes(&meta).await?;
-    let mut named = Vec::new();
+    let mut requested = Vec::new();
     for path in paths.iter().filter(|path| *path != JOBS_PATH) {
-        named.push(all.iter().find(|volume| volume.path == *path).ok_or_else(|| {
+        requested.push(all.iter().find(|volume| volume.path == *path).ok_or_else(|| {
             CliError::new(format!("/{path} is no volume of yours: `ebb volume list` shows them"))
         })?);
     }
@@ -87,7 +88,7 @@ async fn created(cli: &Target, user: Option<&str>, paths: &[String]) -> Result<T
     if let Some(own) = own.filter(|own| user.is_none_or(|user| user == own.claims().user)) {
         return Ok(own);
     }
-    let user = user.or(named.first().and_then(|volume| volume.owner.as_deref()));
+    let user = user.or(requested.first().and_then(|volume| volume.owner.as_deref()));
     let user = user.ok_or_else(|| CliError::usage("a token is for a user: give --user"))?;
     let token = match admin(&meta, AdminCall::Token(user.to_owned())).await? {
         AdminReply::Token(text) => Token::of_text(&text).map_err(|e| unexpected(&e))?,
@@ -96,8 +97,8 @@ async fn created(cli: &Target, user: Option<&str>, paths: &[String]) -> Result<T
     let addresses = meta.addresses().to_vec();
     let identity =
         ebb_rpc::Identity::new(token.clone(), ebb_dataplane_protocol::auth::Role::Client);
-    let theirs = volumes(&MetaClient::new(addresses, identity)).await?;
-    match named.iter().find(|volume| theirs.iter().all(|v| v.path != volume.path)) {
+    let allowed = volumes(&MetaClient::new(addresses, identity)).await?;
+    match requested.iter().find(|volume| allowed.iter().all(|v| v.path != volume.path)) {
         Some(VolumeStatus { path, .. }) => Err(CliError::new(format!(
             "{user} may not use /{path}: `ebb volume share /{path} {user}` allows it"
         ))),
@@ -114,7 +115,8 @@ fn show(cli: &Target, token: &Token) -> Result<(), CliError> {
             volumes.get_or_insert_with(|| paths.clone()).retain(|path| paths.contains(path));
         }
     }
-    let (is_read_only, until) = (claims.caveats.contains(&Caveat::ReadOnly), limit(claims.until()));
+    let (is_read_only, until) =
+        (claims.caveats.contains(&Caveat::ReadOnly), if_limited(claims.until()));
     if cli.json {
         return output::json(&serde_json::json!({
             "user": claims.user, "volumes": volumes, "read_only": is_read_only, "until": until,
@@ -123,7 +125,7 @@ fn show(cli: &Target, token: &Token) -> Result<(), CliError> {
     let end = match until.map(|until| until.saturating_sub(now_s())) {
         None => "until the user is revoked".to_owned(),
         Some(0) => "has ended".to_owned(),
-        Some(left) => format!("for {} more", output::age(left.saturating_mul(1_000))),
+        Some(remaining_s) => format!("for {} more", output::age(remaining_s.saturating_mul(1_000))),
     };
     output::line(&format!(
         "{}: {} {}; {end}",

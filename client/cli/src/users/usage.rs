@@ -13,16 +13,17 @@ use ebb_metaplane_protocol::bill::{Line, Used};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::time::Duration;
 
-/// A flush of terabytes takes hours.
+/// Timeout for clearing the cache of one subtree. Its flush may take hours.
 const CLEAR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// `ebb usage`
 #[derive(Args, Debug)]
 pub(crate) struct Usage {
-    /// Only this user's; with a token, always its user's
+    /// Only the bill of this user; with a token, always that of the token's user
     #[arg(long, value_name = "USER")]
     pub user: Option<String>,
-    /// From this time's hour on: 8h or 30d ago, or a day in UTC, such as 2026-12-01
+    /// Start of the bill, rounded down to the hour: 8h or 30d ago, or a day in UTC, such as
+    /// 2026-12-01
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_since)]
     pub since: Since,
     /// Print CSV, in byte-seconds
@@ -30,12 +31,12 @@ pub(crate) struct Usage {
     pub csv: bool,
 }
 
-/// A time in the past, in seconds.
+/// The start of a bill.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Since {
-    /// Before now.
+    /// Seconds before now.
     Ago(u64),
-    /// After 1970.
+    /// Seconds since 1970.
     At(u64),
 }
 
@@ -79,7 +80,7 @@ fn amount(byte_seconds: f64) -> String {
     }
 }
 
-/// The same numbers for scripts.
+/// The usage in byte-seconds, for `--json`.
 pub(crate) fn used_json(used: Used) -> serde_json::Value {
     let [stored, device, memory] = byte_seconds(used);
     serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
@@ -90,12 +91,12 @@ pub(crate) fn line_json(line: &Line) -> serde_json::Value {
     serde_json::json!({ "user": user, "path": line.path, "byte_seconds": used_json(line.used) })
 }
 
-/// What a job has used so far.
-pub(crate) fn of_job(job: &JobInfo) -> String {
+/// A sentence about the storage and the cache that a job has used so far.
+pub(crate) fn job_usage_text(job: &JobInfo) -> String {
     let [stored, device, memory] = byte_seconds(job.used);
-    let (most, cached) = (output::bytes(job.peak_bytes), amount(device + memory));
+    let (peak, cached) = (output::bytes(job.peak_bytes), amount(device + memory));
     format!(
-        "{} used {} stored and {cached} cached, with {most} at most",
+        "{} used {} stored and {cached} cached, with {peak} at most",
         job.name(),
         amount(stored)
     )
@@ -109,7 +110,7 @@ fn csv_field(text: &str) -> String {
     }
 }
 
-/// The lines of the bill since a time, in seconds since 1970.
+/// The lines of the bill from the time `since`, which is in seconds since 1970.
 pub(crate) async fn bill(
     meta: &ebb_rpc::MetaClient,
     since: u64,
@@ -136,15 +137,16 @@ pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
         });
     }
     let width = lines.iter().map(|line| line.path.chars().count() + 2).fold(16, usize::max);
-    let row = |name: &str, [a, b, c]: [String; 3]| {
-        output::line(&format!("{name:<width$} {a:>14} {b:>14} {c:>14}"))
+    let row = |name: &str, amounts: [String; 3]| {
+        let [stored, device, memory] = amounts;
+        output::line(&format!("{name:<width$} {stored:>14} {device:>14} {memory:>14}"))
     };
     row("", ["stored", "on devices", "in memory"].map(String::from))?;
-    for own in lines.chunk_by(|a, b| a.user == b.user) {
-        let user = own.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
-        let sum = own.iter().fold(Used::default(), |sum, line| sum.plus(line.used));
+    for of_user in lines.chunk_by(|a, b| a.user == b.user) {
+        let user = of_user.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
+        let sum = of_user.iter().fold(Used::default(), |sum, line| sum.plus(line.used));
         row(user.unwrap_or("(operators)"), byte_seconds(sum).map(amount))?;
-        for line in own {
+        for line in of_user {
             row(&format!("  {}", line.path), byte_seconds(line.used).map(amount))?;
         }
     }
@@ -152,9 +154,10 @@ pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
 }
 
 /// `ebb cache`
-pub(crate) async fn cache(cli: &Target, Cache::Clear { user }: &Cache) -> Result<(), CliError> {
-    let own = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
-    let user = user.clone().or(own).ok_or_else(|| {
+pub(crate) async fn cache(cli: &Target, args: &Cache) -> Result<(), CliError> {
+    let Cache::Clear { user } = args;
+    let token_user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let user = user.clone().or(token_user).ok_or_else(|| {
         CliError::usage("give --user; `ebb evict PATH` drops the cache of any directory")
     })?;
     let meta = find::meta(cli)?;

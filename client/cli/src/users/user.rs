@@ -1,6 +1,6 @@
 //! `ebb user`: adds, lists and revokes users (docs/USERS.md).
 
-use super::limit::{limit, parse_count, parse_limit};
+use super::limit::{if_limited, parse_count, parse_limit};
 use super::volume::volumes;
 use clap::Subcommand;
 use ebb_cli::admin::{admin, unexpected};
@@ -18,13 +18,13 @@ pub(crate) enum UserCommand {
     Add {
         /// Letters, digits, '.', '_', '-' and '@'
         name: String,
-        /// May do all that an operator may; --admin=false takes that back
+        /// The user may do all that an operator may; --admin=false takes that back
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         admin: Option<bool>,
         /// An identity of an OpenID Connect provider that gets tokens of this user
         #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_login)]
         login: Vec<Login>,
-        /// Space for all jobs of this user together, or "none"; it also limits their names
+        /// Space for all jobs of this user together, or "none"; it also sets --job-names
         #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
         job_quota: Option<u64>,
         /// Most files and directories in those jobs, or "none"; default: one for each 64 KiB, at
@@ -50,10 +50,10 @@ fn parse_login(text: &str) -> Result<Login, String> {
     }
 }
 
-/// The names that go with a quota of bytes for jobs. Empty files take no bytes, but each takes some
-/// of the metadata servers' disks.
+/// The default quota of files and directories for a user's jobs, from their quota of bytes. Empty
+/// files need this limit: they take no bytes, but each takes space on the metadata servers' disks.
 fn default_job_names(bytes: u64) -> u64 {
-    limit(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
+    if_limited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
 }
 
 /// `ebb user`
@@ -74,7 +74,8 @@ pub(crate) async fn user(cli: &Target, what: &UserCommand) -> Result<(), CliErro
     };
     admin(&meta, AdminCall::Change(change)).await?;
     let UserCommand::Revoke { name } = what else { return Ok(()) };
-    // A token that has leaked may have shared them.
+    // Lists the shares of the user's volumes, because the holder of a leaked token may have made
+    // them.
     for volume in volumes(&meta).await? {
         if volume.owner.as_ref() == Some(name) && !volume.shares.is_empty() {
             let users = Vec::from_iter(volume.shares.iter().map(|(user, _)| user.as_str()));
@@ -96,9 +97,10 @@ async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
         let mut notes = Vec::new();
         notes.extend(user.is_admin.then(|| "admin".to_owned()));
         notes.extend(user.is_revoked.then(|| "revoked".to_owned()));
-        notes
-            .extend(limit(user.job_limits.bytes).map(|n| format!("{} for jobs", output::bytes(n))));
-        notes.extend(limit(user.job_limits.names).map(|n| format!("{n} names in jobs")));
+        notes.extend(
+            if_limited(user.job_limits.bytes).map(|n| format!("{} for jobs", output::bytes(n))),
+        );
+        notes.extend(if_limited(user.job_limits.names).map(|n| format!("{n} names in jobs")));
         notes.extend(user.logins.iter().map(|l| format!("login {}={}", l.issuer, l.subject)));
         output::line(format!("{:<16} {}", user.name, notes.join(", ")).trim_end())?;
     }
@@ -108,7 +110,7 @@ async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
 pub(crate) fn user_json(user: &User) -> serde_json::Value {
     serde_json::json!({
         "name": user.name, "admin": user.is_admin, "revoked": user.is_revoked,
-        "logins": user.logins, "job_quota": limit(user.job_limits.bytes),
-        "job_names": limit(user.job_limits.names),
+        "logins": user.logins, "job_quota": if_limited(user.job_limits.bytes),
+        "job_names": if_limited(user.job_limits.names),
     })
 }

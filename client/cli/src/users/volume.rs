@@ -1,7 +1,7 @@
 //! `ebb volume`: directories with an owner and a quota (docs/USERS.md).
 
-use super::limit::{limit, parse_count, parse_limit};
-use crate::files::session::{on, with_fs};
+use super::limit::{if_limited, parse_count, parse_limit};
+use crate::files::session::{error_at, with_fs};
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{admin, unexpected};
 use ebb_cli::exit::CliError;
@@ -89,7 +89,7 @@ pub(crate) async fn volume(cli: &Target, what: &VolumeCommand) -> Result<(), Cli
     let meta = find::meta(cli)?;
     let change = match what {
         VolumeCommand::Create { path, owner, quota } => {
-            let [bytes, names] = [quota.bytes, quota.names].map(|most| most.unwrap_or(u64::MAX));
+            let [bytes, names] = [quota.bytes, quota.names].map(|limit| limit.unwrap_or(u64::MAX));
             let (limits, owner) = (Limits { bytes, names }, owner.clone());
             Change::CreateVolume { path: path.clone(), owner, limits }
         }
@@ -115,6 +115,7 @@ pub(crate) async fn volume(cli: &Target, what: &VolumeCommand) -> Result<(), Cli
     Ok(())
 }
 
+/// The volumes that the caller may use.
 pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
     match admin(meta, AdminCall::Volumes).await? {
         AdminReply::Volumes(all) => Ok(all),
@@ -122,19 +123,20 @@ pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliE
     }
 }
 
-/// Makes a volume's directory, and puts it into the bucket. Tokens can't make it.
+/// Makes a volume's directory and its parents. A user's token has no right to make them.
 async fn make_directory(cli: &Target, path: &str) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let mut dir = ebb_client::InodeId::ROOT;
         let depth = path.split('/').count();
         for (at, name) in path.split('/').map(str::as_bytes).enumerate() {
-            // The token decides who may write, whatever their uid is on their machine.
+            // The mode lets every uid write in the volume, because the token decides who has
+            // access.
             let mode = if at + 1 == depth { 0o777 } else { 0o755 };
             dir = match fs.mkdir(dir, name, mode, Owner::default()).await {
                 Err(ClientError::Fs(FsError::Exists)) => fs.lookup(dir, name).await,
                 made => made,
             }
-            .map_err(on(path))?
+            .map_err(error_at(path))?
             .inode;
         }
         Ok(())
@@ -148,7 +150,7 @@ pub(crate) fn volume_json(v: &VolumeStatus) -> serde_json::Value {
     serde_json::json!({
         "path": format!("/{}", v.path), "owner": v.owner, "shares": shares,
         "bytes": v.bytes, "names": v.names, "counted": v.counted,
-        "quota": { "bytes": limit(v.limits.bytes), "names": limit(v.limits.names) },
+        "quota": { "bytes": if_limited(v.limits.bytes), "names": if_limited(v.limits.names) },
     })
 }
 
@@ -158,8 +160,8 @@ fn list_volumes(cli: &Target, all: &[VolumeStatus]) -> Result<(), CliError> {
     }
     let width = all.iter().map(|v| v.path.chars().count()).max().unwrap_or(0);
     for v in all {
-        let of = |most, text: fn(u64) -> String| {
-            limit(most).map_or(String::new(), |most| format!(" of {}", text(most)))
+        let of = |limit, text: fn(u64) -> String| {
+            if_limited(limit).map_or(String::new(), |limit| format!(" of {}", text(limit)))
         };
         let shares = v.shares.iter().map(|(user, right)| match right {
             Right::Read => format!("; {user} reads"),

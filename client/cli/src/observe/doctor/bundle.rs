@@ -1,9 +1,10 @@
 //! `ebb doctor --bundle`: an archive for a bug report, without secrets.
 //!
-//! Only findings, status, settings and the ends of logs go in: no key file, and no audit trail.
-//! Each text loses the secrets that this machine knows, and all words that look like one.
+//! The archive has only findings, status, settings and the ends of logs: no key file, and no audit
+//! trail. The secrets that this machine knows are removed from each text, and so are all words that
+//! look like a secret.
 
-use super::Subject;
+use super::Installation;
 use ebb_cli::find;
 use ebb_cli::target::Target;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -14,15 +15,16 @@ use std::path::{Path, PathBuf};
 
 /// Bytes from the end of each log.
 const LOG_BYTES_MAX: u64 = 2 << 20;
-/// Logs in a bundle; the newest ones.
+/// The most logs in a bundle. The newest logs are taken.
 const LOGS_MAX: usize = 64;
 const REMOVED: &str = "[removed]";
 /// Parts of the names of settings and variables with secrets.
 const SECRET_NAMES: [&str; 6] =
     ["secret", "token", "password", "access_key", "credential", "signature"];
-/// What follows these, up to the end of the word, is a secret: tokens, and access keys.
-const BEFORE_SECRETS: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
-/// So many hexadecimal digits may be a key: of a cluster, a gateway, or the embedded S3 server.
+/// The prefixes of tokens and access keys. The rest of a word after one of them is a secret.
+const SECRET_PREFIXES: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
+/// A string of this many hexadecimal digits may be a key: of a cluster, a gateway, or the embedded
+/// S3 server.
 const KEY_DIGITS: usize = 40;
 /// A shorter value of a variable is no secret, whatever its name: TOKENIZERS_PARALLELISM=false.
 const SECRET_BYTES_MIN: usize = 8;
@@ -47,15 +49,16 @@ fn take_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
     }
 }
 
-/// Where a text has the values of secret names: `name = "value"`, `name=value` or `a_name: value`.
+/// The ranges of `text` that are values of secret names: `name = "value"`, `name=value` or `a_name:
+/// value`.
 fn named_secrets(text: &str) -> Vec<Range<usize>> {
     const QUOTES: [char; 3] = ['"', '\'', '\\'];
     let (mut found, mut done) = (Vec::new(), 0);
     for (at, sign) in text.match_indices(['=', ':']) {
         let Some(before) = text.get(done..at) else { continue };
         let before = before.trim_end_matches(' ').trim_end_matches(QUOTES);
-        let is_of_name = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
-        let name = &before[before.trim_end_matches(is_of_name).len()..];
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+        let name = &before[before.trim_end_matches(is_name_char).len()..];
         let rest = text[at + 1..].trim_start_matches(' ');
         let is_named = is_secret(name) && (sign == "=" || name.contains(['_', '-']));
         if is_named && !rest.starts_with(['{', '[']) {
@@ -71,14 +74,15 @@ fn named_secrets(text: &str) -> Vec<Range<usize>> {
 }
 
 /// The secrets in this shell's variables, and in the files that servers get theirs from.
-fn known_secrets(subject: &Subject) -> Vec<String> {
+fn known_secrets(installation: &Installation) -> Vec<String> {
     let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
     let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
     let named = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"].map(std::env::var_os);
     let home = std::env::home_dir().unwrap_or_default();
-    let usual = [home.join(".aws/credentials"), home.join(".aws/config"), UNITS_ENVIRONMENT.into()];
-    let files = named.into_iter().flatten().map(PathBuf::from).chain(usual);
-    for file in files.chain(subject.settings.iter().cloned()) {
+    let default_files =
+        [home.join(".aws/credentials"), home.join(".aws/config"), UNITS_ENVIRONMENT.into()];
+    let files = named.into_iter().flatten().map(PathBuf::from).chain(default_files);
+    for file in files.chain(installation.settings.iter().cloned()) {
         let text = std::fs::read_to_string(file).unwrap_or_default();
         secrets.extend(named_secrets(&text).into_iter().map(|at| text[at].to_owned()));
     }
@@ -89,14 +93,14 @@ fn known_secrets(subject: &Subject) -> Vec<String> {
 fn without_secrets(text: &str, secrets: &[String]) -> String {
     let known = secrets.iter().filter(|secret| secret.len() >= 4);
     let text = known.fold(text.to_owned(), |text, secret| text.replace(secret, REMOVED));
-    let (mut rest, mut kept) = (0, String::with_capacity(text.len()));
+    let (mut rest, mut redacted) = (0, String::with_capacity(text.len()));
     for value in named_secrets(&text) {
-        kept.extend([&text[rest..value.start], REMOVED]);
+        redacted.extend([&text[rest..value.start], REMOVED]);
         rest = value.end;
     }
-    kept += &text[rest..];
-    let mut text = String::with_capacity(kept.len());
-    for part in kept.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
+    redacted += &text[rest..];
+    let mut text = String::with_capacity(redacted.len());
+    for part in redacted.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
         let end = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
         text.extend(if part.len() - end.len() < KEY_DIGITS { [part, ""] } else { [REMOVED, end] });
     }
@@ -112,7 +116,7 @@ fn without_secrets(text: &str, secrets: &[String]) -> String {
             clean.extend([scheme, "://", REMOVED]);
             word = &rest[at..];
         }
-        match BEFORE_SECRETS.iter().filter_map(|s| Some(word.find(s)? + s.len())).min() {
+        match SECRET_PREFIXES.iter().filter_map(|s| Some(word.find(s)? + s.len())).min() {
             Some(start) => clean.extend([&word[..start], REMOVED, end]),
             None => clean.extend([word, end]),
         }
@@ -121,7 +125,7 @@ fn without_secrets(text: &str, secrets: &[String]) -> String {
 }
 
 /// The whole lines at the end of a log.
-fn end_of(log: &Path) -> std::io::Result<String> {
+fn tail(log: &Path) -> std::io::Result<String> {
     let mut file = std::fs::File::open(log)?;
     let skipped =
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES_MAX)))?;
@@ -135,17 +139,17 @@ fn end_of(log: &Path) -> std::io::Result<String> {
 pub(super) fn write(
     file: &Path,
     cli: &Target,
-    subject: &Subject,
+    installation: &Installation,
     findings: &str,
     status: Option<&ClusterStatus>,
 ) -> std::io::Result<()> {
-    let mut secrets = known_secrets(subject);
+    let mut secrets = known_secrets(installation);
     let version = ebb_cli::target::version();
     let mut texts = vec![("doctor.txt".to_owned(), format!("ebb {version}\n\n{findings}\n"))];
     let status = status.and_then(|status| serde_json::to_string_pretty(status).ok());
     texts.extend(status.map(|text| ("status.json".into(), text)));
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    for path in &subject.settings {
+    for path in &installation.settings {
         // A file that can't be parsed stays out: not all of its secrets can be found.
         let table = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok());
         let Some(mut table): Option<toml::Table> = table else { continue };
@@ -158,14 +162,14 @@ pub(super) fn write(
     let mut logs = Vec::from_iter(logs.filter(|path| path.extension().is_some_and(|e| e == "log")));
     logs.sort_by_cached_key(|log| log.metadata().map_or(0, |m| -m.mtime()));
     for log in logs.iter().take(LOGS_MAX) {
-        let text = end_of(log).unwrap_or_else(|e| format!("can't be read: {e}\n"));
+        let text = tail(log).unwrap_or_else(|e| format!("can't be read: {e}\n"));
         texts.push((format!("log/{}", name_of(log)), text));
     }
-    if !subject.meta.is_empty() {
+    if !installation.meta.is_empty() {
         let units = ["--no-pager", "--quiet", "--lines=10000", "--unit=ebb*"];
-        let said = std::process::Command::new("journalctl").args(units).output().ok();
+        let journal = std::process::Command::new("journalctl").args(units).output().ok();
         texts.extend(
-            said.map(|s| ("journal.log".into(), String::from_utf8_lossy(&s.stdout).into())),
+            journal.map(|s| ("journal.log".into(), String::from_utf8_lossy(&s.stdout).into())),
         );
     }
     let out = std::fs::File::create_new(file)?;
@@ -197,7 +201,7 @@ mod tests {
         let clean = without_secrets(&format!("{table} {log} http://u:hunter6@s3/b"), &secrets);
         assert!(!clean.contains("hunter"), "{clean}");
         assert!(
-            ["key_file = \"k\"", "@s3/b", "&a=b"].iter().all(|kept| clean.contains(kept)),
+            ["key_file = \"k\"", "@s3/b", "&a=b"].iter().all(|redacted| clean.contains(redacted)),
             "{clean}"
         );
     }

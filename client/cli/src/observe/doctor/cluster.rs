@@ -1,7 +1,7 @@
 //! The doctor's checks of the bucket and of the running cluster.
 
-use super::{Findings, Level, Subject};
-use crate::cluster::local::{dead_controller, local_layout};
+use super::{Findings, Installation, Level};
+use crate::cluster::local::{dead_controller_warning, local_layout};
 use crate::observe::watch::{self, Safety, Watcher};
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
@@ -18,9 +18,10 @@ use ebb_s3::{Bucket, ErrorKind};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
-/// Time for all requests to the bucket.
+/// Timeout for all requests to the bucket together.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
-/// S3 tells its time in whole seconds, and refuses a request that is 15 minutes off.
+/// A clock that differs more from S3's causes a warning. S3 reports its time in whole seconds, and
+/// refuses a request that is 15 minutes off.
 const CLOCK_OFF_S: u64 = 5;
 const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
 const SEE_PAGE: &str = "docs/TROUBLESHOOTING.md has more, if this doesn't say what to do";
@@ -28,8 +29,8 @@ const SEE_OPERATIONS: &str =
     "docs/OPERATIONS.md says how to add metadata servers on other machines";
 const SEE_BUCKETS: &str = "docs/BUCKETS.md has the policy, and what each S3 server supports";
 
-/// How a warning of the status begins, and its check, level and advice. Only the beginning counts,
-/// because the rest may have any name of a file.
+/// For the beginning of a warning in the status: its check, level and advice. Only the beginning is
+/// compared, because the rest may contain any file name.
 const WARNINGS: [(&str, &str, Level, &str); 7] = [
     ("S3 fails", "bucket", Level::Error, "check the S3 server, and the rights of the servers' key"),
     ("the S3 server lacks", "bucket", Level::Warning, SEE_BUCKETS),
@@ -40,15 +41,16 @@ const WARNINGS: [(&str, &str, Level, &str); 7] = [
     ("the disk of", "disk", Level::Warning, "`ebb doctor` on that machine times its syncs"),
 ];
 
-/// Checks credentials, rights, conditions and the clock. `false`: this shell has no credentials
-/// that S3 knows.
-pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> bool {
-    let Some(config) = &subject.bucket else {
-        findings.ok("bucket", format!("not checked: {}", subject.no_bucket));
+/// Checks credentials, rights, conditional requests and the clock. Returns false if this shell has
+/// no credentials that S3 knows.
+pub(super) async fn check_bucket(installation: &Installation, findings: &mut Findings) -> bool {
+    let Some(config) = &installation.bucket else {
+        findings.ok("bucket", format!("not checked: {}", installation.why_no_bucket));
         return true;
     };
-    let is_of_gateway = |key: String| ebb_gateway::is_gateway_key(&key);
-    if config.credentials.is_none() && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_of_gateway) {
+    let is_gateway_key = |key: String| ebb_gateway::is_gateway_key(&key);
+    if config.credentials.is_none() && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_gateway_key)
+    {
         let found = "the AWS_ variables are those of `ebb env`, not those of the bucket";
         findings.warning("credentials", found, "run `ebb doctor` in another shell");
         return false;
@@ -57,7 +59,8 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
     let checks = async {
         match bucket.check().await {
             Ok(()) => findings.ok("credentials", format!("they may list {name}")),
-            // Those of a server's file are the server's own.
+            // Only the shell's credentials can be missing. Those in a server's file are the
+            // server's own, so their failure is an error of the bucket.
             Err(e) if e.kind == ErrorKind::Credentials && config.credentials.is_none() => {
                 findings.error("credentials", e, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
                 return false;
@@ -87,8 +90,9 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
         return true;
     };
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    if let Some(theirs) = bucket.server_time_s() {
-        let (off, side) = (now.abs_diff(theirs), if now > theirs { "ahead of" } else { "behind" });
+    if let Some(s3_time) = bucket.server_time_s() {
+        let (off, side) =
+            (now.abs_diff(s3_time), if now > s3_time { "ahead of" } else { "behind" });
         let found = format!("this machine's clock is {} {side} S3's", output::age(off * 1000));
         match off > CLOCK_OFF_S {
             true => findings.warning("clocks", found, SET_CLOCK),
@@ -98,45 +102,49 @@ pub(super) async fn check_bucket(subject: &Subject, findings: &mut Findings) -> 
     has_credentials
 }
 
-/// The cluster that the command line names, or else a server's file. And the user of its token.
-fn meta(cli: &Target, subject: &Subject) -> Result<(MetaClient, Option<String>), CliError> {
-    let file = subject.key_files.last().filter(|_| cli.cluster.is_none());
-    let Some(file) = file.filter(|_| !subject.meta.is_empty()) else {
+/// A client for the cluster that the command line names, or else a server's file. With a token,
+/// also the token's user.
+fn meta(
+    cli: &Target,
+    installation: &Installation,
+) -> Result<(MetaClient, Option<String>), CliError> {
+    let file = installation.key_files.last().filter(|_| cli.cluster.is_none());
+    let Some(file) = file.filter(|_| !installation.meta.is_empty()) else {
         let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
         return Ok((find::meta(cli)?, user));
     };
     let key = std::fs::read_to_string(file).map_err(|e| e.to_string());
     let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
     let key = key.map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
-    Ok((MetaClient::new(subject.meta.clone(), Identity::new(key, Role::Client)), None))
+    Ok((MetaClient::new(installation.meta.clone(), Identity::new(key, Role::Client)), None))
 }
 
 /// Checks the cluster. Returns its status, if it answers and the caller may see that.
 pub(super) async fn check(
     cli: &Target,
-    subject: &Subject,
+    installation: &Installation,
     findings: &mut Findings,
 ) -> Option<ClusterStatus> {
-    if let Some(dir) = subject.stopped.as_ref().map(|dir| dir.display()) {
+    if let Some(dir) = installation.stopped.as_ref().map(|dir| dir.display()) {
         let found = format!("the cluster in {dir} has stopped, and may have files that S3 lacks");
         let advice = format!("`ebb up --dir {dir}` stores them. Don't delete that directory");
         findings.warning("cluster", found, &advice);
         return None;
     }
-    if !subject.is_running {
+    if !installation.is_running {
         findings.ok("cluster", "none runs here; `ebb up` starts one");
         return None;
     }
-    let (meta, user) = meta(cli, subject)
+    let (meta, user) = meta(cli, installation)
         .map_err(|e| {
             findings.error("cluster", e, "check --dir or --cluster, and the key or the token")
         })
         .ok()?;
-    if let Some(dead) = dead_controller(cli).filter(|_| subject.meta.is_empty()) {
+    if let Some(dead) = dead_controller_warning(cli).filter(|_| installation.meta.is_empty()) {
         findings.error("cluster", dead, "run that command");
     }
-    let local = local_layout(cli).filter(|_| subject.meta.is_empty());
-    ask(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
+    let local = local_layout(cli).filter(|_| installation.meta.is_empty());
+    check_leader(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
         let advice = match e.code() {
             DENIED => "ask an admin for a new token (docs/USERS.md)",
             _ => "check the address, the key, and that more than half of the metadata servers run",
@@ -146,7 +154,7 @@ pub(super) async fn check(
     })
 }
 
-async fn ask(
+async fn check_leader(
     meta: MetaClient,
     user: Option<&str>,
     local: Option<&Layout>,
@@ -165,7 +173,7 @@ async fn ask(
     check_nodes(&status.map, &status.cut_off, findings).await;
     // The verdict is that of the page.
     let mut safety = Safety::of(&status, &voters);
-    safety.disk_loss += &watch::of_embedded_bucket(local);
+    safety.disk_loss += &watch::embedded_bucket_note(local);
     let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
     match safety.level {
         watch::Level::Danger => {
@@ -183,23 +191,23 @@ async fn ask(
     Ok(Some(status))
 }
 
-/// Connects to each core, apart from those that the leader already misses.
+/// Connects to each core of each active node. Skips nodes that the leader reports as cut off.
 async fn check_nodes(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findings) {
-    let is_cut_off = |id| cut_off.iter().any(|cut| cut.node == id);
+    let is_cut_off = |id| cut_off.iter().any(|outage| outage.node == id);
     let nodes = map.nodes.iter();
     let nodes = nodes.filter(|node| node.state == NodeState::Active && !is_cut_off(node.id));
     let ports = nodes.flat_map(|node| node.ports.iter().map(move |port| (node, *port)));
-    let tries = ports.map(async |(node, port)| {
+    let failures = ports.map(async |(node, port)| {
         let tried =
             timeout(STATUS_TIMEOUT, tokio::net::TcpStream::connect((&*node.host, port))).await;
         let why = tried.map_or(Some("no answer".into()), |t| t.err().map(|e| e.to_string()))?;
         Some(format!("data node {} at {}:{port}: {why}", node.id, node.host))
     });
-    let tries = futures::future::join_all(tries).await;
+    let failures = futures::future::join_all(failures).await;
     let advice = "start the node, or open the port in the firewall: clients must reach each core";
-    tries.iter().flatten().for_each(|found| findings.error("ports", found, advice));
-    if cut_off.is_empty() && tries.iter().all(Option::is_none) {
-        let ports = watch::count(tries.len() as u64, "port");
+    failures.iter().flatten().for_each(|found| findings.error("ports", found, advice));
+    if cut_off.is_empty() && failures.iter().all(Option::is_none) {
+        let ports = watch::count(failures.len() as u64, "port");
         findings.ok("ports", format!("the leader and {ports} of data nodes are in reach"));
     }
 }

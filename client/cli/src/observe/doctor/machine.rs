@@ -1,6 +1,6 @@
 //! The doctor's checks of this machine: kernel, io_uring, FUSE, mounts, limits, disks and ports.
 
-use super::{Findings, Level, Subject};
+use super::{Findings, Installation, Level};
 use ebb_cli::output::bytes;
 use ebb_dataplane_protocol::disk::reserve_bytes;
 use ebb_ring::{DeviceFile, OpenMode};
@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 const FILES_WANTED: u64 = 16_384;
 /// A sync that takes longer is slow: a hard disk takes about 10 ms, and NVMe under 1 ms.
 const SYNC_SLOW: Duration = Duration::from_millis(50);
-/// Syncs are timed so often, but only for [`SYNCS_FOR`].
-const SYNCS: usize = 21;
-const SYNCS_FOR: Duration = Duration::from_secs(2);
-/// A disk that hasn't finished the test by then stands still.
+/// The test of a disk times this many syncs, or fewer if they take [`SYNCS_TIME_MAX`].
+const SYNCS_MAX: usize = 21;
+const SYNCS_TIME_MAX: Duration = Duration::from_secs(2);
+/// Timeout for the test of a disk. A disk that needs longer is stalled.
 const DISK_TIMEOUT: Duration = Duration::from_secs(20);
-/// A mount tells its figures from memory, without the cluster.
+/// Timeout for reading a mount's stats. The mount answers from memory, without the cluster.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs all checks but that of the ports. Blocks.
@@ -30,7 +30,8 @@ pub(super) fn check(dirs: &[PathBuf]) -> Findings {
     kernel(release.trim(), &mut findings);
     limits(&mut findings);
     if dirs.is_empty() {
-        // No server keeps data here, and a client works without all that.
+        // No server keeps data here. A client needs neither a new kernel nor io_uring, so these
+        // errors are only warnings.
         let errors = findings.0.iter_mut().filter(|finding| finding.level == Level::Error);
         errors.for_each(|finding| finding.level = Level::Warning);
     }
@@ -38,11 +39,11 @@ pub(super) fn check(dirs: &[PathBuf]) -> Findings {
     mounts(&mut findings);
     let mut devices = Vec::new();
     for dir in dirs {
-        let there = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
-        let device = there.metadata().map(|m| m.dev()).ok();
+        let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+        let device = existing.metadata().map(|m| m.dev()).ok();
         if !devices.contains(&device) {
             devices.push(device);
-            disk(there, &mut findings);
+            disk(existing, &mut findings);
         }
     }
     findings
@@ -64,8 +65,9 @@ fn limits(findings: &mut Findings) {
         Err(e) => findings.error("io_uring", e, "allow it as above; a mount alone doesn't need it"),
     }
     // Servers raise their soft limits by themselves.
-    let most = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
-    let (files, locked) = (most(Resource::RLIMIT_NOFILE), most(Resource::RLIMIT_MEMLOCK));
+    let hard_limit = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
+    let (files, locked) =
+        (hard_limit(Resource::RLIMIT_NOFILE), hard_limit(Resource::RLIMIT_MEMLOCK));
     match files < FILES_WANTED {
         true => findings.warning(
             "limits",
@@ -105,8 +107,9 @@ fn fuse(findings: &mut Findings) {
     }
 }
 
-/// Runs on a thread of its own, because a call of the kernel may never return. `None`: too late.
-fn within<T: Send + 'static>(
+/// Runs `work` on a thread of its own, because a system call may never return. `None`: the timeout
+/// has passed.
+fn with_timeout<T: Send + 'static>(
     timeout: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -115,11 +118,11 @@ fn within<T: Send + 'static>(
     receive.recv_timeout(timeout).ok()
 }
 
-/// Names the mounts whose process has died or stands still. They may be of any cluster.
+/// Reports the mounts whose process has died or doesn't answer. They may belong to any cluster.
 fn mounts(findings: &mut Findings) {
     for mount in ebb_fuse::mounts() {
-        let (own, name) = (mount.clone(), mount.display());
-        let read = within(MOUNT_TIMEOUT, move || ebb_fuse::MountStats::read(&own));
+        let (owned_path, name) = (mount.clone(), mount.display());
+        let read = with_timeout(MOUNT_TIMEOUT, move || ebb_fuse::MountStats::read(&owned_path));
         match read.map(|read| read.err().and_then(|e| e.raw_os_error())) {
             Some(Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED)) => findings.warning(
                 "mount",
@@ -158,9 +161,9 @@ fn disk(dir: &Path, findings: &mut Findings) {
         let found = format!("{name} is in memory: a reboot loses all that is not in S3 yet");
         findings.warning("disk", found, "use a directory on a disk");
     }
-    let own = dir.to_owned();
+    let owned_path = dir.to_owned();
     let advice = "each write waits for a sync: use an SSD, or find what keeps this disk busy";
-    match within(DISK_TIMEOUT, move || time_syncs(&own)) {
+    match with_timeout(DISK_TIMEOUT, move || time_syncs(&owned_path)) {
         Some(Ok(time)) => {
             let found = format!("{name}: a write and its sync take {time:.1?}");
             match time > SYNC_SLOW {
@@ -180,14 +183,15 @@ fn disk(dir: &Path, findings: &mut Findings) {
     }
 }
 
-/// The median time to write a block and sync it. The file has no name while that runs.
+/// The median time to write a block and sync it. The test file is unlinked first, so nothing is
+/// left behind.
 fn time_syncs(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
     let path = dir.join(format!(".ebb-doctor-{}", std::process::id()));
     let file = DeviceFile::open(&path, OpenMode::CreateNew);
     let _ = std::fs::remove_file(&path);
     let (file, begun, mut times) = (file?, Instant::now(), Vec::new());
     let zeros = file.zero_filler();
-    while times.len() < 3 || times.len() < SYNCS && begun.elapsed() < SYNCS_FOR {
+    while times.len() < 3 || times.len() < SYNCS_MAX && begun.elapsed() < SYNCS_TIME_MAX {
         let at = Instant::now();
         zeros.fill(0..ebb_ring::BLOCK as u64)?;
         file.sync_data()?;
@@ -197,13 +201,13 @@ fn time_syncs(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
     Ok(times[times.len() / 2])
 }
 
-/// Checks that the servers of a cluster that doesn't answer can listen.
-pub(super) fn check_ports(subject: &Subject, findings: &mut Findings) {
-    for address in subject.ports.iter().filter(|address| !address.ends_with(":0")) {
+/// Checks that the servers' ports are free. This is for a cluster that doesn't answer.
+pub(super) fn check_ports(installation: &Installation, findings: &mut Findings) {
+    for address in installation.ports.iter().filter(|address| !address.ends_with(":0")) {
         match std::net::TcpListener::bind(address) {
             Ok(_) => findings.ok("ports", format!("{address} is free")),
             Err(e) if e.kind() == ErrorKind::AddrInUse => findings.add(
-                if subject.is_running { Level::Warning } else { Level::Error },
+                if installation.is_running { Level::Warning } else { Level::Error },
                 "ports",
                 format!("{address} is taken"),
                 "`ss -ltnp` shows by which program: stop it, unless it is this cluster's server",

@@ -1,5 +1,11 @@
 //! `ebb doctor`: checks this machine, the bucket and the cluster, and says what to do about each
 //! finding. It changes nothing but a test file on each disk, and test objects below `.ebb/probe/`.
+//!
+//! [`Installation::find`] reads the settings on this machine, to learn which directories, ports,
+//! bucket and cluster to check. Then three checks run at the same time, and each adds [`Findings`]:
+//! `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the bucket, and the
+//! running cluster. [`doctor`] prints the findings. With `--bundle`, `bundle.rs` also packs them
+//! with the status, the settings and the logs, without secrets.
 
 mod bundle;
 mod cluster;
@@ -15,7 +21,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 /// The configuration files of docs/OPERATIONS.md.
-const USUAL_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
+const DEFAULT_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
 
 /// `ebb doctor`
 #[derive(Args, Debug)]
@@ -91,47 +97,50 @@ impl Findings {
     }
 }
 
-/// What this machine has of a cluster.
+/// The parts of a cluster that are on this machine, or that its settings name.
 #[derive(Default)]
-struct Subject {
+struct Installation {
     /// Directories for data or metadata. They need not exist yet.
     dirs: Vec<PathBuf>,
     /// Addresses on which a server will listen, and doesn't yet.
     ports: Vec<String>,
     bucket: Option<BucketConfig>,
     /// Why the bucket isn't checked from here.
-    no_bucket: &'static str,
-    /// Files with settings, and with the cluster's key.
+    why_no_bucket: &'static str,
+    /// Files with settings.
     settings: Vec<PathBuf>,
+    /// Files with the cluster's key.
     key_files: Vec<PathBuf>,
     /// The metadata servers that a server's file names.
     meta: Vec<String>,
-    /// A cluster should answer.
+    /// Whether a cluster is expected to answer.
     is_running: bool,
     /// The directory of a cluster that has stopped, and still has its metadata.
     stopped: Option<PathBuf>,
 }
 
-impl Subject {
+impl Installation {
     fn find(cli: &Target, args: &Doctor, findings: &mut Findings) -> Result<Self, CliError> {
-        let no_bucket = "none is known here; --bucket checks one";
-        let mut it = Self { no_bucket, is_running: cli.cluster.is_some(), ..Self::default() };
-        it.key_files.extend(cli.key_file.clone());
+        let why_no_bucket = "none is known here; --bucket checks one";
+        let mut found =
+            Self { why_no_bucket, is_running: cli.cluster.is_some(), ..Self::default() };
+        found.key_files.extend(cli.key_file.clone());
         let layout = find::layout(cli)?;
         let is_local = cli.cluster.is_none() && args.config.is_empty() && layout.exists();
         let mut dirs = vec![layout.dir().to_owned()];
-        let usual = USUAL_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
-        let usual = usual.filter(|_| !is_local && args.config.is_empty());
-        for file in usual.chain(args.config.iter().cloned()) {
-            if let Err(why) = it.add_server(&file) {
+        let default_files =
+            DEFAULT_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
+        let default_files = default_files.filter(|_| !is_local && args.config.is_empty());
+        for file in default_files.chain(args.config.iter().cloned()) {
+            if let Err(why) = found.add_server(&file) {
                 let advice = "give a server's file (docs/OPERATIONS.md) that this user may read";
                 findings.error("settings", format!("{}: {why}", file.display()), advice);
             }
-            it.settings.push(file);
+            found.settings.push(file);
         }
         if is_local {
-            it.settings.push(layout.config());
-            it.key_files.push(layout.key());
+            found.settings.push(layout.config());
+            found.key_files.push(layout.key());
             match layout.load() {
                 Ok(config) => {
                     // Each of these may be a link to another disk.
@@ -139,65 +148,69 @@ impl Subject {
                     dirs.extend([layout.nodes(), layout.s3()]);
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
-                    it.is_running = process::living(&layout, "controller").is_some()
+                    found.is_running = process::living(&layout, "controller").is_some()
                         || servers.any(|voter| process::living(&layout, &name(voter.id)).is_some());
-                    if !it.is_running {
-                        it.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
-                        it.ports = config.meta_addresses();
+                    if !found.is_running {
+                        found.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
+                        found.ports = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
                         let page = config.tuning.page_address(config.page_port);
                         // Unless the settings name a port for metrics, `ebb up` finds a free one.
-                        let of_http = [gateway, page, config.tuning.metrics.parse().ok()];
-                        it.ports.extend(of_http.iter().flatten().map(ToString::to_string));
-                        it.ports.push(format!("{}:{}", config.host, config.s3_port));
+                        let http_addresses = [gateway, page, config.tuning.metrics.parse().ok()];
+                        found
+                            .ports
+                            .extend(http_addresses.iter().flatten().map(ToString::to_string));
+                        found.ports.push(format!("{}:{}", config.host, config.s3_port));
                     }
-                    match config.embedded_s3 && !it.is_running {
-                        true => it.no_bucket = "the embedded S3 server starts with `ebb up`",
-                        false => it.bucket = crate::cluster::launch::bucket(&config).ok(),
+                    match config.embedded_s3 && !found.is_running {
+                        true => found.why_no_bucket = "the embedded S3 server starts with `ebb up`",
+                        false => found.bucket = crate::cluster::launch::bucket(&config).ok(),
                     }
                 }
                 Err(e) => findings.error("settings", e, "correct the file (docs/CONFIG.md)"),
             }
         }
-        if it.meta.is_empty() && cli.cluster.is_none() {
+        if found.meta.is_empty() && cli.cluster.is_none() {
             match layout.config().try_exists() {
-                Ok(_) => it.dirs.extend(dirs),
-                // It may be another user's cluster. The check of the cluster says what to do.
-                Err(_) => it.is_running = true,
+                Ok(_) => found.dirs.extend(dirs),
+                // The directory can't be read, so it may have another user's cluster. The check of
+                // the cluster then says what to do.
+                Err(_) => found.is_running = true,
             }
         }
         if let Some(url) = &args.bucket {
             let bucket = BucketConfig::from_url(url)
                 .ok_or_else(|| CliError::usage("--bucket must be s3://BUCKET[/PREFIX]"))?;
             let (endpoint, read_only) = (args.s3_endpoint.clone(), args.read_only);
-            it.bucket = Some(BucketConfig { endpoint, read_only, ..bucket });
+            found.bucket = Some(BucketConfig { endpoint, read_only, ..bucket });
         }
-        Ok(it)
+        Ok(found)
     }
 
     /// Reads the file of a metadata server, a data node or a gateway.
     fn add_server(&mut self, file: &Path) -> Result<(), String> {
         let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
         // The whole error would quote the line, which may have a secret.
-        let brief = |e: toml::de::Error| e.message().to_owned();
-        let table: toml::Table = toml::from_str(&text).map_err(brief)?;
+        let message_only = |e: toml::de::Error| e.message().to_owned();
+        let table: toml::Table = toml::from_str(&text).map_err(message_only)?;
         if !table.contains_key("key_file") {
             return Err("it has no key_file, so it is not the file of a server".into());
         }
         if table.get("bucket").is_some_and(toml::Value::is_str) {
-            let gateway: ebb_gateway::GatewayConfig = toml::from_str(&text).map_err(brief)?;
+            let gateway: ebb_gateway::GatewayConfig =
+                toml::from_str(&text).map_err(message_only)?;
             self.ports.push(gateway.listen.to_string());
             self.meta.extend(gateway.meta);
             self.key_files.push(gateway.key_file);
         } else if table.contains_key("bucket") {
-            let meta: ebb_metaplane::MetaConfig = toml::from_str(&text).map_err(brief)?;
+            let meta: ebb_metaplane::MetaConfig = toml::from_str(&text).map_err(message_only)?;
             self.meta.extend(meta.members.into_values().chain([meta.listen.clone()]));
             self.ports.push(meta.listen);
             self.dirs.push(meta.dir);
             self.key_files.push(meta.key_file);
             self.bucket = Some(meta.bucket);
         } else {
-            let node: ebb_dataplane::NodeConfig = toml::from_str(&text).map_err(brief)?;
+            let node: ebb_dataplane::NodeConfig = toml::from_str(&text).map_err(message_only)?;
             node.check().map_err(|e| e.to_string())?;
             self.ports.extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
             self.meta.extend(node.meta);
@@ -213,33 +226,35 @@ impl Subject {
 /// `ebb doctor`. Exits with 1 if a finding is an error.
 pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> {
     let mut findings = Findings::default();
-    let subject = Subject::find(cli, args, &mut findings)?;
+    let installation = Installation::find(cli, args, &mut findings)?;
     let spinner = output::spinner("checking", cli.json);
-    let (dirs, mut of_bucket) = (subject.dirs.clone(), Findings::default());
+    let (dirs, mut bucket_findings) = (installation.dirs.clone(), Findings::default());
     let machine = tokio::task::spawn_blocking(move || machine::check(&dirs));
-    let mut of_cluster = Findings::default();
-    let (status, is_tried) = tokio::join!(
-        Box::pin(cluster::check(cli, &subject, &mut of_cluster)),
-        Box::pin(cluster::check_bucket(&subject, &mut of_bucket))
+    let mut cluster_findings = Findings::default();
+    let (status, has_credentials) = tokio::join!(
+        Box::pin(cluster::check(cli, &installation, &mut cluster_findings)),
+        Box::pin(cluster::check_bucket(&installation, &mut bucket_findings))
     );
-    if !is_tried && status.is_some() && args.bucket.is_none() {
-        // The servers have credentials of their own, and the status has what S3 says to those.
-        of_bucket.0.clear();
-        of_bucket.ok("bucket", "not checked from here: this shell lacks the servers' credentials");
+    if !has_credentials && status.is_some() && args.bucket.is_none() {
+        // The servers have credentials of their own, and the status reports the errors that S3
+        // gives them.
+        bucket_findings.0.clear();
+        bucket_findings
+            .ok("bucket", "not checked from here: this shell lacks the servers' credentials");
     }
     findings.0.extend(machine.await.map_err(|e| CliError::new(e.to_string()))?.0);
     if status.is_none() {
-        machine::check_ports(&subject, &mut findings);
+        machine::check_ports(&installation, &mut findings);
     }
-    findings.0.extend(of_bucket.0);
+    findings.0.extend(bucket_findings.0);
     let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);
-    of_cluster.0.retain(is_new);
-    findings.0.extend(of_cluster.0);
+    cluster_findings.0.retain(is_new);
+    findings.0.extend(cluster_findings.0);
     spinner.finish_and_clear();
     let mut bundle = None;
     if let Some(file) = &args.bundle {
         let name = file.display();
-        match bundle::write(file, cli, &subject, &findings.text(), status.as_ref()) {
+        match bundle::write(file, cli, &installation, &findings.text(), status.as_ref()) {
             Ok(()) => {
                 let note = "has no keys and no file data, but names of files and addresses";
                 findings.ok("bundle", format!("{name} {note}"));

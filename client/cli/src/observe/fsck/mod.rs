@@ -1,5 +1,9 @@
-//! `ebb fsck`: checks the namespace of a running cluster ([`crate::observe::fsck::namespace`]), or devices of
-//! a stopped node.
+//! `ebb fsck`: checks the namespace of a running cluster, or the devices of a stopped node.
+//!
+//! With `--device`, this file has `ebb_dataplane::check` read each device, and prints the reports.
+//! Without it, `namespace.rs` has the leader of each metadata shard check its records, and sends
+//! the repairs if `--repair` asks for them. Then it compares the dirty data on the data nodes with
+//! the namespace.
 
 mod namespace;
 
@@ -12,7 +16,7 @@ use serde_json::json;
 use std::path::PathBuf;
 
 /// Damaged blocks that are listed one by one.
-const NAMED_MAX: usize = 20;
+const LISTED_MAX: usize = 20;
 
 /// `ebb fsck`
 #[derive(Args, Debug)]
@@ -39,8 +43,8 @@ async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<()
     let mut broken = Vec::new();
     for path in devices {
         let spinner = output::spinner(&format!("reading {}", path.display()), cli.json);
-        let of = path.clone();
-        let checked = tokio::task::spawn_blocking(move || ebb_dataplane::check(&of)).await;
+        let device = path.clone();
+        let checked = tokio::task::spawn_blocking(move || ebb_dataplane::check(&device)).await;
         spinner.finish_and_clear();
         let report = match checked.map_err(|e| CliError::new(e.to_string()))? {
             Ok(report) => report,
@@ -136,7 +140,7 @@ fn print(path: &std::path::Path, r: &Report) -> Result<(), CliError> {
             "  space leaked: {used} in use, but only {reachable} belong to files"
         ))?;
     }
-    for b in r.bad.iter().take(NAMED_MAX) {
+    for b in r.bad.iter().take(LISTED_MAX) {
         output::line(&format!(
             "  bad block at {}: inode {} chunk {} block {}, {}",
             b.offset,
@@ -146,8 +150,8 @@ fn print(path: &std::path::Path, r: &Report) -> Result<(), CliError> {
             if b.dirty { "DIRTY: not in S3" } else { "clean: S3 has it" }
         ))?;
     }
-    if r.bad.len() > NAMED_MAX {
-        output::line(&format!("  and {} more", r.bad.len() - NAMED_MAX))?;
+    if r.bad.len() > LISTED_MAX {
+        output::line(&format!("  and {} more", r.bad.len() - LISTED_MAX))?;
     }
     if is_sound(r) {
         output::line("  sound")?;

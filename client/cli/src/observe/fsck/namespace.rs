@@ -17,11 +17,12 @@ use std::time::Duration;
 /// Timeout of a call. The first one also waits until another check has ended.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Findings that are listed one by one in text output.
-const NAMED_MAX: usize = 20;
+const LISTED_MAX: usize = 20;
 /// Repairs can reveal further findings, so checks and repairs alternate, at most this many times.
 const ROUNDS_MAX: usize = 20;
-/// Looks at the data nodes. Data that a node is about to drop is gone by the last one.
-const STRAY_LOOKS: usize = 30;
+/// How often the data nodes are scanned at most. Data that a node is about to drop is gone by the
+/// last scan.
+const STRAY_SCANS: usize = 30;
 const STRAY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of a whole check.
@@ -31,6 +32,7 @@ struct Outcome {
     findings: Vec<Finding>,
     /// The repairs for each metadata shard, in the order of the shards.
     repairs: Vec<Vec<Repair>>,
+    /// Further findings, which the leaders have only counted.
     unnamed: u64,
 }
 
@@ -38,7 +40,7 @@ struct Outcome {
 pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let mut outcome = check(cli, &meta).await?;
-    let first = summary(&outcome);
+    let first_summary = summary(&outcome);
     if !cli.json {
         print(&outcome)?;
     }
@@ -47,21 +49,21 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
         if !repair || outcome.repairs.iter().all(Vec::is_empty) {
             break;
         }
-        for (shard, mend) in (0..).zip(&outcome.repairs) {
-            repairs += mend.len();
-            for batch in mend.chunks(BATCH_MAX) {
-                let mend = AdminCall::Repair(batch.to_vec());
-                call_shard(&meta, shard, mend, TIMEOUT).await?;
+        for (shard, of_shard) in (0..).zip(&outcome.repairs) {
+            repairs += of_shard.len();
+            for batch in of_shard.chunks(BATCH_MAX) {
+                let request = AdminCall::Repair(batch.to_vec());
+                call_shard(&meta, shard, request, TIMEOUT).await?;
             }
         }
         outcome = check(cli, &meta).await?;
     }
     let strays = strays(cli, &meta).await?;
-    let left = outcome.findings.len() as u64 + outcome.unnamed;
+    let remaining = outcome.findings.len() as u64 + outcome.unnamed;
     if cli.json {
         output::json(&json!({
             "checked": outcome.checked,
-            "found": first,
+            "found": first_summary,
             "repairs": repairs,
             "left": summary(&outcome),
             "findings": outcome.findings.iter().map(as_json).collect::<Vec<_>>(),
@@ -74,7 +76,7 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
             print(&outcome)?;
         }
         print_strays(&strays)?;
-        if left == 0 && strays.strays.is_empty() {
+        if remaining == 0 && strays.strays.is_empty() {
             output::line("sound")?;
         }
     }
@@ -85,13 +87,13 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
              with `ebb cp` before anything writes to them, and please report this bug"
         )));
     }
-    if left == 0 && !strays.strays.is_empty() {
+    if remaining == 0 && !strays.strays.is_empty() {
         let gone = strays.strays.len();
         return Err(CliError::new(format!(
             "data nodes still have dirty data of {gone} removed files"
         )));
     }
-    match (left, repair) {
+    match (remaining, repair) {
         (0, _) => Ok(()),
         (n, false) => {
             Err(CliError::new(format!("{n} findings: `ebb fsck --repair` repairs what it can")))
@@ -135,21 +137,22 @@ async fn check(cli: &Target, meta: &MetaClient) -> Result<Outcome, CliError> {
     Ok(all)
 }
 
-/// Dirty data on the nodes that the namespace doesn't know. Repeats the look, and keeps only what
-/// every look has found: a node may just be dropping the rest.
+/// Finds strays: dirty data on the nodes that the namespace doesn't list as dirty. Repeats the
+/// scan, and keeps only the strays that every scan has found, because a node may be about to drop
+/// the others.
 async fn strays(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
     let spinner = output::spinner("comparing with the data nodes", cli.json);
     let mut last: Option<Strays> = None;
-    for _ in 0..STRAY_LOOKS {
+    for _ in 0..STRAY_SCANS {
         let AdminReply::Strays(mut now) = call(meta, AdminCall::Strays, TIMEOUT).await? else {
             return Err(CliError::new("unexpected reply to the comparison with the data nodes"));
         };
         if let Some(before) = &last {
             now.strays.retain(|s| before.strays.contains(s));
         }
-        let over = now.strays.is_empty();
+        let is_clean = now.strays.is_empty();
         last = Some(now);
-        if over {
+        if is_clean {
             break;
         }
         tokio::time::sleep(STRAY_PAUSE).await;
@@ -158,6 +161,7 @@ async fn strays(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
     Ok(last.unwrap_or_default())
 }
 
+/// The number of findings for each rule.
 fn summary(o: &Outcome) -> BTreeMap<String, u64> {
     let mut rules = BTreeMap::new();
     for f in &o.findings {
@@ -172,7 +176,7 @@ fn rule(f: &Finding) -> String {
 }
 
 fn as_json(f: &Finding) -> serde_json::Value {
-    json!({ "rule": f.rule, "what": f.what, "can_be_mended": f.repair.is_some() })
+    json!({ "rule": f.rule, "what": f.what, "can_be_repaired": f.repair.is_some() })
 }
 
 fn print(o: &Outcome) -> Result<(), CliError> {
@@ -185,11 +189,11 @@ fn print(o: &Outcome) -> Result<(), CliError> {
         output::bytes(c.bytes),
         c.dirty
     ))?;
-    for f in o.findings.iter().take(NAMED_MAX) {
+    for f in o.findings.iter().take(LISTED_MAX) {
         let can = if f.repair.is_some() { "" } else { " (can't be repaired)" };
         output::line(&format!("  {}: {}{can}", rule(f), f.what))?;
     }
-    let more = o.findings.len().saturating_sub(NAMED_MAX) as u64 + o.unnamed;
+    let more = o.findings.len().saturating_sub(LISTED_MAX) as u64 + o.unnamed;
     if more > 0 {
         output::line(&format!("  and {more} more"))?;
     }
@@ -201,7 +205,7 @@ fn print_strays(s: &Strays) -> Result<(), CliError> {
     for why in &s.silent {
         output::line(&format!("  NOT COMPARED: {why}"))?;
     }
-    for stray in s.strays.iter().take(NAMED_MAX) {
+    for stray in s.strays.iter().take(LISTED_MAX) {
         let Stray { core, pg, inode, known } = stray;
         let what =
             if *known { "which the namespace calls stored in S3" } else { "which was removed" };

@@ -14,9 +14,9 @@ mod terminal;
 mod text;
 mod tide;
 
-use crate::cluster::local::{dead_controller, local_layout};
+use crate::cluster::local::{dead_controller_warning, local_layout};
 use crate::cluster::{meta, ports};
-use crate::observe::watch::{Overview, Watcher, of_embedded_bucket};
+use crate::observe::watch::{Overview, Watcher, embedded_bucket_note};
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
@@ -53,14 +53,14 @@ pub(crate) struct Top {
 /// `ebb status`. The leader refuses it to a user who is no admin.
 pub(crate) async fn status(cli: &Target, args: &Status) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let with_cause = |error: CliError| match dead_controller(cli) {
+    let with_cause = |error: CliError| match dead_controller_warning(cli) {
         Some(warning) => error.context(warning),
         None => error,
     };
     if cli.json {
         let mut json = StatusJson::fetch(&meta).await.map_err(with_cause)?;
-        json.status.warnings.extend(dead_controller(cli));
-        json.disk_loss += &of_embedded_bucket(local_layout(cli).as_ref());
+        json.status.warnings.extend(dead_controller_warning(cli));
+        json.disk_loss += &embedded_bucket_note(local_layout(cli).as_ref());
         json.metrics = metrics_url(cli);
         return output::json(&json);
     }

@@ -1,8 +1,8 @@
 //! Says what the loss of one server's disk would cost now.
 //!
-//! The metadata servers have the only record of each change that S3 lacks, and the bytes of small
-//! new files. Two or more voters keep that on at least two disks. The bytes of other files are on
-//! the members of their placement groups.
+//! The metadata servers have the only record of each change that S3 lacks, and the inline data of
+//! small new files. With two or more voters, both are on at least two disks. The bytes of other
+//! files are on the members of their placement groups.
 
 use super::count;
 use ebb_cli::output;
@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> String {
     let has_one_voter = voters.iter().filter(|v| v.role != VoterRole::Learner).count() < 2;
     let unstored = unstored(status);
-    let of_metadata = unstored.as_ref().filter(|_| has_one_voter);
-    let of_metadata = of_metadata.map(|what| format!("{what} (the metadata server's disk)"));
-    let of_node = node_with_most_single_copies(status)
+    let metadata_cost = unstored.as_ref().filter(|_| has_one_voter);
+    let metadata_cost = metadata_cost.map(|what| format!("{what} (the metadata server's disk)"));
+    let node_cost = node_with_most_single_copies(status)
         .map(|(bytes, node)| format!("up to {} (the disk of node {node})", output::bytes(bytes)));
-    let costs = Vec::from_iter(of_metadata.into_iter().chain(of_node));
+    let costs = Vec::from_iter(metadata_cost.into_iter().chain(node_cost));
     let cost = if costs.is_empty() { "nothing".into() } else { costs.join(", or ") };
     let sentence = format!("The loss of one server's disk would now cost {cost}.");
     match unstored.filter(|_| !has_one_voter && is_on_one_host(status, voters)) {
@@ -31,8 +31,9 @@ pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> Strin
     }
 }
 
-/// What has to be added if the bucket is in the directory of a local cluster.
-pub(crate) fn of_embedded_bucket(layout: Option<&Layout>) -> String {
+/// A sentence to append to the cost, if the bucket is in the directory of a local cluster. Else
+/// empty.
+pub(crate) fn embedded_bucket_note(layout: Option<&Layout>) -> String {
     let layout = layout.filter(|layout| layout.load().is_ok_and(|config| config.embedded_s3));
     layout.map_or_else(String::new, |layout| {
         format!(
@@ -42,7 +43,7 @@ pub(crate) fn of_embedded_bucket(layout: Option<&Layout>) -> String {
     })
 }
 
-/// All that the cluster has, and S3 lacks. `None`: nothing.
+/// Describes the changes and the files of jobs that S3 lacks. `None`: S3 has everything.
 fn unstored(status: &ClusterStatus) -> Option<String> {
     let changes = status.dirty_inodes.max(status.pending_keys);
     let changes = (changes > 0).then(|| count(changes, "change"));
@@ -61,7 +62,7 @@ fn node_with_most_single_copies(status: &ClusterStatus) -> Option<(u64, NodeId)>
 }
 
 fn is_on_one_host(status: &ClusterStatus, voters: &[VoterStatus]) -> bool {
-    let of_voters = voters.iter().filter_map(|v| Some(v.address.rsplit_once(':')?.0));
-    let of_nodes = status.map.nodes.iter().map(|node| node.host.as_str());
-    BTreeSet::from_iter(of_voters.chain(of_nodes)).len() == 1
+    let voter_hosts = voters.iter().filter_map(|v| Some(v.address.rsplit_once(':')?.0));
+    let node_hosts = status.map.nodes.iter().map(|node| node.host.as_str());
+    BTreeSet::from_iter(voter_hosts.chain(node_hosts)).len() == 1
 }

@@ -1,8 +1,8 @@
 //! The file browser: one page of a directory, where each file's data is, and flush, warm and evict.
 
 use super::{TIMEOUT, Watcher, count, query};
-use crate::files::commands::describe;
-use crate::files::flush::{call_for_each, flush_subtrees};
+use crate::files::commands::file_json;
+use crate::files::flush::{call_for_subtrees, flush_subtrees};
 use ebb_cli::admin::unexpected;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
@@ -17,14 +17,14 @@ use std::time::Duration;
 
 /// Names in one page of a directory.
 pub(crate) const PAGE_FILES: usize = 50;
-/// Files whose state is asked for at a time.
-const AT_ONCE: usize = 25;
+/// How many files are queried for their state at the same time.
+const CONCURRENT_QUERIES: usize = 25;
 /// Timeout of a call that may list the bucket.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-/// An action that takes longer goes on without the watcher.
+/// The caller waits this long for an action. After that, the action goes on in the background.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What can be done with a subtree.
+/// An action on a subtree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
     Flush,
@@ -35,7 +35,8 @@ pub(crate) enum Action {
 /// A name in a directory.
 pub(crate) struct File {
     name: String,
-    /// `None`: a directory on the way to the token's volumes, which the leader doesn't show.
+    /// `None`: a synthetic directory above the token's volumes, whose attributes the leader doesn't
+    /// show.
     attr: Option<Attr>,
     /// `None`: a data node doesn't answer.
     cached_bytes: Option<u64>,
@@ -46,7 +47,7 @@ impl File {
         self.attr.as_ref().is_none_or(|attr| attr.kind == FileKind::Directory)
     }
 
-    /// Where the data is: as a word for scripts, and in words for people.
+    /// Where the file's data is: as a word for scripts, and as text for people.
     fn state(&self) -> (&'static str, String) {
         let Some(attr) = &self.attr else { return ("none", String::new()) };
         match self.cached_bytes {
@@ -69,7 +70,7 @@ impl File {
         let Some(attr) = &self.attr else {
             return serde_json::json!({ "name": self.name, "kind": "directory", "state": "none" });
         };
-        let (mut row, (state, text)) = (describe(self.name.as_bytes(), attr), self.state());
+        let (mut row, (state, text)) = (file_json(self.name.as_bytes(), attr), self.state());
         // JavaScript has no numbers of 64 bits.
         row["id_text"] = attr.inode.0.to_string().into();
         row["cached_bytes"] = self.cached_bytes.into();
@@ -80,21 +81,22 @@ impl File {
 }
 
 /// The names of a path, and the path without a slash at either end.
-fn names_of(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
+fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
     let names = components(path.as_bytes()).map_err(|e| CliError::usage(e.to_string()))?;
     let text = String::from_utf8_lossy(&names.join(&b'/')).into_owned();
     Ok((names, text))
 }
 
 impl Watcher {
-    /// The token's rights, if the path only leads to its volumes.
-    fn above(&self, path: &str) -> Option<&Rights> {
-        let leads = |rights: &&Rights| path.is_empty() || !rights.names_in(path).is_empty();
-        self.rights().filter(|rights| rights.everywhere.is_none()).filter(leads)
+    /// The token's rights, if `path` is a synthetic directory above the token's volumes.
+    fn rights_if_above_volumes(&self, path: &str) -> Option<&Rights> {
+        let is_above_volumes =
+            |rights: &&Rights| path.is_empty() || !rights.names_in(path).is_empty();
+        self.rights().filter(|rights| rights.everywhere.is_none()).filter(is_above_volumes)
     }
 
     async fn resolve(&self, path: &str) -> Result<InodeId, CliError> {
-        let (names, text) = names_of(path)?;
+        let (names, text) = split_path(path)?;
         match query(&self.meta, Query::Resolve { path: names }, LIST_TIMEOUT).await? {
             Ok(QueryReply::Attr(attr)) => Ok(attr.inode),
             Ok(other) => Err(unexpected(&other)),
@@ -114,22 +116,24 @@ impl Watcher {
         }
     }
 
-    /// The same for several files, in their order.
+    /// Like [`Self::file`], for several files. The results are in the same order.
     pub(crate) async fn files(
         &self,
         files: Vec<(String, InodeId)>,
     ) -> Result<Vec<Option<File>>, CliError> {
-        let asked: Vec<_> = files.into_iter().map(|(name, id)| self.file(name, id)).collect();
-        stream::iter(asked).buffered(AT_ONCE).try_collect().await
+        let queries: Vec<_> = files.into_iter().map(|(name, id)| self.file(name, id)).collect();
+        stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await
     }
 
-    /// The names after `after`. Only the last page has fewer than [`PAGE_FILES`].
+    /// One page of a directory: the names that sort after `after`. Only the last page has fewer
+    /// than [`PAGE_FILES`].
     pub(crate) async fn list(&self, path: &str, after: &str) -> Result<Vec<File>, CliError> {
-        let (_, text) = names_of(path)?;
-        if let Some(rights) = self.above(&text) {
+        let (_, text) = split_path(path)?;
+        if let Some(rights) = self.rights_if_above_volumes(&text) {
             let names = rights.names_in(&text).into_iter().filter(|name| *name > after);
-            let way = |name: &str| File { name: name.into(), attr: None, cached_bytes: None };
-            return Ok(names.take(PAGE_FILES).map(way).collect());
+            let synthetic_dir =
+                |name: &str| File { name: name.into(), attr: None, cached_bytes: None };
+            return Ok(names.take(PAGE_FILES).map(synthetic_dir).collect());
         }
         let (inode, mut after) = (self.resolve(path).await?, after.as_bytes().to_vec());
         let mut found = Vec::new();
@@ -153,10 +157,12 @@ impl Watcher {
         Ok(found)
     }
 
-    /// The inode at a path. Above a token's volumes: those below the path.
+    /// The inode at a path. For a synthetic directory, the inodes of the token's volumes below it.
     async fn subtrees(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
-        let (_, text) = names_of(path)?;
-        let Some(rights) = self.above(&text) else { return Ok(vec![self.resolve(path).await?]) };
+        let (_, text) = split_path(path)?;
+        let Some(rights) = self.rights_if_above_volumes(&text) else {
+            return Ok(vec![self.resolve(path).await?]);
+        };
         let mut found = Vec::new();
         for volume in rights.volumes.iter().filter(|volume| is_within(&volume.path, &text)) {
             found.push(self.resolve(&volume.path).await?);
@@ -164,22 +170,24 @@ impl Watcher {
         Ok(found)
     }
 
-    /// Does what the command of this name does. Returns a sentence about the outcome.
+    /// Does the same as `ebb flush --wait`, `ebb warm` or `ebb evict`. Returns a sentence about the
+    /// outcome.
     pub(crate) async fn act(&self, action: Action, path: &str) -> Result<String, CliError> {
         let (subtrees, meta) = (self.subtrees(path).await?, self.meta.clone());
-        let path = format!("/{}", names_of(path)?.1);
-        let going_on = format!("{action:?} of {path} goes on in the background.");
-        // A task, so that the calls for further subtrees follow without the watcher.
-        let turn = self.turn.clone();
+        let path = format!("/{}", split_path(path)?.1);
+        let in_background = format!("{action:?} of {path} goes on in the background.");
+        // The work is a task, so that the calls for further subtrees are still sent after the
+        // timeout.
+        let permit = self.permit.clone();
         let work = tokio::spawn(async move {
-            let _turn = turn;
+            let _permit = permit;
             match action {
                 Action::Warm => {
-                    call_for_each(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;
+                    call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;
                     Ok(format!("The nodes fetch {path} from S3 now."))
                 }
                 Action::Evict => {
-                    call_for_each(&meta, &subtrees, |inode| AdminCall::Evict { inode }).await?;
+                    call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Evict { inode }).await?;
                     Ok(format!("Evicted {path} from the cache. Dirty data stays."))
                 }
                 Action::Flush => {
@@ -197,7 +205,7 @@ impl Watcher {
         });
         match tokio::time::timeout(ACTION_TIMEOUT, work).await {
             Ok(done) => done.map_err(|e| CliError::new(e.to_string()))?,
-            Err(_) => Ok(going_on),
+            Err(_) => Ok(in_background),
         }
     }
 }

@@ -1,6 +1,12 @@
-//! What the web page and `ebb top` show and do. Both only draw what this module returns.
+//! The facts and actions of the web page, `ebb status` and `ebb top`, which only draw them.
 //!
-//! Each call goes to the leader with the watcher's own credential, so the leader's checks decide
+//! The path of an overview: [`Watcher::new`] asks the leader for the rights of the caller's token.
+//! [`Watcher::overview`] (`overview.rs`) fetches the status, the history, and the lists of jobs,
+//! users and volumes. `safety.rs` derives the headline and the warnings from the status, and
+//! `disk_loss.rs` the cost of a lost disk. `files.rs` has the page's file browser, with flush, warm
+//! and evict.
+//!
+//! Each call goes to the leader with the caller's own credential, so the leader's checks decide
 //! (R116). No call needs a session. [`Watcher::overview`] and [`Watcher::files`] start no node and
 //! send nothing to S3, so they may be repeated for ever.
 
@@ -9,12 +15,12 @@ mod files;
 mod overview;
 mod safety;
 
-pub(crate) use disk_loss::{disk_loss, of_embedded_bucket};
+pub(crate) use disk_loss::{disk_loss, embedded_bucket_note};
 pub(crate) use files::{Action, File, PAGE_FILES};
 pub(crate) use overview::{Cluster, Overview, Point, Rows, Traffic, node_state};
 pub(crate) use safety::{Level, Safety};
 
-use crate::cluster::local::check_room_if_local;
+use crate::cluster::local::check_capacity_if_local;
 use crate::cluster::scale::call_to_scale;
 use ebb_cli::admin::{STATUS_TIMEOUT, admin_within, unexpected};
 use ebb_cli::exit::CliError;
@@ -28,17 +34,19 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Timeout of a call that needs only the leader. After it, the cluster is said to be away.
+/// Timeout of a call that needs only the leader. After it, the page reports that the cluster
+/// doesn't answer.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A person who looks at the cluster.
+/// A client of the leader that has the credential of the person who watches the cluster.
 pub(crate) struct Watcher {
     pub(crate) meta: MetaClient,
     /// The user's name and the token's rights. `None`: the cluster key.
     token: Option<(String, Rights)>,
-    /// The page's limit counts the request as long as this lives, also in an action that goes on.
-    pub(crate) turn: Option<std::sync::Arc<tokio::sync::OwnedSemaphorePermit>>,
+    /// The permit of the page's limit on requests. An action that goes on in the background keeps
+    /// it.
+    pub(crate) permit: Option<std::sync::Arc<tokio::sync::OwnedSemaphorePermit>>,
 }
 
 /// Sends a query without a session, until the reply isn't `Again`.
@@ -61,12 +69,13 @@ async fn query(
 }
 
 impl Watcher {
-    /// `user`: the name in the token that `meta` calls with. Fails if that token is dead.
+    /// `user` is the name in the token of `meta`, or `None` for the cluster key. Fails if the token
+    /// has ended or was revoked.
     pub(crate) async fn new(meta: MetaClient, user: Option<&str>) -> Result<Self, CliError> {
-        let Some(user) = user else { return Ok(Self { meta, token: None, turn: None }) };
+        let Some(user) = user else { return Ok(Self { meta, token: None, permit: None }) };
         match query(&meta, Query::Rights(None), TIMEOUT).await?? {
             QueryReply::Rights(rights) => {
-                Ok(Self { meta, token: Some((user.into(), rights)), turn: None })
+                Ok(Self { meta, token: Some((user.into(), rights)), permit: None })
             }
             other => Err(unexpected(&other)),
         }
@@ -93,7 +102,8 @@ impl Watcher {
     }
 
     async fn status(&self) -> Result<ClusterStatus, CliError> {
-        // The leader first waits for metadata shards that are silent.
+        // This call has a longer timeout, because the leader first waits for metadata shards that
+        // don't answer.
         match admin_within(&self.meta, AdminCall::Status, STATUS_TIMEOUT).await? {
             AdminReply::Status(status) => Ok(*status),
             other => Err(unexpected(&other)),
@@ -108,7 +118,7 @@ impl Watcher {
         local: Option<&Layout>,
     ) -> Result<String, CliError> {
         let status = self.status().await?;
-        nodes.map_or(Ok(()), |nodes| check_room_if_local(local, nodes))?;
+        nodes.map_or(Ok(()), |nodes| check_capacity_if_local(local, nodes))?;
         let limits = status.sizing.as_ref().map(|(limits, _)| *limits).unwrap_or_default();
         let automatic = ebb_metaplane_protocol::admin::Sizing { dry_run: false, ..limits };
         let call = nodes.map_or(AdminCall::Size(automatic), |nodes| call_to_scale(&status, nodes));

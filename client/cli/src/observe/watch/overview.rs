@@ -1,4 +1,5 @@
-//! All that the page and `ebb top` show apart from files. It is also `ebb top --json`.
+//! The overview: all that the page, `ebb status` and `ebb top` show, apart from files. It is also
+//! the output of `ebb top --json`.
 
 use super::safety::Safety;
 use super::{TIMEOUT, Watcher, query};
@@ -18,10 +19,10 @@ use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-/// Jobs, users and volumes that are shown, each. Their commands list all.
+/// The most rows in each of the lists of jobs, users and volumes. Their own commands list all.
 const ROWS_MAX: usize = 50;
-/// A shorter history says too little about a month.
-const PACE_MS_MIN: u64 = 300_000;
+/// The monthly cost is estimated only from a history of at least this length.
+const FORECAST_HISTORY_MS_MIN: u64 = 300_000;
 const MONTH_MS: f64 = 30.0 * 86_400_000.0;
 
 /// US dollars for a million requests, as AWS asks for S3 Standard in us-east-1.
@@ -33,7 +34,7 @@ fn price(kind: &str) -> f64 {
     }
 }
 
-/// The cluster between a sample and the one before it.
+/// A point of the charts: the state at one sample, and the rates since the sample before it.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Point {
     pub(crate) at_ms: u64,
@@ -47,16 +48,16 @@ pub(crate) struct Point {
 
 impl Point {
     fn between(before: &Sample, sample: &Sample) -> Self {
-        let grown = sample.totals.zip(before.totals, u64::saturating_sub);
+        let growth = sample.totals.zip(before.totals, u64::saturating_sub);
         let ms = sample.at_ms.saturating_sub(before.at_ms).max(1);
         let per_s = |n: u64| n.saturating_mul(1_000).div_ceil(ms);
         Self {
             at_ms: sample.at_ms,
             nodes: sample.nodes,
             dirty_bytes: sample.dirty_bytes,
-            read_bytes_per_s: per_s(grown.read_bytes),
-            write_bytes_per_s: per_s(grown.write_bytes),
-            requests_per_s: per_s(grown.reads.saturating_add(grown.writes)),
+            read_bytes_per_s: per_s(growth.read_bytes),
+            write_bytes_per_s: per_s(growth.write_bytes),
+            requests_per_s: per_s(growth.reads.saturating_add(growth.writes)),
             s3_failing: sample.s3_failing,
         }
     }
@@ -78,7 +79,7 @@ impl Node {
     fn of(s: &ClusterStatus, node: &NodeInfo) -> Self {
         let cores = s.nodes.iter().find(|n| n.node == node.id).map_or(&[][..], |n| &n.cores);
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).sum::<u64>();
-        let is_cut_off = s.cut_off.iter().any(|cut| cut.node == node.id);
+        let is_cut_off = s.cut_off.iter().any(|outage| outage.node == node.id);
         Self {
             id: node.id,
             state: if is_cut_off { "cut off".into() } else { node_state(s, node) },
@@ -108,7 +109,7 @@ pub(crate) struct Traffic {
     pub(crate) s3: Vec<Requests>,
     pub(crate) s3_errors: u64,
     pub(crate) usd: f64,
-    /// If it went on like this. `None`: the history is too short.
+    /// The cost of a month at the same rate of requests. `None`: the history is too short.
     pub(crate) usd_per_month: Option<f64>,
 }
 
@@ -130,12 +131,13 @@ impl Traffic {
             s3,
             s3_errors: history.growth(|totals| totals.s3.errors),
             usd,
-            usd_per_month: (span_ms >= PACE_MS_MIN).then(|| usd * MONTH_MS / span_ms as f64),
+            usd_per_month: (span_ms >= FORECAST_HISTORY_MS_MIN)
+                .then(|| usd * MONTH_MS / span_ms as f64),
         }
     }
 }
 
-/// The part that only operators see.
+/// The part of an overview that only operators see.
 #[derive(Debug, Serialize)]
 pub(crate) struct Cluster {
     pub(crate) bucket: String,
@@ -147,7 +149,8 @@ pub(crate) struct Cluster {
     pub(crate) points: Vec<Point>,
     pub(crate) decisions: Vec<Decision>,
     pub(crate) desired_nodes: u32,
-    /// As in `ebb status --json`.
+    /// The limits of automatic sizing, and the reason for `desired_nodes`. `None`: the number is
+    /// fixed.
     pub(crate) sizing: Option<(Sizing, String)>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) traffic: Traffic,
@@ -195,20 +198,21 @@ impl Rows {
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Overview {
-    /// `None`: the cluster key.
+    /// The token's user. `None`: the caller has the cluster key.
     pub(crate) user: Option<String>,
-    /// `None`: the watcher is no operator.
+    /// `None`: the caller is no operator.
     pub(crate) cluster: Option<Cluster>,
     /// The newest first.
     pub(crate) jobs: Rows,
-    /// These two have the largest first. Each user also has the `bytes` of its volumes.
+    /// Users and volumes are sorted by size, the largest first. A user's `bytes` are those of the
+    /// user's volumes.
     pub(crate) users: Rows,
     pub(crate) volumes: Rows,
 }
 
-fn job_json(job: &JobInfo) -> Value {
-    let mut row = crate::jobs::commands::describe(job);
-    row["state_text"] = crate::jobs::commands::state(job).into();
+fn job_row(job: &JobInfo) -> Value {
+    let mut row = crate::jobs::commands::job_json(job);
+    row["state_text"] = crate::jobs::commands::holder_text(job).into();
     row
 }
 
@@ -232,7 +236,8 @@ impl Watcher {
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
     ) -> Result<(Option<Cluster>, Vec<User>), CliError> {
-        // Each refused call would be a line of the audit trail.
+        // The calls are not tried for other users, because each refusal would add a line to the
+        // audit trail.
         if !self.is_operator() {
             return Ok((None, Vec::new()));
         }
@@ -243,9 +248,11 @@ impl Watcher {
             self.admin(AdminCall::Users),
         )?;
         match (voters, history, users) {
-            (AdminReply::Voters(voters), AdminReply::History(hour), AdminReply::Users(users)) => {
-                Ok((Some(Cluster::of(status, voters, hour)), users))
-            }
+            (
+                AdminReply::Voters(voters),
+                AdminReply::History(history),
+                AdminReply::Users(users),
+            ) => Ok((Some(Cluster::of(status, voters, history)), users)),
             other => Err(unexpected(&other)),
         }
     }
@@ -265,7 +272,8 @@ impl Watcher {
             self.admin(AdminCall::Volumes),
         );
         let (mut cluster, users) = operators_part?;
-        // These two need other metadata shards. An operator must see the rest without them.
+        // Jobs and volumes need all metadata shards. If one of them fails, an operator must still
+        // see the rest.
         let lists = jobs.and_then(|jobs| Ok((jobs?, volumes?)));
         let (mut jobs, mut volumes) = match (lists, &mut cluster) {
             (Ok((QueryReply::Jobs(jobs), AdminReply::Volumes(volumes))), _) => (jobs, volumes),
@@ -281,7 +289,7 @@ impl Watcher {
         Ok(Overview {
             user: self.token.as_ref().map(|(user, _)| user.clone()),
             cluster,
-            jobs: Rows::of(&jobs, job_json),
+            jobs: Rows::of(&jobs, job_row),
             users: user_rows(users, &volumes),
             volumes: Rows::of(&volumes, volume_json),
         })

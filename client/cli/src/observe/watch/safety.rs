@@ -1,7 +1,7 @@
 //! Answers "is my data safe?" from the status, in one sentence.
 
-use super::{count, disk_loss, of_embedded_bucket};
-use crate::cluster::local::dead_controller_of;
+use super::{count, disk_loss, embedded_bucket_note};
+use crate::cluster::local::dead_controller_warning_in;
 use ebb_cli::output;
 use ebb_controller::Layout;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -10,7 +10,7 @@ use serde::Serialize;
 
 /// A voter that was not heard for this time causes a warning.
 const VOTER_SILENT_MS: u64 = 3_000;
-/// S3 errors that are shown; the newest ones.
+/// Only this many of the newest S3 errors are shown.
 const ERRORS_MAX: usize = 3;
 /// Older errors of S3 are not shown.
 const ERROR_AGE_MAX_MS: u64 = 3_600_000;
@@ -22,7 +22,7 @@ pub(crate) enum Level {
     Safe,
     /// Some data is on its way to S3, as it should be.
     Flushing,
-    /// Something needs a person, but no data depends on it.
+    /// An operator should act, but no data is at risk.
     Warning,
     /// Data is lost, or can't get to S3.
     Danger,
@@ -42,54 +42,55 @@ pub(crate) struct Safety {
     pub(crate) detail: String,
     /// What the loss of one server's disk would cost now.
     pub(crate) disk_loss: String,
-    /// On all nodes, with all copies, and with the files of jobs.
+    /// The sum over all nodes. It counts each copy, and the files of jobs.
     pub(crate) dirty_bytes: u64,
     pub(crate) dirty_inodes: u64,
     pub(crate) dirty_oldest_ms: u64,
     pub(crate) s3_failing: bool,
     pub(crate) s3_errors: Vec<S3Error>,
     pub(crate) warnings: Vec<String>,
-    /// Warnings that no person can end: features that the S3 server lacks.
+    /// Warnings that an operator can't resolve: features that the S3 server lacks.
     pub(crate) notes: Vec<String>,
 }
 
+/// The level, the headline, and the sentence below the headline.
 fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
     let changes = s.dirty_inodes.max(s.pending_keys);
     let is_stuck = s.s3_failing || s.unstored.is_refused || !s.unstored.overdue.is_empty();
     let cores = || s.nodes.iter().flat_map(|node| &node.cores);
-    let say = |level, headline: &str, detail: &str| (level, headline.into(), detail.into());
+    let verdict = |level, headline: &str, detail: &str| (level, headline.into(), detail.into());
     let is_set = |counter: &str| s.counters.iter().any(|(name, n)| name == counter && *n > 0);
     if s.lost_files > 0 || cores().any(|core| core.damaged_blocks > 0) {
-        say(Level::Danger, "Some data is lost", "The warnings say which, and what to do.")
+        verdict(Level::Danger, "Some data is lost", "The warnings say which, and what to do.")
     } else if is_set("bucket_lost") {
         let detail = "This cluster stores nothing any more.";
-        say(Level::Danger, "Another cluster has taken the bucket", detail)
+        verdict(Level::Danger, "Another cluster has taken the bucket", detail)
     } else if is_set("shards_silent") {
         let detail = "It is not known whether S3 has their files.";
-        say(Level::Danger, "Some metadata shards don't answer", detail)
-    } else if let Some(away) = s.cut_off.iter().find(|cut| !cut.waiting.is_empty()) {
-        let headline = format!("Node {} is away, with data that S3 may lack", away.node);
-        say(Level::Danger, &headline, "Its files wait until the node is back.")
+        verdict(Level::Danger, "Some metadata shards don't answer", detail)
+    } else if let Some(outage) = s.cut_off.iter().find(|outage| !outage.waiting.is_empty()) {
+        let headline = format!("Node {} is away, with data that S3 may lack", outage.node);
+        verdict(Level::Danger, &headline, "Its files wait until the node is back.")
     } else if is_stuck && changes > 0 {
         let detail = "They stay on the cluster's disks, and the cluster keeps trying.";
-        say(Level::Danger, "Your changes don't reach S3", detail)
+        verdict(Level::Danger, "Your changes don't reach S3", detail)
     } else if is_stuck {
         let detail = "Cached files can be read. New writes wait on the cluster's disks.";
-        say(Level::Warning, "S3 fails, but it has all your data", detail)
+        verdict(Level::Warning, "S3 fails, but it has all your data", detail)
     } else if changes > 0 {
         let are = if changes == 1 { "is on its" } else { "are on their" };
         let headline = format!("{} {are} way to S3", count(changes, "change"));
         let detail = "Until then, synced data is on the nodes, and small new files are on the \
                       metadata servers.";
-        say(Level::Flushing, &headline, detail)
+        verdict(Level::Flushing, &headline, detail)
     } else if s.jobs.jobs > 0 && dirty_bytes > 0 {
         let bytes = output::bytes(dirty_bytes);
         let detail = format!("Apart from the files of jobs ({bytes}), which end with their job.");
-        say(Level::Safe, "Everything is in S3", &detail)
+        verdict(Level::Safe, "Everything is in S3", &detail)
     } else if s.read_only {
-        say(Level::Safe, "Everything is in S3", "This cluster only reads the bucket.")
+        verdict(Level::Safe, "Everything is in S3", "This cluster only reads the bucket.")
     } else {
-        say(Level::Safe, "Everything is in S3", "The nodes hold only copies.")
+        verdict(Level::Safe, "Everything is in S3", "The nodes hold only copies.")
     }
 }
 
@@ -105,16 +106,16 @@ impl Safety {
     /// Adds the facts that the leader doesn't know, if the cluster is the one on this machine:
     /// whether its controller runs, and whether the bucket is on its disk.
     pub(crate) fn add_local_facts(&mut self, layout: Option<&Layout>) {
-        self.warn(layout.and_then(dead_controller_of));
-        self.disk_loss += &of_embedded_bucket(layout);
+        self.warn(layout.and_then(dead_controller_warning_in));
+        self.disk_loss += &embedded_bucket_note(layout);
     }
 
     pub(crate) fn of(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {
         let dirty_bytes = s.nodes.iter().flat_map(|n| &n.cores).map(|c| c.dirty_bytes).sum();
         let (level, headline, detail) = verdict(s, dirty_bytes);
-        let is_lasting = |text: &String| text.starts_with("the S3 server lacks");
+        let is_permanent = |text: &String| text.starts_with("the S3 server lacks");
         let (notes, mut warnings): (Vec<_>, Vec<_>) =
-            s.warnings.iter().cloned().partition(is_lasting);
+            s.warnings.iter().cloned().partition(is_permanent);
         let is_silent = |v: &&VoterStatus| {
             v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENT_MS)
         };
@@ -124,8 +125,8 @@ impl Safety {
             },
         ));
         warnings.extend(s.shutting_down.then(|| "the cluster is shutting down".into()));
-        let of_nodes = s.nodes.iter().map(|n| (format!("node {}", n.node), &n.s3_error));
-        let errors = of_nodes.chain([("metadata server".into(), &s.s3_error)]);
+        let node_errors = s.nodes.iter().map(|n| (format!("node {}", n.node), &n.s3_error));
+        let errors = node_errors.chain([("metadata server".into(), &s.s3_error)]);
         let mut s3_errors: Vec<S3Error> = errors
             .filter_map(|(server, last)| {
                 last.clone().map(|(error, age_ms)| S3Error { server, error, age_ms })

@@ -74,7 +74,7 @@ export function show(parent, ...children) {
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
 }
 
-export const figure = (name, value, note, kind) =>
+export const stat = (name, value, note, kind) =>
   h(
     "div",
     { class: kind },

@@ -1,9 +1,9 @@
 // The file browser. It has one page of a directory at a time, however large that is.
-// Only a person's step lists a directory, because a listing may send requests to S3.
+// A directory is listed only when the user navigates, because a listing may send requests to S3.
 
 import { $, age, api, bytes, h, percent, sentence, show, svg } from "./base.js";
 
-// As in watch/files.rs.
+// As in observe/watch/files.rs.
 const PAGE_FILES = 50;
 const ACTIONS = { dirty: ["flush"], s3: ["warm"], partly: ["warm", "evict"], cached: ["evict"] };
 const ICONS = {
@@ -14,12 +14,12 @@ const ICONS = {
 let path = "/",
   rows = [],
   isFull = false;
-// The name before each page, up to the shown one.
+// For each page up to the shown one, the name after which that page begins.
 let afters = [""];
 // The number of the last listing. The reply to an earlier one is dropped.
 let listing = 0,
   hasFailed = false,
-  isLooking = false;
+  isRefreshing = false;
 
 export const linkTo = (to) => `#${new URLSearchParams({ path: to })}`;
 const below = (name) => `${path === "/" ? "" : path}/${name}`;
@@ -136,11 +136,11 @@ export async function refresh() {
   if (hasFailed) return list();
   const own = listing,
     files = rows.filter((file) => file.kind !== "directory");
-  if (!files.length || isLooking) return;
-  isLooking = true;
+  if (!files.length || isRefreshing) return;
+  isRefreshing = true;
   const ids = files.map((file) => file.id_text).join();
   const fresh = await api("files", { ids }, { seconds: 10 }).catch(() => null);
-  isLooking = false;
+  isRefreshing = false;
   if (!fresh || own !== listing) return;
   const renewed = (file) => {
     const at = files.indexOf(file);

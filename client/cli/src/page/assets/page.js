@@ -1,4 +1,4 @@
-// Asks the cluster every two seconds, and shows the reply. `ebb top --json` prints the same.
+// Polls the cluster every two seconds, and shows the reply. `ebb top --json` prints the same.
 
 import {
   $,
@@ -8,7 +8,6 @@ import {
   bytes,
   clock,
   count,
-  figure,
   h,
   hasToken,
   number,
@@ -17,6 +16,7 @@ import {
   sentence,
   setToken,
   show,
+  stat,
   svg,
   toast,
 } from "./base.js";
@@ -26,7 +26,7 @@ import * as tide from "./tide.js";
 const EVERY_MS = 2000;
 // A change of the leader is shown for this time.
 const NEWS_MS = 60000;
-// The states of files are asked for when the nodes' figures change, and after this time.
+// The states of files are asked for when the nodes' stats change, and after this time.
 const FILES_AGE_MS = 10000;
 const MARKS = {
   safe: "M7 12.5l3.5 3.5l6.5-7.5",
@@ -43,7 +43,7 @@ let heard = null,
   isAway = false;
 let leader = null,
   news = { text: "", until: 0 };
-let filesSeen = { figures: "", at: 0 };
+let filesSeen = { stats: "", at: 0 };
 // A person has changed the number of nodes in the form, and not sent it yet.
 let isEditing = false;
 
@@ -59,10 +59,10 @@ function showVerdict(level, question, headline, detail) {
 function showSafety({ safety: s, traffic }) {
   showVerdict(s.level, "Is my data safe?", s.headline, `${s.detail} ${s.disk_loss}`);
   show(
-    $("figures"),
-    figure("Dirty", bytes(s.dirty_bytes), count(s.dirty_inodes, "file")),
-    figure("Oldest", s.dirty_inodes ? age(s.dirty_oldest_ms) : "–", "dirty file"),
-    figure(
+    $("stats"),
+    stat("Dirty", bytes(s.dirty_bytes), count(s.dirty_inodes, "file")),
+    stat("Oldest", s.dirty_inodes ? age(s.dirty_oldest_ms) : "–", "dirty file"),
+    stat(
       "S3",
       s.s3_failing ? "fails" : "answers",
       traffic.s3_errors ? count(traffic.s3_errors, "error") : "no errors",
@@ -70,7 +70,7 @@ function showSafety({ safety: s, traffic }) {
     ),
   );
   const item = (kind, text) => h("li", { class: kind }, prose(sentence(text)));
-  // A warning has the newest error already while S3 fails.
+  // While S3 fails, a warning already quotes the newest error, so that error is left out here.
   const errors = s.s3_errors.filter((e) => !s.warnings.some((text) => text.includes(e.error)));
   show(
     $("warnings"),
@@ -150,17 +150,17 @@ function showTraffic({ traffic: t }) {
   show($("window"), `last ${age(t.span_ms)}`);
   show(
     $("rates"),
-    figure(
+    stat(
       "Hit rate",
       reads ? `${Math.floor((100 * t.hits) / reads)}\u00a0%` : "–",
       count(reads, "read"),
     ),
-    figure(
+    stat(
       "S3 requests",
       number(all),
       `${number(Math.round((all * 60000) / (t.span_ms || 1)))} a minute`,
     ),
-    figure(
+    stat(
       "Cost",
       usd(t.usd),
       t.usd_per_month === null ? "so far" : `$${t.usd_per_month.toFixed(2)} a month`,
@@ -320,8 +320,8 @@ function showAll(top) {
       "A dirty file is on the cluster's disks, and on its way to S3. A flush sends it now.",
     );
     show(
-      $("figures"),
-      figure(
+      $("stats"),
+      stat(
         "Stored",
         bytes(top.volumes.rows.reduce((sum, v) => sum + v.bytes, 0)),
         count(top.volumes.count, "volume"),
@@ -361,7 +361,7 @@ function signOut(why) {
   document.querySelector("main").hidden = $("sign-out").hidden = true;
   document.body.classList.remove("away");
   document.title = "Sign in · Ebbtide";
-  // The next person at this tab finds nothing.
+  // Clears all data, so that the next user of this tab sees none of it.
   const parts = "#notice, #toast, #live, #bucket, #chart, #bill, main :is(dl, ul, ol, tbody)";
   document.querySelectorAll(parts).forEach((part) => show(part));
   history.replaceState(null, "", location.pathname);
@@ -372,9 +372,9 @@ function signOut(why) {
 }
 
 function refreshFiles(cluster) {
-  const figures = JSON.stringify([cluster?.nodes, cluster?.safety.dirty_inodes]);
-  if (figures === filesSeen.figures && Date.now() - filesSeen.at < FILES_AGE_MS) return;
-  filesSeen = { figures, at: Date.now() };
+  const stats = JSON.stringify([cluster?.nodes, cluster?.safety.dirty_inodes]);
+  if (stats === filesSeen.stats && Date.now() - filesSeen.at < FILES_AGE_MS) return;
+  filesSeen = { stats, at: Date.now() };
   files.refresh();
 }
 
@@ -388,7 +388,7 @@ async function poll() {
   );
   if (own !== turn) return;
   if (error?.status === 401) return signOut(error.message);
-  // A hidden tab asks seldom, for its title.
+  // A hidden tab polls less often, only to keep its title up to date.
   timer = setTimeout(poll, document.hidden ? 15 * EVERY_MS : EVERY_MS);
   if (top) {
     const next = top.cluster?.leader ?? leader;
@@ -457,7 +457,7 @@ $("show-bill").onclick = () => busy($("show-bill"), showBill);
 $("sign-out").onclick = () => signOut();
 $("sign-in").onsubmit = (event) => {
   event.preventDefault();
-  // A whole link works, too.
+  // The user may paste a whole link in place of a token.
   setToken($("token").value.trim().split("#token=").at(-1));
   $("token").value = "";
   start();

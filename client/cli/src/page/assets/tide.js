@@ -1,9 +1,9 @@
 // The tide: nodes as steps, the load as water, and dirty bytes below it, on one axis of time.
 
-import { $, bytes, clock, count, figure, h, number, sentence, show, svg } from "./base.js";
+import { $, bytes, clock, count, h, number, sentence, show, stat, svg } from "./base.js";
 
 const HOUR_MS = 3600000;
-// A young cluster's chart shows less than the chosen time, but at least this.
+// If the history is shorter than the chosen time, the chart shows less, but at least this time.
 const SPAN_MS_MIN = 120000;
 const TICKS_MIN = [1, 2, 5, 10, 20, 30];
 // Points further apart have a gap between them: no leader took samples.
@@ -124,7 +124,7 @@ function drawChart(shown, held) {
   const marks = decisions.filter((decision) => decision.at_ms > now - span);
   const most = Math.max(2, ...shown.map((p) => p.nodes), ...marks.map((d) => d.to));
   const yNodes = (n) => NODES.base - (n / most) * (NODES.base - NODES.top);
-  // A few bytes don't fill a lane.
+  // Each lane has a minimum scale, so that a few bytes don't fill it.
   const [loadMax, dirtyMax] = [loads, dirts].map((all) => Math.max(1 << 20, peakOf(all)));
   const yLoad = (n) => WATER.level - (n / loadMax) * (WATER.level - WATER.top);
   const yDirty = (n) => DIRTY.base + (n / dirtyMax) * (DIRTY.bottom - DIRTY.base);
@@ -260,8 +260,8 @@ function draw() {
   show(
     $("readings"),
     point && [
-      figure("Nodes", number(point.nodes), "", "nodes"),
-      figure(
+      stat("Nodes", number(point.nodes), "", "nodes"),
+      stat(
         "Load",
         `${bytes(load(point))}/s`,
         [
@@ -271,7 +271,7 @@ function draw() {
         ],
         "water",
       ),
-      figure("Dirty", bytes(cursor === null ? dirtyNow : point.dirty_bytes), "", "dirty"),
+      stat("Dirty", bytes(cursor === null ? dirtyNow : point.dirty_bytes), "", "dirty"),
     ],
   );
   drawChart(shown, { point, decision });
