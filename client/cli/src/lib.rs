@@ -1,9 +1,5 @@
-//! Shared code of the programs `ebb` and `ebb-bench`: how they find the cluster, run, print
-//! results, and report errors.
+//! The library that the programs `ebb` and `ebb-bench` share. Its code is in the folder `base`.
 
-pub mod exit;
-pub mod find;
-pub mod output;
-pub mod runtime;
-pub mod signals;
-pub mod target;
+mod base;
+
+pub use base::{admin, child, clock, exit, find, log, output, runtime, signals, target};

@@ -1,0 +1,37 @@
+//! For commands that run another program: the signals to pass on to it, and its exit code.
+
+use super::exit::CliError;
+use nix::sys::signal::Signal;
+use std::os::unix::process::ExitStatusExt;
+use tokio::signal::unix::{self, SignalKind};
+
+/// Signals that this process catches, so that they don't end or stop it before its child.
+pub struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    /// Catches these signals from now on.
+    pub fn catch(signals: &[Signal]) -> Result<Self, CliError> {
+        let catch = |signal: &Signal| match unix::signal(SignalKind::from_raw(*signal as i32)) {
+            Ok(stream) => Ok((*signal, stream)),
+            Err(e) => Err(CliError::with_code(format!("cannot catch signals: {e}"), 127)),
+        };
+        signals.iter().map(catch).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Waits for the next caught signal.
+    pub async fn next(&mut self) -> Signal {
+        std::future::poll_fn(|context| {
+            let mut streams = self.0.iter_mut();
+            let received =
+                streams.find_map(|(signal, s)| s.poll_recv(context).is_ready().then_some(*signal));
+            received.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
+        })
+        .await
+    }
+}
+
+/// The exit code of a child, as a shell reports it: 128 plus the number of a fatal signal.
+pub fn exit_code(status: std::process::ExitStatus) -> u8 {
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}

@@ -1,0 +1,216 @@
+//! Starts the servers of a local cluster: writes their configuration files and command lines.
+
+use ebb_controller::layout::{
+    ClusterConfig, ForeignObjects, Layout, NewObjects, medium_of, write_atomically,
+};
+use ebb_controller::local::Record;
+use ebb_controller::process::CommandSpec;
+use ebb_controller::{ControllerError, Launch, Role};
+use ebb_dataplane_protocol::Medium;
+use ebb_gateway::GatewayConfig;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// How long a metadata server that starts waits for S3. After that, `ebb up` reports the error.
+const S3_START_TIMEOUT_S: u64 = 15;
+
+/// Configuration of `ebb serve s3`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct S3Config {
+    /// The server writes this file when it serves: `{"address": "host:port"}`.
+    #[serde(default)]
+    pub ready_file: Option<PathBuf>,
+    /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
+    #[serde(default)]
+    pub metrics: Option<SocketAddr>,
+    /// The embedded S3 server's configuration.
+    pub server: ebb_s3::server::ServerConfig,
+}
+
+/// Starts servers as processes of the running program, even if its file was moved or replaced
+/// since.
+pub(crate) struct LocalLaunch;
+
+/// The bucket, as it is in the servers' configuration.
+pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_s3::BucketConfig, String> {
+    let defaults = ebb_s3::BucketConfig::from_url(&config.bucket)
+        .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
+    let NewObjects { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
+    let ForeignObjects { uid, gid, file_mode, dir_mode } = config.foreign_objects;
+    let bucket = ebb_s3::BucketConfig {
+        read_only: config.read_only,
+        sse,
+        sse_kms_key_id,
+        storage_class,
+        uid,
+        gid,
+        file_mode: file_mode.unwrap_or(defaults.file_mode),
+        dir_mode: dir_mode.unwrap_or(defaults.dir_mode),
+        ..defaults
+    };
+    bucket.validate()?;
+    Ok(match (&config.endpoint, config.embedded_s3) {
+        (_, true) => bucket
+            .with_endpoint(format!("http://{}:{}", config.host, config.s3_port))
+            .with_credentials(&config.embedded_access_key, &config.embedded_secret_key),
+        (Some(endpoint), false) => bucket.with_endpoint(endpoint),
+        (None, false) => bucket,
+    })
+}
+
+impl Launch for LocalLaunch {
+    fn command(
+        &self,
+        role: &Role,
+        layout: &Layout,
+        config: &ClusterConfig,
+    ) -> Result<CommandSpec, ControllerError> {
+        let file = layout.run(&format!("{}.toml", role.name()));
+        let bad = |reason: String| ControllerError::BadConfig { path: file.clone(), reason };
+        let ready = layout.run(&format!("{}.ready", role.name()));
+        let (subcommand, text) = match role {
+            Role::S3 => ("s3", s3_config(layout, config, ready).map_err(bad)?),
+            Role::Meta(id) => ("meta", meta_config(*id, layout, config, ready).map_err(bad)?),
+            Role::Data(name) => ("data", data_config(name, layout, config, ready).map_err(bad)?),
+            Role::Gateway => ("gateway", gateway_config(layout, config, ready).map_err(bad)?),
+        };
+        write_atomically(&file, text.as_bytes())?;
+        Ok(CommandSpec {
+            program: ebb_controller::program::OWN.into(),
+            args: vec!["serve".into(), subcommand.into(), "--config".into(), file.into()],
+            env: vec![],
+        })
+    }
+}
+
+/// The address for a server's metrics. The system chooses the port, and the server's ready file
+/// names it.
+fn metrics(config: &ClusterConfig) -> Option<SocketAddr> {
+    Some(SocketAddr::new(config.metrics_address()?.ip(), 0))
+}
+
+fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<String, String> {
+    let listen = format!("{}:{}", config.host, config.s3_port);
+    let name = ebb_s3::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
+    let server = ebb_s3::server::ServerConfig {
+        dir: layout.s3(),
+        listen: listen.parse().map_err(|e| format!("--address {}: {e}", config.host))?,
+        access_key: config.embedded_access_key.clone(),
+        secret_key: config.embedded_secret_key.clone(),
+        buckets: name.into_iter().collect(),
+        admin: None,
+    };
+    toml::to_string(&S3Config { ready_file: Some(ready), metrics: metrics(config), server })
+        .map_err(|e| e.to_string())
+}
+
+fn gateway_config(
+    layout: &Layout,
+    config: &ClusterConfig,
+    ready: PathBuf,
+) -> Result<String, String> {
+    let listen = config.tuning.gateway_address(config.gateway_port);
+    let listen = listen.ok_or_else(|| format!("gateway = {:?}", config.tuning.gateway))?;
+    let defaults =
+        GatewayConfig::new(listen, config.meta_addresses(), layout.key(), config.bucket.clone());
+    let page = config.tuning.page_address(config.page_port);
+    let (page_hosts, ready_file) = (config.tuning.page_hosts.clone(), Some(ready));
+    toml::to_string(&GatewayConfig {
+        page,
+        page_hosts,
+        ready_file,
+        metrics: metrics(config),
+        ..defaults
+    })
+    .map_err(|e| e.to_string())
+}
+
+/// How long after a lost reply the embedded S3 server may still carry the request out. If the
+/// server is stopped for longer (SIGSTOP, a stalled disk), this assumption may fail.
+const EMBEDDED_REQUEST_VALID_MS: u64 = 15_000;
+
+fn meta_config(
+    id: u64,
+    layout: &Layout,
+    config: &ClusterConfig,
+    ready: PathBuf,
+) -> Result<String, String> {
+    let voters = config.voters();
+    let voter =
+        voters.iter().find(|v| v.id == id).ok_or_else(|| format!("there is no voter {id}"))?;
+    let mut meta = ebb_metaplane::MetaConfig::new(
+        layout.meta(id),
+        format!("{}:{}", config.host, voter.port),
+        config.cluster.0,
+        layout.key(),
+        bucket(config)?,
+    );
+    meta.node_id = id;
+    meta.join = voter.join;
+    if voters.len() > 1 {
+        let address = |port| format!("{}:{port}", config.host);
+        meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
+    }
+    meta.metrics = metrics(config);
+    meta.ready_file = Some(ready);
+    meta.s3_patience_s = S3_START_TIMEOUT_S;
+    meta.steal_bucket = config.steal_bucket;
+    meta.shards = config.tuning.meta_shards;
+    meta.voters = config.tuning.meta_voters;
+    meta.listing_is_enough = config.tuning.listing_is_enough;
+    meta.timings.census_ms = config.tuning.census_ms;
+    meta.timings.outside_ms = config.tuning.outside_ms;
+    meta.replicas = config.replicas;
+    meta.min_in_sync = config.tuning.min_in_sync;
+    meta.timings.flush_after_ms = config.tuning.flush_after_ms;
+    meta.timings.flush_after_max_ms = config.tuning.flush_after_max_ms;
+    if config.embedded_s3 {
+        // Nothing between the cluster and its embedded server delays requests. So the server
+        // carries out a request soon after its connection broke, or never.
+        meta.timings.request_valid_ms = EMBEDDED_REQUEST_VALID_MS;
+    }
+    toml::to_string(&meta).map_err(|e| e.to_string())
+}
+
+fn data_config(
+    name: &str,
+    layout: &Layout,
+    config: &ClusterConfig,
+    ready: PathBuf,
+) -> Result<String, String> {
+    let memory = medium_of(name) == Some(Medium::Memory);
+    let node = ebb_dataplane::NodeConfig {
+        dir: layout.node(name),
+        devices: Vec::new(),
+        memory,
+        listen: config.host.clone(),
+        advertise: None,
+        // The node keeps its earlier ports, so that clients find it again.
+        ports: Record::load(layout, name).map(|r| r.ports).unwrap_or_default(),
+        cores: if memory { config.tuning.memory_cores() } else { config.tuning.cores_per_node },
+        cpus: vec![],
+        capacity_bytes: if memory {
+            config.tuning.memory_bytes
+        } else {
+            config.node_capacity_bytes
+        },
+        arena_bytes: config.tuning.arena_bytes,
+        index_bytes: config.tuning.index_bytes,
+        dram_bytes: config.tuning.dram_bytes,
+        cluster: config.cluster.0.to_string(),
+        key_file: layout.key(),
+        meta: config.meta_addresses(),
+        scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
+        scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+        encrypt: true,
+        name: Some(name.to_owned()),
+        // The node needs no time to hand its groups over: the controller stops it only after its
+        // drain, or together with all other nodes.
+        hand_over_s: 0,
+        metrics: metrics(config),
+        ready_file: Some(ready),
+    };
+    toml::to_string(&node).map_err(|e| e.to_string())
+}

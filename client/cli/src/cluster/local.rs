@@ -1,0 +1,61 @@
+//! Facts about the cluster on this machine: its directory, its controller, and how many data nodes
+//! fit.
+
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_controller::layout::{ClusterConfig, Layout};
+use ebb_controller::process;
+use ebb_controller::room::Room;
+use ebb_controller::size::Limit;
+
+/// The cluster's directory, unless the command names a cluster by its address.
+pub(crate) fn local_layout(cli: &Target) -> Option<Layout> {
+    find::layout(cli).ok().filter(|_| cli.cluster.is_none())
+}
+
+/// A warning if the controller of this machine's cluster doesn't run.
+pub(crate) fn dead_controller_warning(cli: &Target) -> Option<String> {
+    dead_controller_warning_in(&local_layout(cli)?)
+}
+
+/// Like [`dead_controller_warning`], for the cluster in a directory.
+pub(crate) fn dead_controller_warning_in(layout: &Layout) -> Option<String> {
+    process::living(layout, "controller").is_none().then(|| {
+        let dir = layout.dir().display();
+        format!(
+            "the controller is dead: no server is restarted, and no node starts or stops; \
+             `ebb up --dir {dir}` starts it"
+        )
+    })
+}
+
+/// Checks that this machine's disk and memory suffice for so many data nodes.
+pub(crate) fn check_capacity(
+    layout: &Layout,
+    config: &ClusterConfig,
+    nodes: u32,
+) -> Result<(), CliError> {
+    let (nodes_max, limit) = Room::measure(layout).most(config);
+    if nodes <= nodes_max || config.tuning.nodes_elsewhere {
+        return Ok(());
+    }
+    Err(CliError::usage(match limit {
+        Limit::Memory => format!(
+            "{nodes} data nodes that use up to {} each: {}. docs/CONFIG.md has smaller settings",
+            output::bytes(config.tuning.node_memory_bytes()),
+            limit.clause(nodes_max),
+        ),
+        _ => format!(
+            "{nodes} data nodes of {}: the disk of {} has room for {nodes_max}, beside a reserve for the metadata",
+            output::bytes(config.node_capacity_bytes),
+            layout.dir().display(),
+        ),
+    }))
+}
+
+/// Like [`check_capacity`], if the cluster is the one on this machine. Else any number passes.
+pub(crate) fn check_capacity_if_local(local: Option<&Layout>, nodes: u32) -> Result<(), CliError> {
+    let local = local.and_then(|layout| Some((layout, layout.load().ok()?)));
+    local.map_or(Ok(()), |(layout, config)| check_capacity(layout, &config, nodes))
+}

@@ -1,0 +1,397 @@
+//! `ebb meta`: the voters of the metadata plane.
+//!
+//! The Raft log says which servers are voters. In a local cluster, the file of voters says which
+//! processes the controller runs. So a new server is first started, and then added to the group,
+//! where it catches up before it votes. An old server is first removed from the group, and then
+//! stopped.
+
+use super::dump;
+use super::ports::free_ports;
+use clap::{Args, Subcommand};
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_controller::Layout;
+use ebb_controller::voters::{Voters, process_name};
+use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+const POLL: Duration = Duration::from_millis(100);
+/// Timeout of a call. A new voter catches up during it.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the start of a new server.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a new voter to catch up, however large the state is.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// `ebb meta`
+#[derive(Args, Debug)]
+pub(crate) struct Meta {
+    /// What to do
+    #[command(subcommand)]
+    pub what: MetaWhat,
+}
+
+/// What to do with the metadata plane.
+#[derive(Subcommand, Debug)]
+pub(crate) enum MetaWhat {
+    /// List the voters: number, address, role, and how far each is behind
+    List,
+    /// Start a metadata server and make it a voter; or add one that runs elsewhere
+    Add(MetaAdd),
+    /// Remove a voter; a server that `ebb up` started is stopped, and its directory removed
+    Remove(MetaId),
+    /// Replace a voter that never comes back, for example because its disk is gone
+    Replace(MetaId),
+    /// Write all names, attributes and object keys to a file, while the cluster serves
+    Dump(dump::MetaDump),
+    /// Load a dump into a new cluster on the same bucket, before its first mount
+    #[command(
+        long_about = "Makes the namespace from a dump, in a new cluster on the same bucket, before its first mount. \
+        Use it when all metadata servers are lost, or to start without listing a large bucket. It deletes and \
+        overwrites nothing in the bucket. If an object has changed since the dump, the cluster notices that when the \
+        file is used. A dump doesn't contain data that only data nodes had: such a file goes back to its last object, or \
+        is lost if it has none. Then the load needs --give-up-unstored. Repeat an interrupted load to continue it."
+    )]
+    Load(dump::MetaLoad),
+}
+
+/// `ebb meta add`
+#[derive(Args, Debug)]
+pub(crate) struct MetaAdd {
+    /// Address of a server that runs elsewhere (`ebb serve meta` with `join = true`)
+    #[arg(long, value_name = "HOST:PORT", requires = "id")]
+    pub address: Option<String>,
+    /// That server's `node_id`; a number can't be used twice
+    #[arg(long, value_name = "N", requires = "address")]
+    pub id: Option<u64>,
+}
+
+/// A voter.
+#[derive(Args, Debug)]
+pub(crate) struct MetaId {
+    /// The voter's number in `ebb meta list`
+    pub voter: u64,
+}
+
+/// `ebb meta`
+pub(crate) async fn meta(cli: &Target, args: &Meta) -> Result<(), CliError> {
+    match &args.what {
+        MetaWhat::List => list(cli).await,
+        MetaWhat::Dump(to) => dump::dump(cli, to).await,
+        MetaWhat::Load(from) => dump::load(cli, from).await,
+        MetaWhat::Add(MetaAdd { address: Some(address), id: Some(id) }) => {
+            add(&find::meta(cli)?, *id, address).await?;
+            print_done(cli, "added", *id)
+        }
+        MetaWhat::Add(_) => {
+            let id = add_local(cli).await?;
+            print_done(cli, "added", id)
+        }
+        MetaWhat::Remove(MetaId { voter }) => {
+            remove(cli, *voter).await?;
+            print_done(cli, "removed", *voter)
+        }
+        MetaWhat::Replace(MetaId { voter }) => {
+            let known = shard_voters(&find::meta(cli)?).await?;
+            if !known.iter().any(|s| s.voter.id == *voter) {
+                return Err(CliError::usage(format!(
+                    "there is no voter {voter}: see `ebb meta list`"
+                )));
+            }
+            let id = add_local(cli).await?;
+            remove(cli, *voter).await?;
+            print_done(cli, "added", id)
+        }
+    }
+}
+
+fn print_done(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
+    if cli.json {
+        return output::json(&serde_json::json!({ "voter": id, "done": what }));
+    }
+    output::line(&format!("{what}: voter {id}"))
+}
+
+/// Returns the number of metadata shards, and the number of renames between them so far.
+pub(crate) async fn shards(meta: &MetaClient) -> Result<(u8, u64), CliError> {
+    match call(meta, AdminCall::Shards, CALL_TIMEOUT).await? {
+        AdminReply::Shards { count, renames } => Ok((count, renames)),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// Several metadata shards, for `ebb status`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Shards {
+    /// The voter that leads each metadata shard.
+    leaders: Vec<Option<u64>>,
+    /// Renames between metadata shards so far.
+    renames: u64,
+}
+
+impl fmt::Display for Shards {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let leaders = self.leaders.iter().map(|l| l.map_or("none".into(), |id| id.to_string()));
+        let leaders = leaders.collect::<Vec<_>>().join(", ");
+        let (n, renames) = (self.leaders.len(), self.renames);
+        write!(f, "{n} shards, led by {leaders}; {renames} renames between them")
+    }
+}
+
+/// The leader of each metadata shard, if there are several shards. A shard that doesn't answer
+/// within `timeout` has no leader.
+pub(crate) async fn several_shards(
+    meta: &MetaClient,
+    timeout: Duration,
+) -> Result<Option<Shards>, CliError> {
+    let (count, renames) = shards(meta).await?;
+    if count == 1 {
+        return Ok(None);
+    }
+    let mut leaders = Vec::new();
+    for shard in 0..count {
+        let reply = tokio::time::timeout(timeout, voters_of(meta, shard)).await;
+        let voters = reply.ok().and_then(Result::ok).unwrap_or_default();
+        leaders.push(voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id));
+    }
+    Ok(Some(Shards { leaders, renames }))
+}
+
+/// Sends an operator's call, and repeats it while the reply is `Again`.
+pub(crate) async fn call(
+    meta: &MetaClient,
+    call: AdminCall,
+    timeout: Duration,
+) -> Result<AdminReply, CliError> {
+    call_shard(meta, 0, call, timeout).await
+}
+
+/// Like [`call`], to one metadata shard.
+pub(crate) async fn call_shard(
+    meta: &MetaClient,
+    shard: u8,
+    call: AdminCall,
+    timeout: Duration,
+) -> Result<AdminReply, CliError> {
+    let end = Instant::now() + timeout;
+    let meta = meta.shard(shard);
+    loop {
+        match meta.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await? {
+            Response::Admin(Err(FsError::Again { .. })) if Instant::now() < end => {
+                tokio::time::sleep(POLL).await;
+            }
+            Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
+            Response::Admin(reply) => return Ok(reply?),
+            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+        }
+    }
+}
+
+/// The voters, as the leader reports them. With several metadata shards, the voters of shard 0.
+pub(crate) async fn voters(meta: &MetaClient) -> Result<Vec<VoterStatus>, CliError> {
+    voters_of(meta, 0).await
+}
+
+async fn voters_of(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, CliError> {
+    match call_shard(meta, shard, AdminCall::Voters, CALL_TIMEOUT).await? {
+        AdminReply::Voters(voters) => Ok(voters),
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}
+
+/// A voter, with the metadata shard in which it votes.
+#[derive(Debug, Serialize)]
+struct ShardVoter {
+    shard: u8,
+    #[serde(flatten)]
+    voter: VoterStatus,
+}
+
+/// The voters of all metadata shards.
+async fn shard_voters(meta: &MetaClient) -> Result<Vec<ShardVoter>, CliError> {
+    let mut shard_voters = Vec::new();
+    for shard in 0..shards(meta).await?.0 {
+        shard_voters.extend(
+            voters_of(meta, shard).await?.into_iter().map(|voter| ShardVoter { shard, voter }),
+        );
+    }
+    Ok(shard_voters)
+}
+
+/// A metadata server that votes in several metadata shards.
+#[derive(Debug)]
+struct Server {
+    id: u64,
+    address: String,
+    /// The shards that it leads.
+    leads: Vec<u8>,
+    /// The shards in which it votes.
+    votes: Vec<u8>,
+    /// The longest time since a leader of one of its shards last heard from the server. `None`: one
+    /// of these leaders has never heard from it.
+    heard_ms: Option<u64>,
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |shards: &[u8]| match shards {
+            [] => "none".to_owned(),
+            _ => shards.iter().map(u8::to_string).collect::<Vec<_>>().join(", "),
+        };
+        let (votes, leads) = (list(&self.votes), list(&self.leads));
+        write!(f, "voter {:<3} {}, votes in shards {votes}; leads {leads}", self.id, self.address)?;
+        match self.heard_ms {
+            Some(ms) if ms < 1_000 => Ok(()),
+            Some(ms) => write!(f, "; NO CONTACT for {}", output::age(ms)),
+            None => write!(f, "; NO CONTACT"),
+        }
+    }
+}
+
+/// All metadata servers, by number.
+fn servers(shard_voters: &[ShardVoter]) -> BTreeMap<u64, Server> {
+    let mut servers: BTreeMap<u64, Server> = BTreeMap::new();
+    for ShardVoter { shard, voter } in shard_voters {
+        let (id, address) = (voter.id, voter.address.clone());
+        let new = || Server { id, address, leads: vec![], votes: vec![], heard_ms: Some(0) };
+        let server = servers.entry(id).or_insert_with(new);
+        server.heard_ms = server.heard_ms.zip(voter.heard_ms).map(|(a, b)| a.max(b));
+        if voter.role == VoterRole::Leader {
+            server.leads.push(*shard);
+        }
+        if voter.role != VoterRole::Learner {
+            server.votes.push(*shard);
+        }
+    }
+    servers
+}
+
+/// A voter, as a line of text.
+pub(crate) fn describe(v: &VoterStatus) -> String {
+    let role = match v.role {
+        VoterRole::Leader => "leader",
+        VoterRole::Follower => "follower",
+        VoterRole::Learner => "learner",
+    };
+    let state = match (v.role, v.lag, v.heard_ms) {
+        (VoterRole::Leader, ..) => String::new(),
+        (_, Some(0), Some(ms)) if ms < 1_000 => ", up to date".into(),
+        (_, Some(lag), Some(ms)) if ms < 1_000 => format!(", {lag} entries behind"),
+        (_, _, Some(ms)) => format!(", NO CONTACT for {}", output::age(ms)),
+        (_, _, None) => ", NO CONTACT".into(),
+    };
+    format!("voter {:<3} {role:<8} {}{state}", v.id, v.address)
+}
+
+async fn list(cli: &Target) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let shard_voters = shard_voters(&meta).await?;
+    if cli.json {
+        return output::json(&shard_voters);
+    }
+    if shard_voters.iter().any(|s| s.shard > 0) {
+        return servers(&shard_voters).values().try_for_each(|s| output::line(&s.to_string()));
+    }
+    shard_voters.iter().try_for_each(|s| output::line(&describe(&s.voter)))
+}
+
+async fn add(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
+    let add = AdminCall::AddVoter { id, address: address.to_owned() };
+    call(meta, add, CATCH_UP_TIMEOUT).await.map(drop)
+}
+
+/// Reads the file of a local cluster's voters. Without a file there is one voter.
+fn load_voters(layout: &Layout) -> Result<Voters, CliError> {
+    if let Some(voters) = Voters::load(layout)? {
+        return Ok(voters);
+    }
+    match layout.load()?.meta_port {
+        0 => Err(CliError::no_cluster(
+            "the metadata server has not started yet: start it with `ebb up`",
+        )),
+        port => Ok(Voters::found(&[port])),
+    }
+}
+
+/// Starts a server and makes it a voter.
+async fn add_local(cli: &Target) -> Result<u64, CliError> {
+    if cli.cluster.is_some() {
+        return Err(CliError::usage(
+            "only the cluster in --dir can start a server here: run `ebb serve meta` with `join = true` on \
+             the server's machine, then `ebb meta add --id N --address HOST:PORT`",
+        ));
+    }
+    let layout = find::layout(cli)?;
+    let meta = find::meta(cli)?;
+    let highest_id = shard_voters(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
+    let host = layout.load()?.host;
+    let port = free_ports(&host, 1)?[0];
+    let mut all = load_voters(&layout)?;
+    all.are_founded();
+    let new = all.add(port, highest_id);
+    all.save(&layout)?;
+    let spinner = output::spinner("starting a metadata server", cli.json);
+    let added = async {
+        wait_until_ready(&layout, new.id).await?;
+        spinner.set_message("the new server catches up");
+        add(&meta, new.id, &format!("{host}:{port}")).await
+    };
+    let added = added.await;
+    spinner.finish_and_clear();
+    if let Err(e) = added {
+        // If the server has become a voter in spite of the error, `ebb meta remove` removes it.
+        let is_voter =
+            shard_voters(&meta).await.is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
+        if !is_voter {
+            remove_from_file(&layout, new.id)?;
+        }
+        return Err(e);
+    }
+    Ok(new.id)
+}
+
+async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
+    let name = process_name(id);
+    let end = Instant::now() + START_TIMEOUT;
+    while !layout.run(&format!("{name}.ready")).exists() {
+        if let Ok(message) = std::fs::read_to_string(layout.run(&format!("{name}.failed"))) {
+            let message = message.split_once('\n').map_or(message.as_str(), |w| w.1).to_owned();
+            return Err(CliError::new(format!("{name} does not start: {message}")));
+        }
+        if Instant::now() > end {
+            return Err(CliError::new(format!(
+                "{name} does not start (log: {}); is the controller running?",
+                layout.log(&name).display()
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(())
+}
+
+/// Removes a server from the file of voters, so that the controller stops it.
+fn remove_from_file(layout: &Layout, id: u64) -> Result<(), CliError> {
+    let Some(mut all) = Voters::load(layout)? else { return Ok(()) };
+    all.voters.retain(|v| v.id != id);
+    Ok(all.save(layout)?)
+}
+
+async fn remove(cli: &Target, id: u64) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    call(&meta, AdminCall::RemoveVoter { id }, CALL_TIMEOUT).await?;
+    if cli.cluster.is_none() {
+        let layout = find::layout(cli)?;
+        let mut all = load_voters(&layout)?;
+        all.are_founded();
+        all.save(&layout)?;
+        remove_from_file(&layout, id)?;
+    }
+    Ok(())
+}

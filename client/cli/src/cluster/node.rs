@@ -1,0 +1,215 @@
+//! `ebb node`: lists and drains data nodes, and gives up one that never comes back (PROTOCOL R24).
+
+use clap::{Args, Subcommand};
+use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_controller::run::status_within;
+use ebb_dataplane_protocol::{NodeId, NodeState};
+use ebb_metaplane_protocol::admin::AbandonReport;
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
+use serde::Serialize;
+use std::time::Duration;
+
+/// Timeout of a call that may wait for running uploads to S3.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Pause between two polls of a node that drains.
+const POLL: Duration = Duration::from_millis(100);
+
+/// `ebb node`
+#[derive(Args, Debug)]
+pub(crate) struct Node {
+    /// What to do
+    #[command(subcommand)]
+    pub what: NodeWhat,
+}
+
+/// What to do with nodes.
+#[derive(Subcommand, Debug)]
+pub(crate) enum NodeWhat {
+    /// List the nodes: state, groups, dirty data, and how long each has been cut off
+    List,
+    /// Move a node's groups to other nodes, or to S3, and remove it; then its process ends
+    Drain {
+        /// The node's name or number in `ebb node list`
+        node: String,
+        /// Return when the node has left
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Show the files at risk on a node that never comes back; with --yes, give the node up
+    Abandon(NodeAbandon),
+}
+
+/// `ebb node abandon`
+#[derive(Args, Debug)]
+pub(crate) struct NodeAbandon {
+    /// The node's number in `ebb node list`; the node must be cut off
+    pub node: u32,
+    /// GIVE UP data that only this node has: its files go back to their objects in S3, or are lost
+    #[arg(long)]
+    pub yes: bool,
+}
+
+/// A node in the JSON output.
+#[derive(Serialize)]
+struct NodeRow {
+    node: u32,
+    name: String,
+    state: NodeState,
+    address: String,
+    groups: usize,
+    dirty_bytes: u64,
+    heartbeat_age_ms: Option<u64>,
+    /// `None`: the node has a lease, or may have one.
+    cut_off_ms: Option<u64>,
+    /// If the node is cut off: groups of which it may have the only copy of some data.
+    waiting_groups: usize,
+}
+
+/// `ebb node`
+pub(crate) async fn node(cli: &Target, args: &Node) -> Result<(), CliError> {
+    match &args.what {
+        NodeWhat::List => list(cli).await,
+        NodeWhat::Drain { node, wait } => drain(cli, node, *wait).await,
+        NodeWhat::Abandon(args) => abandon(cli, args).await,
+    }
+}
+
+fn node_rows(s: &ClusterStatus) -> Vec<NodeRow> {
+    let mut nodes: Vec<NodeRow> = s
+        .map
+        .nodes
+        .iter()
+        .map(|n| {
+            let report = s.nodes.iter().find(|r| r.node == n.id);
+            let outage = s.cut_off.iter().find(|c| c.node == n.id);
+            let ports = n.ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+            NodeRow {
+                node: n.id.0,
+                name: s.name_of(n.id).to_owned(),
+                state: n.state,
+                address: format!("{}:{ports}", n.host),
+                groups: s.map.groups_of(n.id).count(),
+                dirty_bytes: report.map_or(0, |r| r.cores.iter().map(|c| c.dirty_bytes).sum()),
+                heartbeat_age_ms: report.and_then(|r| r.heartbeat_age_ms),
+                cut_off_ms: outage.map(|c| c.since_ms),
+                waiting_groups: outage.map_or(0, |c| c.waiting.len()),
+            }
+        })
+        .collect();
+    nodes.sort_by_key(|n| n.node);
+    nodes
+}
+
+async fn list(cli: &Target) -> Result<(), CliError> {
+    let nodes = node_rows(&status_within(&find::meta(cli)?, STATUS_TIMEOUT).await?);
+    if cli.json {
+        return output::json(&nodes);
+    }
+    for n in &nodes {
+        let cut_off = match n.cut_off_ms {
+            None => String::new(),
+            Some(ms) => {
+                format!(", CUT OFF for {}, {} groups wait", output::age(ms), n.waiting_groups)
+            }
+        };
+        let name =
+            if n.address.starts_with(&n.name) { String::new() } else { format!("{} at ", n.name) };
+        output::line(&format!(
+            "node {:<3} {:<9} {name}{} {} groups, {} dirty, heartbeat {}{cut_off}",
+            n.node,
+            format!("{:?}", n.state).to_lowercase(),
+            n.address,
+            n.groups,
+            output::bytes(n.dirty_bytes),
+            n.heartbeat_age_ms.map_or("never".into(), |ms| format!("{} ago", output::age(ms))),
+        ))?;
+    }
+    Ok(())
+}
+
+async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let mut status = status_within(&meta, STATUS_TIMEOUT).await?;
+    let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
+    let Some(node) = status.named(name).pop().or_else(by_number) else {
+        return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
+    };
+    let spinner = output::spinner("draining", cli.json);
+    while let Some(row) = node_rows(&status).into_iter().find(|n| n.node == node.0) {
+        if row.waiting_groups > 0 {
+            return Err(CliError::new(format!(
+                "node {name} is cut off, and may have the only copy of some files: start it, or \
+                 see `ebb node abandon {node}`"
+            )));
+        }
+        if status.shutting_down {
+            return Err(CliError::new("the cluster is shutting down, and moves no group"));
+        }
+        if row.state != NodeState::Leaving {
+            let call = AdminCall::SetNodeState { node, state: NodeState::Leaving };
+            ebb_cli::admin::admin(&meta, call).await?;
+        }
+        if !wait {
+            break;
+        }
+        let (groups, dirty) = (row.groups, output::bytes(row.dirty_bytes));
+        let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
+        spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
+        tokio::time::sleep(POLL).await;
+        status = status_within(&meta, TIMEOUT).await?;
+    }
+    spinner.finish_and_clear();
+    match cli.json {
+        true => output::json(&serde_json::json!({ "node": node.0, "has_left": wait })),
+        false if wait => output::line(&format!("node {name} has left")),
+        false => output::line(&format!("node {name} is leaving")),
+    }
+}
+
+async fn abandon(cli: &Target, args: &NodeAbandon) -> Result<(), CliError> {
+    let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
+    let report = match find::meta(cli)?.call(&Request::Admin(call), TIMEOUT).await {
+        Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,
+        Ok(Response::Admin(Err(FsError::Invalid(why)))) => return Err(CliError::new(why)),
+        Ok(Response::Admin(Err(e))) => return Err(CliError::new(e.to_string())),
+        Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+        Err(e) => return Err(CliError::new(e.to_string())),
+    };
+    if cli.json {
+        return output::json(&report);
+    }
+    print_report(args.node, &report)
+}
+
+fn print_report(node: u32, r: &AbandonReport) -> Result<(), CliError> {
+    for f in &r.files {
+        let what = match f.stored_bytes {
+            Some(stored) => format!(
+                "goes back from {} to {} in S3",
+                output::bytes(f.bytes),
+                output::bytes(stored)
+            ),
+            None => format!("LOST, {}", output::bytes(f.bytes)),
+        };
+        output::line(&format!("{}: {what}", f.path))?;
+    }
+    let listed_files = r.files.len() as u64;
+    if listed_files < r.reverted + r.lost {
+        output::line(&format!("… and {} more", r.reverted + r.lost - listed_files))?;
+    }
+    let files =
+        format!("{} files go back to their last object in S3, {} are lost", r.reverted, r.lost);
+    match r.done {
+        true => output::line(&format!(
+            "node {node} was given up: {files}. Delete its directory before you start it again"
+        )),
+        false => output::line(&format!(
+            "node {node} has {} groups. If you give it up, {files}. \
+             Nothing has changed yet: `ebb node abandon {node} --yes` gives it up",
+            r.groups
+        )),
+    }
+}

@@ -1,0 +1,179 @@
+//! `ebb scale`: sets the number of data nodes.
+
+use super::local::{check_capacity_if_local, local_layout};
+use crate::files::flush::flush_subtrees;
+use clap::Args;
+use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_controller::run::{admin_within, status_within};
+use ebb_dataplane_protocol::{InodeId, NodeInfo, NodeState};
+use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
+use ebb_rpc::MetaClient;
+use ebb_rpc::awake::Instant;
+use std::time::Duration;
+
+const POLL: Duration = Duration::from_millis(100);
+/// The controller sends a decision within this time after it has read the status. So a decision
+/// from before `ebb scale` can overwrite the command's number only this long.
+const RACE_WINDOW: Duration = Duration::from_secs(1);
+
+/// `ebb scale`
+#[derive(Args, Debug)]
+pub(crate) struct Scale {
+    /// A fixed number of data nodes (0: until a client needs one), or `auto`: the load decides
+    #[arg(value_name = "N|auto", value_parser = parse_nodes)]
+    pub nodes: Nodes,
+    /// With auto: fewest data nodes
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub min: u32,
+    /// With auto: most data nodes; default: one for each processor, or 8 elsewhere
+    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    pub max: u32,
+    /// With auto: change nothing; `ebb status` shows what would be done
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Return when the cluster has this size
+    #[arg(long)]
+    pub wait: bool,
+    /// With --wait: after S seconds, fail and restore the previous size
+    #[arg(long, value_name = "S", default_value_t = 600)]
+    pub deadline: u64,
+}
+
+/// The argument of `ebb scale`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Nodes {
+    Number(u32),
+    Auto,
+}
+
+fn parse_nodes(text: &str) -> Result<Nodes, String> {
+    match text {
+        "auto" => Ok(Nodes::Auto),
+        _ => text.parse().map(Nodes::Number).map_err(|_| "a number, or auto".to_owned()),
+    }
+}
+
+/// The call that sets the number of nodes. It turns automatic sizing off. The exception is zero
+/// nodes: then automatic sizing stays on, unless it would start a node again at once.
+pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
+    let allows_zero = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
+    match nodes == 0 && status.jobs.jobs == 0 && allows_zero {
+        true => AdminCall::Resize { nodes, reason: "`ebb scale 0` stops the nodes".into() },
+        false => AdminCall::SetDesired { nodes },
+    }
+}
+
+/// `ebb scale`
+pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let local = local_layout(cli);
+    let nodes = match args.nodes {
+        Nodes::Number(_) if args.min > 0 || args.max > 0 || args.dry_run => {
+            return Err(CliError::usage("--min, --max and --dry-run are for `ebb scale auto`"));
+        }
+        Nodes::Number(nodes) => nodes,
+        Nodes::Auto if args.wait => {
+            return Err(CliError::usage("--wait is for a number of nodes: auto never ends"));
+        }
+        Nodes::Auto => {
+            check_capacity_if_local(local.as_ref(), args.min)?;
+            let sizing = Sizing { min: args.min, max: args.max, dry_run: args.dry_run };
+            admin_within(&meta, AdminCall::Size(sizing), STATUS_TIMEOUT).await?;
+            return match cli.json {
+                true => Ok(()),
+                false => output::line("the load decides from now on: see `ebb status`"),
+            };
+        }
+    };
+    check_capacity_if_local(local.as_ref(), nodes)?;
+    let before = status_within(&meta, STATUS_TIMEOUT).await?;
+    let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
+    let call = call_to_scale(&before, nodes);
+    let sizing_stays_on = matches!(call, AdminCall::Resize { .. });
+    admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
+    match (sizing, sizing_stays_on) {
+        (None, _) => {}
+        (_, true) => {
+            eprintln!("ebb: automatic sizing stays on: the next read or write starts a node")
+        }
+        (_, false) => eprintln!("ebb: automatic sizing is off now; `ebb scale auto` turns it on"),
+    }
+    if !args.wait {
+        if !cli.json {
+            output::line(&format!("scaling to {nodes}: see `ebb status`"))?;
+        }
+        return Ok(());
+    }
+    let started = Instant::now();
+    let spinner = output::spinner("scaling", cli.json);
+    loop {
+        let s = match status_within(&meta, STATUS_TIMEOUT).await {
+            Ok(s) => s,
+            Err(e) if started.elapsed() < Duration::from_secs(args.deadline) => {
+                tracing::debug!(error = %e, "asking again");
+                tokio::time::sleep(POLL).await;
+                continue;
+            }
+            Err(e) => return Err(e.into()),
+        };
+        if sizing_stays_on && s.desired_nodes > 0 && started.elapsed() < RACE_WINDOW {
+            // An older decision of the controller has overwritten the number, so set it again.
+            admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
+        } else if nodes == 0 && s.desired_nodes > 0 {
+            let why = "data nodes are wanted again, as when a client reads or writes; stop its \
+                       programs, and repeat the command";
+            return Err(CliError::new(why));
+        }
+        let placed = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
+        let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
+        // Spare nodes, which have joined but are not active, don't count.
+        let none_drains = s.map.nodes.iter().all(|n| !n.state.drains());
+        let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_in_memory(n.id);
+        let active = s.map.nodes.iter().filter(serves).count();
+        let is_done =
+            active == nodes as usize && none_drains && placed == groups && s.moves.is_empty();
+        let remaining = Duration::from_secs(args.deadline).saturating_sub(started.elapsed());
+        if is_done && (nodes > 0 || s.dirty_inodes == 0 || flushes_within(&meta, remaining).await) {
+            spinner.finish_and_clear();
+            let ms = started.elapsed().as_millis() as u64;
+            if cli.json {
+                return output::json(&serde_json::json!({ "nodes": nodes, "ms": ms }));
+            }
+            return output::line(&format!("{nodes} data nodes, after {}", output::age(ms)));
+        }
+        spinner.set_message(format!(
+            "{active} nodes, {placed} of {} groups held, {} moving, {} files not in S3",
+            s.map.groups().count(),
+            s.moves.len(),
+            s.dirty_inodes
+        ));
+        if started.elapsed() > Duration::from_secs(args.deadline) {
+            admin_within(
+                &meta,
+                AdminCall::SetDesired { nodes: before.desired_nodes },
+                STATUS_TIMEOUT,
+            )
+            .await?;
+            if let Some(sizing) = sizing {
+                admin_within(&meta, AdminCall::Size(sizing), STATUS_TIMEOUT).await?;
+            }
+            let why = s.s3_error.map(|(e, _)| format!("; S3 says: {e}")).unwrap_or_default();
+            return Err(CliError::unsafe_to_go_on(format!(
+                "not done after {} s: {} files are not in S3{why}; the wanted size is {} nodes again, and no data was dropped",
+                args.deadline, s.dirty_inodes, before.desired_nodes
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Flushes everything, and returns whether that succeeded within `limit`. At zero nodes this is
+/// still needed, because nodes that leave don't flush inline data (R142).
+async fn flushes_within(meta: &MetaClient, limit: Duration) -> bool {
+    let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
+    matches!(flush.await, Ok(Ok(report)) if report.remaining == 0)
+}

@@ -1,0 +1,578 @@
+//! `ebb up`: starts a whole cluster on this machine.
+
+use super::down::{Down, down};
+use super::local::check_capacity;
+use super::ports::free_ports;
+use clap::Args;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::{Target, maybe_empty, parse_bytes};
+use ebb_cli::{find, output};
+use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout, medium_of};
+use ebb_controller::run::{admin, status};
+use ebb_controller::tuning::Tuning;
+use ebb_controller::voters::{Voters, process_name};
+use ebb_controller::{ControllerError, process, program};
+use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::{ClusterId, Medium};
+use ebb_gateway::is_gateway_key;
+use ebb_metaplane_protocol::admin::SHUTDOWN_LEASE;
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
+use ebb_rpc::awake::Instant;
+use ebb_rpc::{Identity, MetaClient, RpcError};
+use nix::sys::signal::{Signal, kill};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+/// Timeout for the start of a cluster. Formatting the devices takes most of it.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL: Duration = Duration::from_millis(100);
+/// Smallest device of a node: its journal, its checkpoints, and some space for data.
+const NODE_CAPACITY_MIN: u64 = 256 << 20;
+/// Default of `--size`, the device space of a node.
+const NODE_CAPACITY: u64 = 2 << 30;
+
+/// `ebb up`
+#[derive(Args, Debug)]
+pub(crate) struct Up {
+    /// s3://BUCKET[/PREFIX]; default: an embedded S3 server
+    #[arg(long, value_name = "S3-URL")]
+    pub bucket: Option<String>,
+    /// The bucket's S3 server; default: AWS_ENDPOINT_URL, else AWS
+    #[arg(long, value_name = "URL", requires = "bucket")]
+    pub s3_endpoint: Option<String>,
+    /// Data nodes; default: the load decides
+    #[arg(long, value_name = "N")]
+    pub nodes: Option<u32>,
+    /// Metadata servers: with 3, one may fail; with 5, two; default: 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
+    pub meta: Option<u8>,
+    /// Copies of dirty data, each on another node; default: 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
+    pub replicas: Option<u8>,
+    /// Device space of each data node; default: 2GiB
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub size: Option<u64>,
+    /// Where servers listen; PORT is for metadata; default: 127.0.0.1
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub address: Option<String>,
+    /// File with more settings: see docs/CONFIG.md
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Also mount the file system on this directory
+    #[arg(long, value_name = "DIR")]
+    pub mount: Option<PathBuf>,
+    /// Return when the cluster serves, and leave it running
+    #[arg(long)]
+    pub detach: bool,
+    /// Take the bucket of a cluster that is gone; its unflushed data is lost
+    #[arg(long)]
+    pub steal_bucket: bool,
+    #[command(flatten)]
+    pub bucket_options: crate::cluster::bucket_options::BucketOptions,
+    /// Hides the global option of this name from the help, because `ebb up` refuses it.
+    #[arg(long, hide = true, global = true, env = "EBB_CLUSTER")]
+    cluster: Option<String>,
+    /// Hides the global option, like `cluster`.
+    #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty())]
+    key_file: Option<PathBuf>,
+    /// Hides the global option, like `cluster`.
+    #[arg(long, hide = true, global = true, env = "EBB_TOKEN_FILE", value_parser = maybe_empty())]
+    token_file: Option<PathBuf>,
+}
+
+/// Starts a cluster, or takes over a running one.
+pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
+    // With these options, `--mount` would mount another cluster, and Ctrl-C would shut that cluster
+    // down.
+    if cli.cluster.is_some() || cli.key_file.is_some() || ebb_cli::find::token(cli)?.is_some() {
+        return Err(CliError::usage(
+            "`ebb up` starts the cluster in --dir, with a key of its own: leave out --cluster, --key-file and --token-file, and unset EBB_CLUSTER, EBB_KEY_FILE, EBB_TOKEN and EBB_TOKEN_FILE",
+        ));
+    }
+    if args.nodes == Some(0) {
+        return Err(CliError::usage(
+            "a cluster starts with at least one data node: use --nodes 1 or more; later `ebb scale 0` stops them",
+        ));
+    }
+    if args.size.is_some_and(|size| size < NODE_CAPACITY_MIN) {
+        return Err(CliError::usage(format!(
+            "--size must be at least {}",
+            output::bytes(NODE_CAPACITY_MIN)
+        )));
+    }
+    if let Some(dir) = &args.mount {
+        crate::mount::commands::prepare(dir)?;
+    }
+    let layout = find::layout(cli)?;
+    refuse_gateway_credentials(args, &layout)?;
+    let (config, is_new) = configure(args, &layout)?;
+    let spinner = output::spinner("starting", cli.json);
+    let mut started = start_controller(&layout)?;
+    let progress = |what: &str| spinner.set_message(what.to_owned());
+    let status =
+        wait_until_serving(&layout, &mut started, config.tuning.nodes_elsewhere, progress).await;
+    spinner.finish_and_clear();
+    let status = match status {
+        Ok(status) => status,
+        Err(e) => {
+            if started {
+                undo_start(&layout, is_new).await;
+            }
+            return Err(e);
+        }
+    };
+    if status.shutting_down && !started {
+        return Err(CliError::new(
+            "the cluster is shutting down, because an `ebb down` runs: wait for its end, or finish it with `ebb down`. Then run `ebb up`",
+        ));
+    }
+    debug_assert_eq!(config.cluster, layout.load()?.cluster);
+    if let Some(nodes) = args.nodes
+        && (nodes != status.desired_nodes || status.sizing.is_some())
+    {
+        let identity = Identity::new(layout.load_key()?, Role::Controller);
+        let meta = MetaClient::new(layout.load_endpoints()?.meta, identity);
+        admin(&meta, AdminCall::SetDesired { nodes }).await?;
+    }
+    if let Some(dir) = &args.mount {
+        crate::mount::commands::mount_detached(cli, dir).await?;
+    }
+    print_summary(cli, &layout, &config, &status, started, args)?;
+    if args.detach {
+        return Ok(());
+    }
+    if !cli.json {
+        output::line(
+            "running in the foreground: Ctrl-C flushes everything to S3 and stops the cluster; with --detach it keeps running",
+        )?;
+    }
+    tokio::signal::ctrl_c()
+        .await
+        .map_err(|e| CliError::new(format!("cannot wait for Ctrl-C: {e}")))?;
+    if let Some(dir) = &args.mount {
+        crate::mount::commands::unmount(dir, false)?;
+    }
+    down(cli, &Down { keep: false, abandon: false, end_jobs: false, timeout: 60 }).await
+}
+
+/// Returns the stored configuration with the changes from `args`, or a new configuration. The flag
+/// is true for a new one.
+fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliError> {
+    let tuning = args.config.as_deref().map(Tuning::read).transpose()?;
+    if !layout.exists() {
+        return Ok((create(args, tuning.unwrap_or_default(), layout)?, true));
+    }
+    let before = layout.load()?;
+    let dir = layout.dir().display();
+    let immutable = |what: &str, is: String| {
+        Err(CliError::usage(format!(
+            "{what} of the cluster in {dir} is {is} and can't be changed: use another --dir for a new cluster"
+        )))
+    };
+    let other_bucket = args.bucket.as_ref().is_some_and(|b| *b != before.bucket);
+    if other_bucket || args.s3_endpoint.is_some() && args.s3_endpoint != before.endpoint {
+        let endpoint = before.endpoint.as_ref().map(|e| format!(" at {e}")).unwrap_or_default();
+        return immutable("the bucket", format!("{}{endpoint}", before.bucket));
+    }
+    if args.size.is_some_and(|size| size != before.node_capacity_bytes) {
+        return immutable("the size", output::bytes(before.node_capacity_bytes));
+    }
+    if args.address.is_some() && address(args)?.0 != before.host {
+        return immutable("the address", before.host);
+    }
+    let voters = before.voters().len();
+    if args.meta.is_some_and(|n| usize::from(n) != voters) {
+        return Err(CliError::usage(format!(
+            "this cluster has {voters} metadata servers: change that with `ebb meta add` and `ebb meta remove`"
+        )));
+    }
+    let mut config = ClusterConfig {
+        replicas: args.replicas.unwrap_or(before.replicas),
+        steal_bucket: before.steal_bucket || args.steal_bucket,
+        tuning: tuning.unwrap_or_else(|| before.tuning.clone()),
+        nodes: args.nodes.unwrap_or(before.nodes),
+        automatic: before.automatic && args.nodes.is_none(),
+        ..before.clone()
+    };
+    args.bucket_options.apply_to_existing(&mut config, layout)?;
+    check_settings(args, &config, voters)?;
+    if let Some(nodes) = args.nodes {
+        check_capacity(layout, &config, nodes)?;
+    }
+    if config.tuning.cores_per_node != before.tuning.cores_per_node {
+        return immutable("cores_per_node", before.tuning.cores_per_node.to_string());
+    }
+    let shards = |c: &ClusterConfig| (c.tuning.meta_shards, c.tuning.meta_voters);
+    if shards(&config) != shards(&before) && layout.has_metadata() {
+        let (shards, voters) = shards(&before);
+        return Err(CliError::usage(format!(
+            "this cluster has {shards} metadata shards{}: run `ebb down` first, then `ebb up` with other numbers",
+            if voters == 0 { String::new() } else { format!(" of {voters} voters") },
+        )));
+    }
+    if process::living(layout, "controller").is_none() {
+        let ports: Vec<u16> = config.voters().iter().map(|voter| voter.port).collect();
+        super::ports::choose_metrics_port(&mut config, &ports)?;
+    }
+    if config != before {
+        layout.save(&config)?;
+    }
+    Ok((config, false))
+}
+
+/// Checks that the settings fit together, for new and existing clusters.
+fn check_settings(args: &Up, config: &ClusterConfig, servers: usize) -> Result<(), CliError> {
+    let Tuning { min_in_sync, meta_shards, meta_voters, .. } = config.tuning;
+    let voters_per_shard = usize::from(meta_voters);
+    let why = if min_in_sync > config.replicas {
+        format!(
+            "min_in_sync = {min_in_sync} is more than the number of copies (--replicas {})",
+            config.replicas
+        )
+    } else if voters_per_shard == 0 && args.meta.is_some() && !matches!(servers, 1 | 3 | 5) {
+        format!(
+            "--meta {servers}: use 1, 3 or 5, or more with meta_voters; an even number tolerates no \
+             more failures than the odd number below it"
+        )
+    } else if voters_per_shard > servers {
+        format!(
+            "meta_voters = {voters_per_shard} needs at least {voters_per_shard} metadata servers, but there are {servers} (--meta)"
+        )
+    } else if voters_per_shard > 0 && usize::from(meta_shards) * voters_per_shard < servers {
+        format!(
+            "{servers} metadata servers are more than {meta_shards} shards with {voters_per_shard} voters each can \
+             use: raise meta_shards or meta_voters"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CliError::usage(why))
+}
+
+/// Makes the directory of a new cluster.
+fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, CliError> {
+    let voters = usize::from(args.meta.unwrap_or(1));
+    let replicas = args.replicas.unwrap_or(1);
+    let bucket = args.bucket.clone().unwrap_or_else(|| "s3://ebb".into());
+    if ebb_s3::BucketConfig::from_url(&bucket).is_none() {
+        return Err(CliError::usage(format!("{bucket:?} is not s3://BUCKET[/PREFIX]")));
+    }
+    let (host, meta_port) = address(args)?;
+    if let Err(e) = std::net::TcpListener::bind((host.as_str(), meta_port)) {
+        return Err(CliError::usage(format!(
+            "--address {host}:{meta_port}: {e}: give an address of this machine and a free port; \
+             without a port, `ebb up` finds one"
+        )));
+    }
+    let random = |n: usize| -> Result<Vec<u8>, CliError> {
+        let mut bytes = vec![0u8; n];
+        getrandom::fill(&mut bytes).map_err(|e| CliError::new(format!("no randomness: {e}")))?;
+        Ok(bytes)
+    };
+    let mut ports = free_ports(&host, voters + 3)?;
+    let page_port = ports.pop().unwrap_or(0);
+    let gateway_port = ports.pop().unwrap_or(0);
+    let s3_port = ports.pop().filter(|_| args.bucket.is_none()).unwrap_or(0);
+    if let Some(first) = ports.first_mut().filter(|_| meta_port != 0) {
+        *first = meta_port;
+    }
+    // The embedded server's keys are stored beside its data, and protect nothing that the
+    // directory's mode doesn't. So a new cluster can open a kept `s3/` folder with new keys.
+    let id: [u8; 16] = random(16)?.try_into().unwrap_or_default();
+    let mut config = ClusterConfig {
+        cluster: ClusterIdHex(ClusterId(u128::from_le_bytes(id))),
+        bucket,
+        endpoint: args.s3_endpoint.clone(),
+        embedded_s3: args.bucket.is_none(),
+        embedded_access_key: format!("EBB{}", hex::encode_upper(random(8)?)),
+        embedded_secret_key: hex::encode(random(20)?),
+        nodes: args.nodes.unwrap_or(replicas.max(tuning.min_in_sync).max(1).into()),
+        // Nodes on other machines are sized automatically only if a program (`exec`) can start
+        // them.
+        automatic: args.nodes.is_none()
+            && (!tuning.nodes_elsewhere || tuning.exec != Path::new("")),
+        node_capacity_bytes: args.size.unwrap_or(NODE_CAPACITY),
+        host,
+        meta_port: ports.first().copied().unwrap_or(meta_port),
+        s3_port,
+        gateway_port,
+        metrics_port: 0,
+        page_port,
+        replicas,
+        steal_bucket: args.steal_bucket,
+        read_only: false,
+        new_objects: Default::default(),
+        foreign_objects: Default::default(),
+        tuning,
+        voters: vec![],
+    };
+    args.bucket_options.apply_to_new(&mut config)?;
+    check_settings(args, &config, voters)?;
+    if config.nodes < u32::from(config.tuning.min_in_sync) {
+        return Err(CliError::usage(format!(
+            "min_in_sync = {} needs at least as many nodes, but there are {}",
+            config.tuning.min_in_sync, config.nodes
+        )));
+    }
+    check_capacity(layout, &config, config.nodes)?;
+    super::ports::choose_metrics_port(&mut config, &ports)?;
+    layout.create(&config)?;
+    if voters > 1 {
+        Voters::found(&ports).save(layout)?;
+    } else {
+        // The file may be left from an earlier cluster in this directory, of which only the bucket
+        // was kept.
+        let _ = std::fs::remove_file(layout.voters());
+    }
+    Ok(config)
+}
+
+/// Host and port of `--address`; port 0 means any free port.
+fn address(args: &Up) -> Result<(String, u16), CliError> {
+    let address = args.address.as_deref().unwrap_or("127.0.0.1");
+    let without_port = || Ok((address.to_owned(), 0));
+    // An IPv6 address contains colons; with a port it is in brackets.
+    if address.parse::<std::net::Ipv6Addr>().is_ok() {
+        return without_port();
+    }
+    let Some((host, port)) = address.rsplit_once(':') else { return without_port() };
+    let usage = |why: String| CliError::usage(format!("--address {address}: {why}"));
+    let port: u16 = port.parse().map_err(|_| usage(format!("{port:?} is not a port")))?;
+    Ok((host.to_owned(), port))
+}
+
+/// Stops the servers that a failed start left running. If this start made the directory, its
+/// configuration is removed, so that the next try may name another bucket; older data stays.
+async fn undo_start(layout: &Layout, is_new: bool) {
+    if let Some(pid) = process::living(layout, "controller") {
+        let _ = kill(pid, Signal::SIGTERM);
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while process::living(layout, "controller").is_some() && Instant::now() < deadline {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+    if is_new {
+        let _ = std::fs::remove_file(layout.config());
+    }
+}
+
+/// Starts the controller unless one runs. Returns true if it started one.
+fn start_controller(layout: &Layout) -> Result<bool, CliError> {
+    if process::living(layout, "controller").is_some() {
+        return Ok(false);
+    }
+    // If servers have outlived their controller, the new controller runs the same program as they
+    // do.
+    let program = program::of_cluster(layout).unwrap_or_else(|| program::OWN.into());
+    let open =
+        || std::fs::OpenOptions::new().create(true).append(true).open(layout.log("controller"));
+    let (out, err) = open()
+        .and_then(|f| Ok((f.try_clone()?, f)))
+        .map_err(|e| CliError::new(format!("{}: {e}", layout.log("controller").display())))?;
+    let _ = std::fs::remove_file(layout.endpoints());
+    clear_failures(layout);
+    program::command(program)
+        .args(["serve", "controller"])
+        .arg(layout.dir())
+        .stdin(Stdio::null())
+        .stdout(out)
+        .stderr(err)
+        .process_group(0)
+        .spawn()
+        .map_err(|e| CliError::new(format!("cannot start the controller: {e}")))?;
+    Ok(true)
+}
+
+/// Waits until every group has a node. If the cluster has no nodes, or they are started elsewhere,
+/// a reply of the metadata plane is enough. `started`: this command has started the controller.
+async fn wait_until_serving(
+    layout: &Layout,
+    started: &mut bool,
+    nodes_elsewhere: bool,
+    progress: impl Fn(&str),
+) -> Result<ClusterStatus, CliError> {
+    let key = layout.load_key()?;
+    let voters: Vec<String> = layout.load()?.voters().iter().map(|v| process_name(v.id)).collect();
+    let has_gateway = !layout.load()?.tuning.gateway.is_empty();
+    let started_at = Instant::now();
+    let mut last_state = String::from("the controller did not start");
+    let mut controller_seen = Instant::now();
+    loop {
+        if let Ok(endpoints) = layout.load_endpoints() {
+            let meta =
+                MetaClient::new(endpoints.meta, Identity::new(key.clone(), Role::Controller));
+            match status(&meta).await {
+                Ok(s) => {
+                    let placed = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
+                    let desired = s.desired_nodes;
+                    let groups = s.map.groups().count();
+                    let all_placed = groups > 0 && placed == groups;
+                    let is_scaled_to_zero = desired == 0 && s.wake_nodes > 0;
+                    // If an `ebb down` was killed, its shutdown expires, and the cluster serves
+                    // again. Wait for that.
+                    let may_resume = s.shutting_down && started_at.elapsed() < 2 * SHUTDOWN_LEASE;
+                    let must_wait = may_resume
+                        || (*started && has_gateway && !layout.run("gateway.ready").exists());
+                    if ((desired > 0 && (all_placed || nodes_elsewhere)) || is_scaled_to_zero)
+                        && !must_wait
+                    {
+                        return Ok(s.only(Medium::Device));
+                    }
+                    last_state = format!("{placed} of {groups} placement groups have a node");
+                    s.controller_warnings.iter().for_each(|why| last_state += &format!("; {why}"));
+                    progress(&last_state);
+                }
+                Err(ControllerError::Meta(e @ RpcError::WireVersion { .. })) => {
+                    // The running cluster must not be stopped: this program may be unable to read
+                    // its dirty data.
+                    *started = false;
+                    return Err(e.into());
+                }
+                Err(e) => last_state = e.to_string(),
+            }
+        } else {
+            progress("starting the servers");
+        }
+        let alive = process::living(layout, "controller").is_some();
+        if alive {
+            controller_seen = Instant::now();
+        } else if !*started {
+            // The controller that ran when this command began has ended since.
+            *started = start_controller(layout)?;
+        } else if controller_seen.elapsed() > Duration::from_secs(5) {
+            let message = process::last_words(layout, "controller");
+            return Err(CliError::new(format!("the controller does not start: {message}")));
+        }
+        if let Some((name, message)) = failed_server(layout, &voters) {
+            return Err(start_error(layout, &name, &message));
+        }
+        if started_at.elapsed() > START_TIMEOUT {
+            return Err(CliError::new(format!(
+                "the cluster does not start: {last_state} (logs: {})",
+                layout.dir().join("log").display()
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Removes the error files of earlier starts.
+fn clear_failures(layout: &Layout) {
+    for entry in std::fs::read_dir(layout.dir().join("run")).into_iter().flatten().flatten() {
+        if entry.path().extension().is_some_and(|e| e == "failed") {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// The name and the error of a server that failed to start. The error is in a `.failed` file beside
+/// the server's ready file. A voter's failure is ignored while the other voters are a majority,
+/// unless its cause concerns all voters (S3, the bucket).
+fn failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
+    let dir = std::fs::read_dir(layout.dir().join("run")).ok()?;
+    let mut failed_voters = Vec::new();
+    for entry in dir.flatten() {
+        let name = entry.file_name().into_string().ok()?;
+        let Some(server) = name.strip_suffix(".failed") else { continue };
+        if medium_of(server) == Some(Medium::Memory) {
+            // The cluster works without a memory node: jobs then use the nodes with devices.
+            continue;
+        }
+        let message = std::fs::read_to_string(entry.path()).unwrap_or_default();
+        let failure = (server.to_owned(), message);
+        let is_local_failure = failure.1.starts_with("1\n");
+        if is_local_failure && voters.contains(&failure.0) {
+            failed_voters.push(failure);
+        } else {
+            return Some(failure);
+        }
+    }
+    let majority = voters.len() / 2 + 1;
+    let has_majority = voters.len() - failed_voters.len() >= majority;
+    if has_majority { None } else { failed_voters.pop() }
+}
+
+/// The error for a server that does not start. The first line of `message` is its exit code.
+fn start_error(layout: &Layout, name: &str, message: &str) -> CliError {
+    let (code, message) = message.split_once('\n').unwrap_or(("1", message));
+    CliError::with_code(
+        format!("{name} does not start: {} (log: {})", message.trim(), layout.log(name).display()),
+        code.parse().unwrap_or(1),
+    )
+}
+
+fn print_summary(
+    cli: &Target,
+    layout: &Layout,
+    config: &ClusterConfig,
+    status: &ClusterStatus,
+    started: bool,
+    args: &Up,
+) -> Result<(), CliError> {
+    let page = crate::users::page_link::operator_link(layout);
+    if cli.json {
+        return output::json(&serde_json::json!({
+            "dir": layout.dir(), "started": started, "meta": layout.load_endpoints()?.meta,
+            "bucket": status.bucket, "nodes": status.map.nodes.len(),
+            "metrics": crate::cluster::ports::metrics_url(config), "page": page,
+        }));
+    }
+    let verb = if started { "up" } else { "was already up" };
+    output::line(&format!(
+        "{verb}: {} data node{} on {}{}, metadata at {}",
+        status.map.nodes.len(),
+        if status.map.nodes.len() == 1 { "" } else { "s" },
+        status.bucket,
+        if status.read_only { " (read-only)" } else { "" },
+        layout.load_endpoints()?.meta.join(","),
+    ))?;
+    page.map_or(Ok(()), |link| output::line(&format!("watch it: {link}")))?;
+    if let Some(url) = crate::cluster::ports::metrics_url(config) {
+        output::line(&format!("metrics: {url}"))?;
+    }
+    if program::of_cluster(layout).is_some() {
+        output::line("it runs the program that started it, until `ebb down` and `ebb up`")?;
+    }
+    for warning in &status.warnings {
+        output::line(&format!("warning: {warning}"))?;
+    }
+    if config.tuning.nodes_elsewhere {
+        let starter = match config.tuning.exec.as_os_str().is_empty() {
+            true => "start data nodes elsewhere".to_owned(),
+            false => format!("{} starts data nodes", config.tuning.exec.display()),
+        };
+        output::line(&format!(
+            "{starter} with `ebb serve data --config FILE`; FILE needs dir, listen, key_file, cluster = \"{}\", meta = {:?}",
+            config.cluster.0,
+            layout.load_endpoints()?.meta,
+        ))?;
+    }
+    if args.mount.is_none() && args.detach {
+        let dir = if cli.dir.is_some() {
+            format!(" --dir {}", layout.dir().display())
+        } else {
+            String::new()
+        };
+        output::line(&format!(
+            "next: `ebb{dir} mount DIR`, `ebb{dir} cp -r SRC ebb:/`, `ebb{dir} status`"
+        ))?;
+    }
+    Ok(())
+}
+
+/// Refuses to start servers in a shell that has the variables of `ebb env`. The servers would use
+/// the gateway's credentials for their bucket.
+fn refuse_gateway_credentials(args: &Up, layout: &Layout) -> Result<(), CliError> {
+    let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
+    if is_elsewhere
+        && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))
+        && process::living(layout, "controller").is_none()
+    {
+        return Err(CliError::usage(
+            "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",
+        ));
+    }
+    Ok(())
+}

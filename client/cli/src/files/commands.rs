@@ -1,0 +1,395 @@
+//! `ebb cp`, `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`.
+
+use super::copy::{Copier, Location};
+use super::session::{cluster_path, error_at, with_fs};
+use clap::Args;
+use ebb_cli::exit::CliError;
+use ebb_cli::output;
+use ebb_cli::target::Target;
+use ebb_client::{Advice, Attr, ClientError, FileKind, FileSystem, Owner, Time};
+use std::io::Write;
+
+/// `ebb cp`
+#[derive(Args, Debug)]
+pub(crate) struct Cp {
+    /// Copy directories with their contents
+    #[arg(short, long)]
+    pub recursive: bool,
+    /// Files that are copied at the same time
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub jobs: u16,
+    /// Sources, then the target
+    #[arg(num_args = 2.., required = true, value_names = ["SOURCE", "TARGET"])]
+    pub paths: Vec<String>,
+}
+
+/// `ebb ls`
+#[derive(Args, Debug)]
+pub(crate) struct Ls {
+    /// Show modes, owners, sizes and times
+    #[arg(short, long)]
+    pub long: bool,
+    /// Directory or file
+    #[arg(default_value = "/")]
+    pub path: String,
+}
+
+/// The arguments of `ebb cat` and `ebb stat`.
+#[derive(Args, Debug)]
+pub(crate) struct Paths {
+    /// Paths in the file system (ebb:/path or /path)
+    #[arg(required = true)]
+    pub paths: Vec<String>,
+}
+
+/// `ebb mkdir`
+#[derive(Args, Debug)]
+pub(crate) struct Mkdir {
+    /// Create missing parents; no error if the directory exists
+    #[arg(short, long)]
+    pub parents: bool,
+    /// Directories
+    #[arg(required = true)]
+    pub paths: Vec<String>,
+}
+
+/// `ebb mv`
+#[derive(Args, Debug)]
+pub(crate) struct Mv {
+    /// Old path
+    pub source: String,
+    /// New path, or a directory to move into
+    pub target: String,
+}
+
+/// `ebb rm`
+#[derive(Args, Debug)]
+pub(crate) struct Rm {
+    /// Remove directories with their contents
+    #[arg(short, long)]
+    pub recursive: bool,
+    /// No error if a path doesn't exist
+    #[arg(short, long)]
+    pub force: bool,
+    /// Paths
+    #[arg(required = true)]
+    pub paths: Vec<String>,
+}
+
+fn own_ids() -> Owner {
+    Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
+}
+
+/// `ebb cp`
+pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
+    let Some((target, sources)) = args.paths.split_last() else {
+        return Err(CliError::usage("ebb cp SOURCE… TARGET"));
+    };
+    let must_be_directory = sources.len() > 1 || (target.ends_with('/') && !args.recursive);
+    let target = Location::parse(target);
+    let started = std::time::Instant::now();
+    let (mut files, mut directories, mut bytes) = (0, 0, 0);
+    with_fs(cli, async |fs| {
+        if let Location::Local(path) = &target
+            && path.is_symlink()
+        {
+            // An earlier copy may have made this link, from an object that another writer put into
+            // the bucket.
+            return Err(CliError::usage(format!(
+                "{target} is a symbolic link: remove it, or write {target}/ to copy into the \
+                 directory that it points to"
+            )));
+        }
+        let into_directory = is_directory(fs, &target).await;
+        if must_be_directory && !into_directory {
+            return Err(CliError::usage(format!("{target} is not a directory")));
+        }
+        for source in sources {
+            let source = Location::parse(source);
+            let destination = match (into_directory, source.name()) {
+                (true, Some(name)) => target.join(&name),
+                _ => target.clone(),
+            };
+            let bar = output::bar(0, cli.json);
+            bar.set_message(source.to_string());
+            let copied = Copier::new(fs.clone(), bar.clone(), usize::from(args.jobs))
+                .copy(&source, &destination, args.recursive)
+                .await;
+            bar.finish_and_clear();
+            let copied = copied?;
+            files += copied.files;
+            directories += copied.directories;
+            bytes += copied.bytes;
+        }
+        Ok(())
+    })
+    .await?;
+    let ms = started.elapsed().as_millis() as u64;
+    if cli.json {
+        return output::json(&serde_json::json!({
+            "files": files, "directories": directories, "bytes": bytes, "ms": ms,
+        }));
+    }
+    output::line(&format!(
+        "{files} files, {directories} directories, {} in {}",
+        output::bytes(bytes),
+        output::age(ms)
+    ))
+}
+
+async fn is_directory(fs: &FileSystem, place: &Location) -> bool {
+    match place {
+        Location::Local(path) => path.is_dir(),
+        Location::Ebb(path) => {
+            fs.resolve_following(path).await.is_ok_and(|a| a.kind == FileKind::Directory)
+        }
+    }
+}
+
+/// `ebb ls`
+pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let attr =
+            fs.resolve_following(cluster_path(&args.path)).await.map_err(error_at(&args.path))?;
+        if attr.kind == FileKind::Directory && !args.long && !cli.json {
+            let mut after = Vec::new();
+            loop {
+                let page = fs.read_names(attr.inode, &after, u32::MAX).await;
+                let (mut page, end) = page.map_err(error_at(&args.path))?;
+                page.iter().try_for_each(|e| output::line(&String::from_utf8_lossy(&e.name)))?;
+                let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
+                after = last.name;
+            }
+        }
+        let entries = if attr.kind == FileKind::Directory {
+            fs.list(attr.inode)
+                .await
+                .map_err(error_at(&args.path))?
+                .into_iter()
+                .map(|e| (e.name, e.attr))
+                .collect()
+        } else {
+            vec![(cluster_path(&args.path).to_vec(), attr)]
+        };
+        if cli.json {
+            let rows: Vec<_> = entries.iter().map(|(n, a)| file_json(n, a)).collect();
+            return output::json(&rows);
+        }
+        for (name, attr) in &entries {
+            let name = String::from_utf8_lossy(name);
+            if args.long {
+                output::line(&long_line(&name, attr))?;
+            } else {
+                output::line(&name)?;
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// `ebb cat`
+pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        for path in &args.paths {
+            let file = fs.open_path(cluster_path(path)).await.map_err(error_at(path))?;
+            fs.advise(file.handle, 0..file.attr.size, Advice::Sequential)
+                .map_err(error_at(path))?;
+            let mut at = 0;
+            let result = loop {
+                match fs.read(file.handle, at, 1 << 20).await {
+                    Ok(block) if block.is_empty() => break Ok(()),
+                    Ok(block) => {
+                        at += block.len() as u64;
+                        if let Err(e) = std::io::stdout().lock().write_all(&block) {
+                            break Err(CliError::of_printing(&e));
+                        }
+                    }
+                    Err(e) => break Err(error_at(path)(e)),
+                }
+            };
+            let _ = fs.release(file.handle).await;
+            result?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// `ebb stat`
+pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let mut rows = Vec::new();
+        for path in &args.paths {
+            let attr = fs.resolve(cluster_path(path)).await.map_err(error_at(path))?;
+            let is_write_through = fs.is_through(attr.inode).await.map_err(error_at(path))?;
+            if cli.json {
+                let mut row = file_json(cluster_path(path), &attr);
+                row["durability"] = if is_write_through { "through" } else { "back" }.into();
+                rows.push(row);
+                continue;
+            }
+            output::line(&long_line(path, &attr))?;
+            output::line(&format!(
+                "  inode {}, id {:#x}, generation {}, content {}, {}{}",
+                attr.inode.number(),
+                attr.inode.0,
+                attr.generation,
+                attr.content,
+                if attr.dirty { "not in S3" } else { "in S3" },
+                if is_write_through { ", write-through" } else { "" }
+            ))?;
+        }
+        if cli.json { output::json(&rows) } else { Ok(()) }
+    })
+    .await
+}
+
+/// The kind of a file as a letter of `ls -l`, and as a word.
+fn kind(kind: FileKind) -> (char, &'static str) {
+    match kind {
+        FileKind::File | FileKind::HardLink => ('-', "file"),
+        FileKind::Directory => ('d', "directory"),
+        FileKind::Symlink => ('l', "symlink"),
+        FileKind::Fifo => ('p', "fifo"),
+        FileKind::Socket => ('s', "socket"),
+        FileKind::CharDevice => ('c', "character device"),
+        FileKind::BlockDevice => ('b', "block device"),
+    }
+}
+
+/// A file as a row of `ebb ls --json`.
+pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
+    serde_json::json!({
+        "name": String::from_utf8_lossy(name), "inode": a.inode.number(), "id": a.inode.0,
+        "kind": kind(a.kind).1,
+        "mode": format!("{:04o}", a.mode), "uid": a.uid, "gid": a.gid, "size": a.size, "links": a.nlink,
+        "mtime_ns": a.mtime.0, "generation": a.generation.0, "dirty": a.dirty,
+    })
+}
+
+/// A file as a line of `ebb ls -l`. A star marks a dirty file.
+fn long_line(name: &str, a: &Attr) -> String {
+    let kind = kind(a.kind).0;
+    let bits: String = (0..9)
+        .rev()
+        .map(|bit| if a.mode >> bit & 1 == 1 { ['x', 'w', 'r'][bit % 3] } else { '-' })
+        .collect();
+    format!(
+        "{kind}{bits} {:>5} {:>5} {:>12} {} {name}{}",
+        a.uid,
+        a.gid,
+        a.size,
+        date(a.mtime),
+        if a.dirty { " *" } else { "" }
+    )
+}
+
+fn date(t: Time) -> String {
+    let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
+    time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(t.0))
+        .ok()
+        .and_then(|t| t.format(&format).ok())
+        .unwrap_or_else(|| t.0.to_string())
+}
+
+/// `ebb mkdir`
+pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        for path in &args.paths {
+            if !args.parents {
+                let (parent, name) =
+                    fs.resolve_parent(cluster_path(path)).await.map_err(error_at(path))?;
+                fs.mkdir(parent.inode, &name, 0o755, own_ids()).await.map_err(error_at(path))?;
+                continue;
+            }
+            let mut dir = fs.resolve(b"/").await.map_err(error_at("/"))?.inode;
+            for name in ebb_client::path::components(cluster_path(path)).map_err(error_at(path))? {
+                // The lookup comes first, because a directory may exist where mkdir is refused:
+                // `.ebb/jobs`, for example.
+                if let Ok(attr) = fs.lookup(dir, &name).await
+                    && attr.kind == FileKind::Directory
+                {
+                    dir = attr.inode;
+                    continue;
+                }
+                dir = match fs.mkdir(dir, &name, 0o755, own_ids()).await {
+                    Ok(attr) => attr.inode,
+                    Err(e) if e.errno() == nix::libc::EEXIST => {
+                        let attr = fs.lookup(dir, &name).await.map_err(error_at(path))?;
+                        if attr.kind != FileKind::Directory {
+                            return Err(error_at(path)(e));
+                        }
+                        attr.inode
+                    }
+                    Err(e) => return Err(error_at(path)(e)),
+                };
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// `ebb mv`
+pub(crate) async fn mv(cli: &Target, args: &Mv) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let (parent, name) =
+            fs.resolve_parent(cluster_path(&args.source)).await.map_err(error_at(&args.source))?;
+        let (new_parent, new_name) = match fs.resolve_following(cluster_path(&args.target)).await {
+            Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
+            _ => {
+                let (dir, name) = fs
+                    .resolve_parent(cluster_path(&args.target))
+                    .await
+                    .map_err(error_at(&args.target))?;
+                (dir.inode, name)
+            }
+        };
+        fs.rename(parent.inode, &name, new_parent, &new_name, 0)
+            .await
+            .map_err(error_at(&args.source))
+    })
+    .await
+}
+
+/// `ebb rm`
+pub(crate) async fn rm(cli: &Target, args: &Rm) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        for path in &args.paths {
+            match remove(fs, path, args.recursive).await {
+                Err(RemoveError::Missing) if args.force => {}
+                Err(RemoveError::Missing) => {
+                    return Err(CliError::new(format!("{path}: no such file or directory")));
+                }
+                Err(RemoveError::Other(e)) => return Err(e),
+                Ok(()) => {}
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+enum RemoveError {
+    Missing,
+    Other(CliError),
+}
+
+async fn remove(fs: &FileSystem, path: &str, recursive: bool) -> Result<(), RemoveError> {
+    let with_path = |e: ClientError| {
+        if e.errno() == nix::libc::ENOENT {
+            RemoveError::Missing
+        } else {
+            RemoveError::Other(error_at(path)(e))
+        }
+    };
+    let attr = fs.resolve(cluster_path(path)).await.map_err(with_path)?;
+    let (parent, name) = fs.resolve_parent(cluster_path(path)).await.map_err(with_path)?;
+    if attr.kind == FileKind::Directory && !recursive {
+        return Err(RemoveError::Other(CliError::usage(format!(
+            "{path} is a directory: use --recursive"
+        ))));
+    }
+    fs.remove_tree(parent.inode, &name).await.map_err(with_path)
+}

@@ -1,0 +1,204 @@
+//! The local side of `ebb cp`. Names, kinds and modes of a copy come from objects, which anybody
+//! with a key for the bucket may have written. So nothing here follows a symbolic link, writes into
+//! an existing file, or makes a device or a set-ID bit (docs/PROTOCOL.md, R104).
+//!
+//! Each call walks down from the target's parent directory, one name at a time. So it doesn't
+//! follow a link that appears during the copy either.
+
+use ebb_client::{Attr, FileKind, Time};
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat};
+use nix::sys::stat::{self, FchmodatFlags, Mode, SFlag, UtimensatFlags};
+use nix::sys::time::TimeSpec;
+use nix::unistd::{self, Gid, Uid, UnlinkatFlags};
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
+
+/// Flags that open a directory only as the base for calls such as `openat`.
+const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
+/// The bits of a mode that a copy keeps: all but set-user-ID and set-group-ID.
+const COPIED_MODE_BITS: u32 = 0o1777;
+
+/// The local target of a copy. The methods take paths relative to the target; the empty path is the
+/// target itself.
+pub(crate) struct LocalTree {
+    parent: OwnedFd,
+    name: Vec<u8>,
+    keep_owner: bool,
+}
+
+/// One name in an open directory.
+struct Entry<'a> {
+    dir: OwnedFd,
+    name: &'a [u8],
+}
+
+/// A file under a temporary name, while it is being copied. Dropping it removes the file.
+pub(crate) struct TemporaryFile {
+    dir: OwnedFd,
+    name: Vec<u8>,
+    temporary: Option<String>,
+}
+
+impl TemporaryFile {
+    /// Gives the file its final name, and replaces any file of that name.
+    pub(crate) fn rename_into_place(mut self) -> io::Result<()> {
+        if let Some(temporary) = &self.temporary {
+            renameat(&self.dir, &**temporary, &self.dir, &*self.name)?;
+        }
+        self.temporary = None;
+        Ok(())
+    }
+}
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        if let Some(temporary) = &self.temporary {
+            let _ = unistd::unlinkat(&self.dir, &**temporary, UnlinkatFlags::NoRemoveDir);
+        }
+    }
+}
+
+/// Whether the path is `/dev/null`, a named pipe or the like, which takes bytes and stays as it is.
+pub(crate) fn is_sink(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|m| m.file_type().is_char_device() || m.file_type().is_fifo())
+}
+
+impl LocalTree {
+    pub(crate) fn at(target: &Path, keep_owner: bool) -> io::Result<Self> {
+        let text = target.as_os_str().as_bytes();
+        let (parent, name): (&[u8], &[u8]) = match text.iter().rposition(|b| *b == b'/') {
+            Some(_) if text.ends_with(b"/") && target.exists() => (text, b"."),
+            Some(_) if text.ends_with(b"/") => {
+                return Self::at(target.components().as_path(), keep_owner);
+            }
+            Some(slash) => text.split_at(slash + 1),
+            None => (b".", text),
+        };
+        let parent = openat(AT_FDCWD, parent, PATH_FLAGS, Mode::empty())?;
+        Ok(Self { parent, name: name.to_vec(), keep_owner })
+    }
+
+    fn entry<'a>(&'a self, path: &'a [u8]) -> io::Result<Entry<'a>> {
+        let mut at = Entry { dir: self.parent.try_clone()?, name: &self.name };
+        for name in path.split(|b| *b == b'/').filter(|name| !name.is_empty()) {
+            let dir = openat(&at.dir, at.name, PATH_FLAGS | OFlag::O_NOFOLLOW, Mode::empty())?;
+            at = Entry { dir, name };
+        }
+        Ok(at)
+    }
+
+    /// Makes a directory, unless one exists. Only its owner has rights in a new directory until
+    /// [`Self::finish_directory`].
+    pub(crate) fn directory(&self, path: &[u8]) -> io::Result<()> {
+        let entry = self.entry(path)?;
+        match entry.kind()? {
+            Some(SFlag::S_IFDIR) => return Ok(()),
+            Some(SFlag::S_IFLNK) => entry.remove_existing()?,
+            _ => {}
+        }
+        Ok(stat::mkdirat(&entry.dir, entry.name, Mode::S_IRWXU)?)
+    }
+
+    pub(crate) fn finish_directory(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
+        let Entry { dir, name } = self.entry(path)?;
+        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        self.finish(&openat(dir, name, flags, Mode::empty())?.into(), attr)
+    }
+
+    /// Creates a file under a temporary name. An old file at `path` stays until
+    /// [`TemporaryFile::rename_into_place`].
+    pub(crate) fn create_temporary(&self, path: &[u8]) -> io::Result<(TemporaryFile, File)> {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let entry = self.entry(path)?;
+        entry.check_replaceable()?;
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let temporary = format!(".ebb-copy-{now:x}-{}-{number}", std::process::id());
+        let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+        let file = openat(&entry.dir, &*temporary, flags, Mode::S_IRUSR | Mode::S_IWUSR)?;
+        let pending =
+            TemporaryFile { dir: entry.dir, name: entry.name.to_vec(), temporary: Some(temporary) };
+        Ok((pending, file.into()))
+    }
+
+    /// Sets owner, mode and times of an open file or directory.
+    pub(crate) fn finish(&self, file: &File, attr: &Attr) -> io::Result<()> {
+        if self.keep_owner {
+            std::os::unix::fs::fchown(file, Some(attr.uid), Some(attr.gid))?;
+        }
+        stat::fchmod(file, mode(attr))?;
+        Ok(stat::futimens(file, &time(attr.atime), &time(attr.mtime))?)
+    }
+
+    pub(crate) fn symlink(&self, path: &[u8], link: &[u8], attr: &Attr) -> io::Result<()> {
+        let entry = self.entry(path)?;
+        entry.remove_existing()?;
+        unistd::symlinkat(link, &entry.dir, entry.name)?;
+        entry.set_owner_and_times(attr, self.keep_owner)
+    }
+
+    /// Makes a named pipe or a socket.
+    pub(crate) fn pipe(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
+        let entry = self.entry(path)?;
+        entry.remove_existing()?;
+        let kind = if attr.kind == FileKind::Socket { SFlag::S_IFSOCK } else { SFlag::S_IFIFO };
+        stat::mknodat(&entry.dir, entry.name, kind, Mode::empty(), 0)?;
+        stat::fchmodat(&entry.dir, entry.name, mode(attr), FchmodatFlags::NoFollowSymlink)?;
+        entry.set_owner_and_times(attr, self.keep_owner)
+    }
+}
+
+impl Entry<'_> {
+    fn kind(&self) -> io::Result<Option<SFlag>> {
+        match stat::fstatat(&self.dir, self.name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+            Ok(found) => Ok(Some(SFlag::from_bits_truncate(found.st_mode) & SFlag::S_IFMT)),
+            Err(Errno::ENOENT) => Ok(None),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    /// Whether a file has this name. Fails for a directory or a device, which a copy never
+    /// replaces.
+    fn check_replaceable(&self) -> io::Result<bool> {
+        match self.kind()? {
+            Some(SFlag::S_IFDIR) => Err(Errno::EISDIR.into()),
+            Some(SFlag::S_IFCHR | SFlag::S_IFBLK) => {
+                Err(io::Error::other("a device is not replaced: remove it, or use `ebb cat`"))
+            }
+            kind => Ok(kind.is_some()),
+        }
+    }
+
+    /// Removes the file that has this name, if there is one.
+    fn remove_existing(&self) -> io::Result<()> {
+        if self.check_replaceable()? {
+            unistd::unlinkat(&self.dir, self.name, UnlinkatFlags::NoRemoveDir)?;
+        }
+        Ok(())
+    }
+
+    fn set_owner_and_times(&self, attr: &Attr, keep_owner: bool) -> io::Result<()> {
+        let Self { dir, name } = self;
+        if keep_owner {
+            let (uid, gid) = (Uid::from_raw(attr.uid), Gid::from_raw(attr.gid));
+            unistd::fchownat(dir, *name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        }
+        let (atime, mtime) = (time(attr.atime), time(attr.mtime));
+        Ok(stat::utimensat(dir, *name, &atime, &mtime, UtimensatFlags::NoFollowSymlink)?)
+    }
+}
+
+fn mode(attr: &Attr) -> Mode {
+    Mode::from_bits_truncate(attr.mode & COPIED_MODE_BITS)
+}
+
+fn time(t: Time) -> TimeSpec {
+    TimeSpec::new(t.0.div_euclid(1_000_000_000), t.0.rem_euclid(1_000_000_000))
+}

@@ -1,0 +1,341 @@
+//! `ebb job`: the arguments of its subcommands, and all subcommands but `run`.
+
+use super::run::JobRun;
+use crate::files::session::{cluster_path, error_at, with_fs};
+use clap::{Args, Subcommand};
+use ebb_cli::exit::CliError;
+use ebb_cli::target::{Target, parse_bytes};
+use ebb_cli::{find, output};
+use ebb_client::{FileKind, InodeId, JobHints, JobInfo};
+use ebb_dataplane_protocol::SessionId;
+use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
+use std::io::Write;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Timeout of a request without a session.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// `ebb job`
+#[derive(Args, Debug)]
+pub(crate) struct Job {
+    /// What to do
+    #[command(subcommand)]
+    pub what: JobWhat,
+}
+
+/// What to do with jobs.
+#[derive(Subcommand, Debug)]
+pub(crate) enum JobWhat {
+    /// Begin a job, run a command in it, and end it with the command
+    #[command(
+        long_about = "Begins a job, runs a command, and ends the job with it. EBB_JOB has the job's directory: below a \
+        writable mount of the cluster on this machine, or, without one, as ebb:/path. All commands of `ebb` take both. EBB_JOB_PATH has its path in \
+        the cluster. The exit code is that of the command."
+    )]
+    Run(JobRun),
+    /// Begin a job, and print the path of its directory
+    Begin(JobBegin),
+    /// Keep a job alive for longer
+    Hold(JobHold),
+    /// End jobs, and remove their files
+    End(JobEnd),
+    /// List the jobs and their holders
+    List,
+    /// Show a job's files, bytes, holder and hints
+    Show(OneJob),
+    /// Copy a file or directory of a job to an ordinary path
+    Keep(JobKeep),
+}
+
+/// The probable needs of a job. Hints limit nothing.
+#[derive(Args, Debug)]
+pub(crate) struct Hints {
+    /// Keep the job's files in memory while they fit; a reboot loses them
+    #[arg(long)]
+    pub latency_sensitive: bool,
+    /// Number of the job's workers
+    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    pub concurrency: u32,
+    /// Space for the job's files
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
+    pub capacity: u64,
+    /// Bytes that the job reads and writes in a second
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
+    pub peak: u64,
+}
+
+/// `ebb job begin`
+#[derive(Args, Debug)]
+pub(crate) struct JobBegin {
+    /// First part of the directory's name
+    #[arg(long, value_name = "LABEL", default_value = "job")]
+    pub label: String,
+    /// The job ends after S seconds, unless `ebb job hold` extends it
+    #[arg(long, value_name = "S", default_value_t = 3600)]
+    pub hold: u64,
+    #[command(flatten)]
+    pub hints: Hints,
+}
+
+/// `ebb job hold`
+#[derive(Args, Debug)]
+pub(crate) struct JobHold {
+    /// Number or name of the job in `ebb job list`, or its label
+    pub job: String,
+    /// The job ends S seconds from now, unless it is held for longer
+    #[arg(long, value_name = "S", default_value_t = 3600)]
+    pub hold: u64,
+}
+
+/// `ebb job end`
+#[derive(Args, Debug)]
+pub(crate) struct JobEnd {
+    /// Numbers or names of jobs in `ebb job list`, or their labels
+    #[arg(required = true, value_name = "JOB")]
+    pub jobs: Vec<String>,
+}
+
+/// A job.
+#[derive(Args, Debug)]
+pub(crate) struct OneJob {
+    /// Number or name of the job in `ebb job list`, or its label
+    pub job: String,
+}
+
+/// `ebb job keep`
+#[derive(Args, Debug)]
+pub(crate) struct JobKeep {
+    /// Path in the file system (ebb:/path or /path) of a file or directory in a job
+    pub source: String,
+    /// New path outside of jobs, or a directory to copy into
+    pub target: String,
+}
+
+impl From<&Hints> for JobHints {
+    fn from(hints: &Hints) -> Self {
+        Self {
+            latency_sensitive: hints.latency_sensitive,
+            concurrency: hints.concurrency,
+            capacity_bytes: hints.capacity,
+            peak_bytes_per_s: hints.peak,
+        }
+    }
+}
+
+/// `ebb job`
+pub(crate) async fn job(cli: &Target, args: &Job) -> Result<(), CliError> {
+    match &args.what {
+        JobWhat::Run(args) => crate::jobs::run::run(cli, args).await,
+        JobWhat::Begin(args) => begin(cli, args).await,
+        JobWhat::Hold(args) => hold(cli, args).await,
+        JobWhat::End(args) => end(cli, &args.jobs).await,
+        JobWhat::List => list(cli).await,
+        JobWhat::Show(args) => show(cli, &args.job).await,
+        JobWhat::Keep(args) => keep(cli, args).await,
+    }
+}
+
+async fn begin(cli: &Target, args: &JobBegin) -> Result<(), CliError> {
+    let hold = Duration::from_secs(args.hold);
+    let job = with_fs(cli, async |fs| {
+        Ok(fs.cluster().begin_job(&args.label, (&args.hints).into(), hold).await?)
+    })
+    .await?;
+    if cli.json { output::json(&job_json(&job)) } else { output::line(&job.path()) }
+}
+
+async fn hold(cli: &Target, args: &JobHold) -> Result<(), CliError> {
+    let hold = Duration::from_secs(args.hold);
+    let job = with_fs(cli, async |fs| {
+        let jobs = fs.cluster().jobs().await?;
+        Ok(fs.cluster().hold_job(find_job(&jobs, &args.job)?.number, hold).await?)
+    })
+    .await?;
+    if cli.json { output::json(&job_json(&job)) } else { Ok(()) }
+}
+
+pub(crate) async fn end(cli: &Target, names: &[String]) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let jobs = fs.cluster().jobs().await?;
+        let wanted: Result<Vec<_>, _> = names.iter().map(|name| find_job(&jobs, name)).collect();
+        for job in wanted? {
+            end_and_report(cli, fs, job.number).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Ends a job, and prints its usage. That goes to standard error, because standard output belongs
+/// to the job's command.
+pub(crate) async fn end_and_report(
+    cli: &Target,
+    fs: &ebb_client::FileSystem,
+    number: u64,
+) -> Result<(), ebb_client::ClientError> {
+    let jobs = fs.cluster().jobs().await.unwrap_or_default();
+    fs.cluster().end_job(number).await?;
+    if let Some(job) = jobs.iter().find(|job| job.number == number && job.peak_bytes > 0) {
+        let text = match cli.json {
+            true => job_json(job).to_string(),
+            false => format!("ebb: {}", crate::users::usage::job_usage_text(job)),
+        };
+        let _ = writeln!(std::io::stderr(), "{text}");
+    }
+    Ok(())
+}
+
+async fn list(cli: &Target) -> Result<(), CliError> {
+    let jobs = all_jobs(cli).await?;
+    if cli.json {
+        return output::json(&jobs.iter().map(job_json).collect::<Vec<_>>());
+    }
+    for job in &jobs {
+        output::line(&format!("{:<24} {}", job.name(), holder_text(job)))?;
+    }
+    Ok(())
+}
+
+async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
+    with_fs(cli, async |fs| {
+        let jobs = fs.cluster().jobs().await?;
+        let job = find_job(&jobs, name)?;
+        let (mut files, mut bytes) = (0u64, 0);
+        let path = job.path();
+        fs.walk(path.as_bytes(), |entry| {
+            if entry.attr.kind == FileKind::File {
+                (files, bytes) = (files + 1, bytes + entry.attr.size);
+            }
+            Ok(())
+        })
+        .await
+        .map_err(error_at(&path))?;
+        let capacity = fs.statfs().await?.capacity_bytes;
+        if cli.json {
+            let mut all = job_json(job);
+            all["files"] = files.into();
+            all["bytes"] = bytes.into();
+            all["nodes_bytes"] = capacity.into();
+            return output::json(&all);
+        }
+        output::line(&path)?;
+        output::line(&format!("  {}", holder_text(job)))?;
+        output::line(&format!("  {files} files, {}", output::bytes(bytes)))?;
+        let hints = &job.hints;
+        let text = [
+            (hints.latency_sensitive, "latency-sensitive".to_owned()),
+            (hints.concurrency > 0, format!("{} workers", hints.concurrency)),
+            (
+                hints.capacity_bytes > 0,
+                format!(
+                    "{} (the data nodes have {})",
+                    output::bytes(hints.capacity_bytes),
+                    output::bytes(capacity)
+                ),
+            ),
+            (hints.peak_bytes_per_s > 0, format!("{}/s", output::bytes(hints.peak_bytes_per_s))),
+        ];
+        let text: Vec<String> = text.into_iter().filter(|h| h.0).map(|h| h.1).collect();
+        if text.is_empty() {
+            Ok(())
+        } else {
+            output::line(&format!("  hints: {}", text.join(", ")))
+        }
+    })
+    .await
+}
+
+async fn keep(cli: &Target, args: &JobKeep) -> Result<(), CliError> {
+    let bytes = with_fs(cli, async |fs| {
+        let target = crate::jobs::paths::keep_target(fs, &args.target).await;
+        let (from, mut to) =
+            (cluster_path(without_mount_point(&args.source)), cluster_path(&target).to_vec());
+        if fs.resolve_following(&to).await.is_ok_and(|a| a.kind == FileKind::Directory) {
+            let names = ebb_client::path::components(from)?;
+            to = [&to[..], names.last().map_or(b"", Vec::as_slice)].join(&b'/');
+        }
+        Ok(fs.copy(from, &to).await.map_err(error_at(&args.source))?.bytes)
+    })
+    .await?;
+    match cli.json {
+        true => output::json(&serde_json::json!({ "bytes": bytes })),
+        false => output::line(&format!("{} kept", output::bytes(bytes))),
+    }
+}
+
+/// Strips the mount point from a path in a job, such as `$EBB_JOB/f`. Other paths stay as they are.
+fn without_mount_point(path: &str) -> &str {
+    path.find("/.ebb/jobs/").map_or(path, |at| &path[at..])
+}
+
+/// The live job of this name, path or number, or the only one with this label.
+fn find_job<'a>(jobs: &'a [JobInfo], wanted: &str) -> Result<&'a JobInfo, CliError> {
+    let wanted = without_mount_point(wanted);
+    let wanted = wanted.strip_prefix("/.ebb/jobs/").unwrap_or(wanted).trim_end_matches('/');
+    let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
+    let matches = |job: &&&JobInfo| job.name() == wanted || job.number.to_string() == wanted;
+    if let Some(job) = live.iter().find(matches) {
+        return Ok(job);
+    }
+    let labelled: Vec<&JobInfo> = live.into_iter().filter(|job| job.label == wanted).collect();
+    match labelled.as_slice() {
+        [job] => Ok(job),
+        [] => Err(CliError::new(format!("there is no job {wanted}: see `ebb job list`"))),
+        several => {
+            let names: Vec<String> = several.iter().map(|job| job.name()).collect();
+            let names = names.join(", ");
+            Err(CliError::usage(format!("several jobs have the label {wanted}: {names}")))
+        }
+    }
+}
+
+fn now_ns() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Milliseconds from `from_ns` to `to_ns`; 0 if `to_ns` is earlier.
+fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
+    to_ns.saturating_sub(from_ns).max(0) as u64 / 1_000_000
+}
+
+/// Describes a job's holder and age.
+pub(crate) fn holder_text(job: &JobInfo) -> String {
+    let begun = output::age(ms_between(job.begun.0, now_ns()));
+    if job.has_ended {
+        return format!("began {begun} ago; its files are being removed");
+    }
+    let remaining_ms = ms_between(now_ns(), job.until.0);
+    let until = if remaining_ms > 0 {
+        format!("for {} more", output::age(remaining_ms))
+    } else {
+        String::new()
+    };
+    let held = match &job.holder {
+        Some(holder) if remaining_ms > 0 => format!("by \"{holder}\", and {until}"),
+        Some(holder) => format!("by \"{holder}\""),
+        None => until,
+    };
+    format!("began {begun} ago, held {held}")
+}
+
+pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
+    serde_json::json!({
+        "byte_seconds": crate::users::usage::used_json(job.used), "peak_bytes": job.peak_bytes,
+        "number": job.number, "name": job.name(), "label": job.label, "path": job.path(),
+        "inode": InodeId::number(job.dir), "holder": job.holder, "until_ns": job.until.0,
+        "begun_ns": job.begun.0, "hints": job.hints, "has_ended": job.has_ended,
+    })
+}
+
+/// Lists all jobs. The query needs no session, so it works during a shutdown.
+pub(crate) async fn all_jobs(cli: &Target) -> Result<Vec<JobInfo>, CliError> {
+    let query = Request::Query { session: SessionId(0), query: Query::Jobs };
+    match find::meta(cli)?.call(&query, TIMEOUT).await? {
+        Response::Query(reply) => match reply? {
+            QueryReply::Jobs(jobs) => Ok(jobs),
+            other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+        },
+        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
+    }
+}

@@ -1,0 +1,150 @@
+//! `ebb job run`: holds a job for as long as a command runs (docs/JOBS.md).
+//!
+//! The session of this process holds the job. A stopped process doesn't renew its session. So
+//! before Ctrl-Z stops this process, it asks the leader to hold the job for [`STOPPED_HOLD`].
+
+use super::commands::Hints;
+use crate::files::session::with_fs_as;
+use clap::Args;
+use ebb_cli::child::{Signals, exit_code};
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_client::{ClientError, FileSystem, JobInfo};
+use ebb_metaplane_protocol::FsError;
+use futures::FutureExt;
+use nix::sys::signal::{Signal, kill, raise};
+use nix::unistd::Pid;
+use std::ffi::OsString;
+use std::io::Write;
+use std::time::Duration;
+use tokio::process::Command;
+
+/// How long a job is held after its process was stopped. The hold must end, because a process that
+/// is killed while it is stopped can't end its job.
+const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
+/// Timeout of the call that holds the job after Ctrl-Z.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `ebb job run`
+#[derive(Args, Debug)]
+pub(crate) struct JobRun {
+    /// First part of the directory's name
+    #[arg(long, value_name = "LABEL", default_value = "job")]
+    pub label: String,
+    #[command(flatten)]
+    pub hints: Hints,
+    /// The command
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<OsString>,
+}
+
+/// Runs a command in a job, and exits with the command's exit code.
+pub(crate) async fn run(cli: &Target, args: &JobRun) -> Result<(), CliError> {
+    use Signal::{SIGHUP, SIGINT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU};
+    let session_label = format!("ebb job run {}", args.command[0].to_string_lossy());
+    let (code, ended) = with_fs_as(cli, &session_label, async |fs| {
+        let cluster = fs.cluster();
+        // From here on, signals don't end this process before its job.
+        let end_signals = Signals::catch(&[SIGTERM, SIGHUP, SIGINT])?;
+        let stop_signals = Signals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?;
+        let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
+        let code = execute(cli, fs, &args.command, &job, end_signals, stop_signals).await;
+        let ended = crate::jobs::commands::end_and_report(cli, fs, job.number).await;
+        Ok((code?, ended))
+    })
+    .await?;
+    match ended {
+        Err(ClientError::Fs(FsError::NoJob(number))) => {
+            let why = "a command ended it, this process was stopped for too long, or this machine \
+                       was cut off from the cluster";
+            Err(CliError::with_code(
+                format!("job {number} ended before its command: {why}"),
+                code.max(1),
+            ))
+        }
+        Err(e) => Err(e.into()),
+        Ok(()) if code == 0 => Ok(()),
+        Ok(()) => std::process::exit(code.into()),
+    }
+}
+
+/// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
+/// reports it.
+async fn execute(
+    cli: &Target,
+    fs: &FileSystem,
+    command: &[OsString],
+    job: &JobInfo,
+    mut end_signals: Signals,
+    mut stop_signals: Signals,
+) -> Result<u8, CliError> {
+    let program = command[0].to_string_lossy();
+    let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {program}: {e}"), 127);
+    // These variables let calls of `ebb` in the command find the job's cluster, from any working
+    // directory.
+    let paths = [
+        ("EBB_DIR", &cli.dir),
+        ("EBB_KEY_FILE", &cli.key_file),
+        ("EBB_TOKEN_FILE", &cli.token_file),
+    ];
+    let paths = paths
+        .into_iter()
+        .filter_map(|(name, p)| Some((name, std::path::absolute(p.as_ref()?).ok()?)));
+    let mut child = Command::new(&command[0])
+        .args(&command[1..])
+        .envs(paths)
+        .envs(cli.cluster.iter().map(|cluster| ("EBB_CLUSTER", cluster)))
+        .env("EBB_JOB", crate::jobs::paths::job_directory(fs, &job.path()).await)
+        .env("EBB_JOB_PATH", job.path())
+        .spawn()
+        .map_err(failed)?;
+    loop {
+        let signal = tokio::select! {
+            ended = child.wait() => return ended.map(exit_code).map_err(failed),
+            signal = end_signals.next() => signal,
+            signal = stop_signals.next() => {
+                suspend(fs, job, &mut stop_signals, signal == Signal::SIGTSTP).await?;
+                continue;
+            }
+        };
+        // The terminal has sent SIGINT to the command, too.
+        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
+        if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
+    }
+}
+
+/// Has the leader hold the job, and stops this process. Returns when the process continues. Prints
+/// a notice only if the process is in the foreground.
+async fn suspend(
+    fs: &FileSystem,
+    job: &JobInfo,
+    stop_signals: &mut Signals,
+    is_in_foreground: bool,
+) -> Result<(), CliError> {
+    let (cluster, name) = (fs.cluster(), job.name());
+    let notify = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
+    let mut continued = Signals::catch(&[Signal::SIGCONT])?;
+    let held = tokio::time::timeout(HOLD_TIMEOUT, cluster.hold_job(job.number, STOPPED_HOLD)).await;
+    if is_in_foreground {
+        let hours = STOPPED_HOLD.as_secs() / 3_600;
+        notify(match held {
+            Ok(Ok(_)) => format!("job {name} waits {hours} hours for its command to continue"),
+            Ok(Err(e)) => format!("cannot hold job {name}: {e}"),
+            Err(_) => format!(
+                "the cluster doesn't answer: job {name} ends in 30 s, unless its command continues"
+            ),
+        });
+    }
+    // A second Ctrl-Z meanwhile counts as the same one.
+    while stop_signals.next().now_or_never().is_some() {}
+    if continued.next().now_or_never().is_none() {
+        let _ = raise(Signal::SIGSTOP);
+    }
+    // The session may have expired meanwhile. Then a new session holds the job from now on.
+    if let Err(e) = cluster.hold_job(job.number, Duration::ZERO).await {
+        notify(format!("cannot hold job {name} again: {e}"));
+    }
+    Ok(())
+}

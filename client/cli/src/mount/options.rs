@@ -1,0 +1,98 @@
+//! The options of `ebb mount -o`, which mount(8) and fstab also use.
+
+use ebb_cli::exit::CliError;
+use std::net::SocketAddr;
+
+/// Options of a mount.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MountOptions {
+    /// Refuse all changes.
+    pub read_only: bool,
+    /// All users may use the mount. For a mount by root that is the default.
+    pub allow_other: bool,
+    /// flock and fcntl locks hold on this machine only.
+    pub local_locks: bool,
+    /// The address for `/metrics`, `/livez` and `/readyz`.
+    pub metrics: Option<SocketAddr>,
+}
+
+/// An option's name, and the change that it makes.
+type KnownOption = (&'static str, fn(&mut MountOptions));
+
+/// All known options.
+const KNOWN_OPTIONS: [KnownOption; 15] = [
+    ("ro", |o| o.read_only = true),
+    ("rw", |o| o.read_only = false),
+    ("allow_other", |o| o.allow_other = true),
+    ("local_locks", |o| o.local_locks = true),
+    // `Cli::completed` has moved these two to the global options. They are listed only so that the
+    // error for an unknown option names them.
+    ("token_file=FILE", |_| {}),
+    ("key_file=FILE", |_| {}),
+    // `MountOptions::parse` handles this option, because it has a value.
+    ("metrics=IP:PORT", |_| {}),
+    // Every mount has these three.
+    ("nosuid", |_| {}),
+    ("nodev", |_| {}),
+    ("noatime", |_| {}),
+    // Ignored; mount(8) and systemd use them.
+    ("defaults", |_| {}),
+    ("_netdev", |_| {}),
+    ("nofail", |_| {}),
+    ("auto", |_| {}),
+    ("noauto", |_| {}),
+];
+
+impl MountOptions {
+    /// Parses options. If two contradict each other, the later one counts.
+    pub(crate) fn parse(options: &[String]) -> Result<Self, CliError> {
+        let mut all = Self::default();
+        for option in options {
+            if let Some(address) = option.strip_prefix("metrics=") {
+                let address = address.parse().ok().filter(|a: &SocketAddr| a.port() != 0);
+                let wrong = || format!("{option}: give IP:PORT, such as metrics=127.0.0.1:9567");
+                all.metrics = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
+                continue;
+            }
+            let Some((_, set)) = KNOWN_OPTIONS.iter().find(|(name, _)| name == option) else {
+                let name = option.split('=').next().unwrap_or_default();
+                if ["uid", "gid", "umask", "fmask", "dmask", "file_mode", "dir_mode"]
+                    .contains(&name)
+                {
+                    return Err(CliError::usage(format!(
+                        "{name} is no mount option, because all mounts show the same owners and \
+                         modes. For objects that have none, use `ebb up --uid N --gid N \
+                         --file-mode MODE --dir-mode MODE`"
+                    )));
+                }
+                let names: Vec<&str> = KNOWN_OPTIONS.iter().map(|(name, _)| *name).collect();
+                let names = names.join(", ");
+                return Err(CliError::usage(format!(
+                    "unknown mount option {option:?}; the known options are {names}"
+                )));
+            };
+            set(&mut all);
+        }
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(options: &str) -> Result<MountOptions, String> {
+        let options: Vec<String> = options.split(',').map(str::to_owned).collect();
+        MountOptions::parse(&options).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn options_are_known_or_the_known_ones_are_named() {
+        let read_only = MountOptions { read_only: true, local_locks: true, ..Default::default() };
+        assert_eq!(parse("noatime,rw,_netdev,local_locks,ro"), Ok(read_only));
+        let error = parse("ro,sticky").expect_err("a typo");
+        for (name, _) in KNOWN_OPTIONS {
+            assert!(error.contains(name), "{name} is not in {error}");
+        }
+    }
+}

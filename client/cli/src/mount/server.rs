@@ -1,0 +1,182 @@
+//! The two processes of `ebb mount --foreground`: the supervisor, and the server that it starts.
+
+use super::metrics::MountMetrics;
+use super::options::MountOptions;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, log};
+use ebb_client::{Cluster, Config, Credential, FileSystem};
+use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::token::Token;
+use ebb_fuse::{MountConfig, MountError, Role, ToKeeper};
+use ebb_metrics::Monitor;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// How long a new program tries to reach the cluster, before an upgrade.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How far a mount reads ahead in one file. Each MiB of a cold file has its own connection to S3.
+const READ_WINDOW_BYTES: u64 = 16 << 20;
+
+/// The settings that a server leaves with the supervisor, for the next server. The files from which
+/// the first server read them may be gone by then.
+#[derive(Serialize, Deserialize)]
+struct SavedSettings {
+    mount_point: OsString,
+    addresses: Vec<String>,
+    /// `None`: the mount has a token.
+    key: Option<String>,
+    /// The token as this server has read it, in case the next server can't read the token's file.
+    #[serde(default)]
+    token: Option<String>,
+}
+
+impl SavedSettings {
+    fn parse(text: Option<&str>) -> Option<Self> {
+        serde_json::from_str(text?).ok()
+    }
+}
+
+/// The cluster's addresses and credential: from the saved settings, or else from the arguments.
+fn cluster(
+    cli: &Target,
+    saved: Option<&SavedSettings>,
+) -> Result<(Vec<String>, Credential), CliError> {
+    let Some(saved) = saved else { return find::cluster(cli) };
+    let key = saved.key.as_deref().and_then(|key| ClusterKey::from_hex(key).ok());
+    let token = saved.token.as_deref().and_then(|token| Token::of_text(token).ok());
+    let credential = match (key, token) {
+        (Some(key), _) => key.into(),
+        (None, Some(token)) => {
+            let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
+            Credential::Token { token, file }.renewed()
+        }
+        // An older program has saved the settings, without the token.
+        (None, None) => {
+            find::token(cli)?.ok_or_else(|| CliError::no_cluster("the mount's token is gone"))?
+        }
+    };
+    Ok((saved.addresses.clone(), credential))
+}
+
+/// Replaces this process by the mount's supervisor. Returns only if that fails.
+pub(crate) fn exec_supervisor(fds: &[i32]) -> CliError {
+    if fds.len() > 2 || fds.first().is_some_and(|device| fds[1..].contains(device)) {
+        return CliError::usage("--fd takes the descriptor of /dev/fuse, and at most one other");
+    }
+    CliError::new(format!("cannot start the mount's supervisor: {}", ebb_fuse::become_keeper(fds)))
+}
+
+/// Runs the supervisor. It logs only warnings and errors, whatever `EBB_LOG` says.
+pub(crate) fn supervise_mount() -> ExitCode {
+    let (is_json, _) = log::parse_setting(&std::env::var("EBB_LOG").unwrap_or_default());
+    let lines = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
+    let lines = lines.with_writer(Mutex::new(log::Log::of_server()));
+    if is_json {
+        lines.json().flatten_event(true).init()
+    } else {
+        lines.init()
+    }
+    match ebb_fuse::keep() {
+        // A server has printed its own error.
+        Ok(code) => code.into(),
+        Err(e) => ebb_cli::exit::code_of(Err(CliError::new(e.to_string()))),
+    }
+}
+
+/// Runs the server, until the file system is unmounted or a signal comes.
+pub(crate) async fn serve(
+    cli: &Target,
+    dir: &Path,
+    source: Option<&str>,
+    options: MountOptions,
+) -> Result<(), CliError> {
+    let failed = |e: std::io::Error| CliError::new(e.to_string());
+    let (stop, supervisor) = (ebb_fuse::stop_signal(), ToKeeper::new().map_err(failed)?);
+    if Role::own() == Role::Upgrade {
+        let saved = SavedSettings::parse(supervisor.memo().map_err(failed)?.as_deref());
+        check_cluster(cli, saved.as_ref())
+            .await
+            .inspect_err(|e| supervisor.refuse(e.to_string()))?;
+    }
+    let handover = supervisor.take().map_err(failed)?;
+    let saved = SavedSettings::parse(handover.memo.as_deref());
+    let dir = match &saved {
+        Some(saved) => saved.mount_point.clone().into(),
+        None if handover.is_mounted() => {
+            std::path::absolute(dir).map_err(failed)?.components().collect()
+        }
+        None => crate::mount::commands::prepare(dir)?,
+    };
+    let (addresses, credential) = cluster(cli, saved.as_ref())?;
+    let MountOptions { read_only, allow_other, local_locks, metrics } = options;
+    let mut config = MountConfig::new(&dir);
+    // The source stays as the user wrote it, because mount(8) recognises a mounted file system by
+    // it.
+    config.source = source.map_or_else(|| addresses.join(","), str::to_owned);
+    (config.read_only, config.local_locks) = (read_only, local_locks);
+    config.allow_other |= allow_other;
+    let monitor = match Monitor::open("mount", metrics).await {
+        // The previous server may keep the port until its last thread has ended. Then
+        // `serve_metrics` opens the port later.
+        Err(_) if saved.is_some() => None,
+        opened => Some(opened.map_err(|e| CliError::usage(e.to_string()))?),
+    };
+    let key = match &credential {
+        Credential::Key(key) => Some(key.to_hex()),
+        _ => None,
+    };
+    let token = credential.token().map(Token::text);
+    let saved =
+        SavedSettings { mount_point: dir.clone().into(), addresses: addresses.clone(), key, token };
+    let saved = serde_json::to_string(&saved).map_err(|e| failed(e.into()))?;
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let label =
+        format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host.trim());
+    let meter = Arc::clone(&config.meter);
+    let connect = async move |takeover| {
+        let config = Config {
+            queues_changes: true,
+            keeps_small_files: false,
+            read_window_bytes: READ_WINDOW_BYTES,
+            ..Config::default()
+        };
+        let fs = FileSystem::take_over(addresses, credential, &label, config, takeover).await?;
+        tokio::spawn(serve_metrics(
+            monitor,
+            metrics,
+            MountMetrics { fs: fs.clone(), meter, mount_point: dir },
+        ));
+        Ok(fs)
+    };
+    supervisor.serve(handover, config, saved, connect, stop).await.map_err(|e| match e {
+        MountError::Client(e) => e.into(),
+        e => CliError::new(e.to_string()),
+    })
+}
+
+/// Checks before an upgrade that this program can connect to the cluster.
+async fn check_cluster(cli: &Target, saved: Option<&SavedSettings>) -> Result<(), CliError> {
+    let (addresses, credential) = cluster(cli, saved)?;
+    let config = Config { patience: UPGRADE_TIMEOUT, ..Config::default() };
+    Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)
+}
+
+/// Serves the metrics, as soon as their port is free.
+async fn serve_metrics(
+    mut monitor: Option<Monitor>,
+    address: Option<std::net::SocketAddr>,
+    metrics: MountMetrics,
+) {
+    while monitor.is_none() {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        monitor = Monitor::open("mount", address).await.ok();
+    }
+    monitor.iter().zip([metrics]).for_each(|(monitor, metrics)| monitor.watch(metrics));
+    std::future::pending().await
+}

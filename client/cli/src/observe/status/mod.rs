@@ -1,0 +1,147 @@
+//! `ebb status` prints one frame about the cluster, and `ebb top` redraws that frame each second.
+//!
+//! Both commands get an [`Overview`] from a [`Watcher`], as the web page does. `frame` turns the
+//! overview into lines: first the page's headline and all warnings, then a summary, the nodes, and
+//! the charts of `tide`. With `--verbose`, `details` adds its sections. These three write into a
+//! `text::Text`, which has styles and no escape sequences. `terminal` prints that text: in colours
+//! and wrapped on a terminal, and else as plain lines. `json` has the output of `ebb status
+//! --json`.
+
+mod details;
+mod frame;
+pub(crate) mod json;
+mod terminal;
+mod text;
+mod tide;
+
+use crate::cluster::local::{dead_controller_warning, local_layout};
+use crate::cluster::{meta, ports};
+use crate::observe::watch::{Overview, Watcher, embedded_bucket_note};
+use clap::Args;
+use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::exit::{CliError, DENIED};
+use ebb_cli::target::Target;
+use ebb_cli::{find, output, signals};
+use ebb_controller::run::status_within;
+use ebb_rpc::MetaClient;
+use frame::Frame;
+use json::StatusJson;
+use std::time::Duration;
+use text::{Style, Text};
+
+/// Pause between two polls of `ebb top`.
+const POLL: Duration = Duration::from_secs(1);
+
+/// `ebb status`
+#[derive(Args, Debug)]
+pub(crate) struct Status {
+    /// Also show voters, details of nodes, S3 requests, sessions, jobs, users and volumes
+    #[arg(short, long)]
+    verbose: bool,
+}
+
+/// `ebb top`
+#[derive(Args, Debug)]
+pub(crate) struct Top {
+    #[command(flatten)]
+    status: Status,
+    /// Print one frame, and end; the default without a terminal
+    #[arg(long)]
+    once: bool,
+}
+
+/// `ebb status`. The leader refuses it to a user who is no admin.
+pub(crate) async fn status(cli: &Target, args: &Status) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let with_cause = |error: CliError| match dead_controller_warning(cli) {
+        Some(warning) => error.context(warning),
+        None => error,
+    };
+    if cli.json {
+        let mut json = StatusJson::fetch(&meta).await.map_err(with_cause)?;
+        json.status.warnings.extend(dead_controller_warning(cli));
+        json.disk_loss += &embedded_bucket_note(local_layout(cli).as_ref());
+        json.metrics = metrics_url(cli);
+        return output::json(&json);
+    }
+    let fetch = async {
+        // This call comes first, because only its timeout outlasts the election of a leader.
+        let status = status_within(&meta, STATUS_TIMEOUT).await?;
+        let watcher = Watcher::new(meta.clone(), None).await?;
+        let overview = watcher.overview_with(async { Ok(status) }).await?;
+        Ok(frame_of(cli, &meta, overview, args.verbose).await)
+    };
+    print(&fetch.await.map_err(with_cause)?)
+}
+
+/// `ebb top`. A user who is no admin sees only their own jobs and volumes.
+pub(crate) async fn top(cli: &Target, args: &Top) -> Result<(), CliError> {
+    let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let meta = find::meta(cli)?;
+    let fetch = async || {
+        let overview = Watcher::new(meta.clone(), user.as_deref()).await?.overview().await?;
+        Ok(frame_of(cli, &meta, overview, args.status.verbose).await)
+    };
+    let frame: Frame = fetch().await?;
+    if cli.json {
+        return output::json(&frame.overview);
+    }
+    if args.once || terminal::size().is_none() {
+        return print(&frame);
+    }
+    tokio::select! {
+        () = signals::stop()? => Ok(()),
+        failed = redraw(frame, fetch) => failed,
+    }
+}
+
+/// Shows a new frame after each poll. While the cluster doesn't answer, the last frame stays.
+/// Returns only an error: the token has ended, or the terminal can't be written.
+async fn redraw(
+    mut frame: Frame,
+    fetch: impl AsyncFn() -> Result<Frame, CliError>,
+) -> Result<(), CliError> {
+    let mut failure = None;
+    loop {
+        let size = terminal::size().unwrap_or_default();
+        let (mut text, mut footer) = (Text::wrapped(size.columns), Text::wrapped(size.columns));
+        frame.write(&mut text);
+        if let Some(why) = &failure {
+            let notice = format!("The cluster doesn't answer, so this is old. Trying again: {why}");
+            footer.paragraph("", &notice, Style::Red);
+        }
+        terminal::redraw(text, footer, size)?;
+        tokio::time::sleep(POLL).await;
+        match fetch().await {
+            Ok(next) => (frame, failure) = (next, None),
+            Err(error) if error.code() == DENIED => return Err(error),
+            Err(error) => failure = Some(error),
+        }
+    }
+}
+
+fn print(frame: &Frame) -> Result<(), CliError> {
+    let mut text =
+        terminal::size().map_or_else(Text::unwrapped, |size| Text::wrapped(size.columns));
+    frame.write(&mut text);
+    terminal::print(&text)
+}
+
+fn metrics_url(cli: &Target) -> Option<String> {
+    ports::metrics_url(&local_layout(cli)?.load().ok()?)
+}
+
+/// Adds the facts that a frame shows beyond the leader's overview.
+async fn frame_of(cli: &Target, meta: &MetaClient, mut overview: Overview, verbose: bool) -> Frame {
+    let mut shards = None;
+    if let Some(cluster) = &mut overview.cluster {
+        cluster.safety.add_local_facts(local_layout(cli).as_ref());
+        if verbose && !cli.json {
+            match meta::several_shards(meta, STATUS_TIMEOUT).await {
+                Ok(found) => shards = found,
+                Err(e) => cluster.safety.warn([format!("metadata shards are not shown: {e}")]),
+            }
+        }
+    }
+    Frame { overview, metrics_url: metrics_url(cli), shards, verbose }
+}

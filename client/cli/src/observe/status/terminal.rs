@@ -1,0 +1,93 @@
+//! Prints the text of a frame. Only a terminal gets escape sequences.
+//!
+//! `ebb top` reads no keys, and changes no mode of the terminal for longer than one write. So
+//! nothing has to be restored when it ends or is stopped.
+
+use super::text::{Line, Style, Text, unstyled};
+use ebb_cli::exit::CliError;
+use rustix::termios::tcgetwinsize;
+use std::io::{IsTerminal, Write, stdout};
+
+/// A wider terminal is used only in part.
+const COLUMNS_MAX: usize = 250;
+
+const CURSOR_TO_TOP: &str = "\x1b[H";
+const CLEAR_LINE: &str = "\x1b[2K";
+const CLEAR_BELOW: &str = "\x1b[J";
+/// Between these two the terminal cuts a long line off, and doesn't continue it in the next row.
+const WRAPPING_OFF: &str = "\x1b[?7l";
+const WRAPPING_ON: &str = "\x1b[?7h";
+
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    pub(super) columns: usize,
+    rows: usize,
+}
+
+/// The size of a terminal that doesn't report one.
+impl Default for Size {
+    fn default() -> Self {
+        Self { columns: 80, rows: 24 }
+    }
+}
+
+/// The size of the terminal. `None`: standard output is no terminal that takes escape sequences.
+pub(super) fn size() -> Option<Size> {
+    if !stdout().is_terminal() || std::env::var("TERM").is_ok_and(|term| term == "dumb") {
+        return None;
+    }
+    let reported = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
+    Some(reported.map_or_else(Size::default, |size| Size {
+        columns: usize::from(size.ws_col).min(COLUMNS_MAX),
+        rows: size.ws_row.into(),
+    }))
+}
+
+/// A line with the escape sequences of its styles.
+fn styled(line: &Line) -> String {
+    let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let styled_part = |(style, part): &(Style, String)| {
+        let code = match style {
+            Style::Bold => 1,
+            Style::Dim => 2,
+            Style::Red if has_colors => 31,
+            Style::Green if has_colors => 32,
+            Style::Yellow if has_colors => 33,
+            Style::Blue if has_colors => 34,
+            Style::Cyan if has_colors => 36,
+            _ => return part.clone(),
+        };
+        format!("\x1b[{code}m{part}\x1b[0m")
+    };
+    line.iter().map(styled_part).collect()
+}
+
+fn write(text: &str) -> Result<(), CliError> {
+    let mut out = stdout().lock();
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|e| CliError::of_printing(&e))
+}
+
+/// Prints all lines, as any command does.
+pub(super) fn print(text: &Text) -> Result<(), CliError> {
+    let is_terminal = size().is_some();
+    let printed = |line| match is_terminal {
+        true => styled(line) + "\n",
+        false => unstyled(line).trim_end().to_owned() + "\n",
+    };
+    write(&text.lines().iter().map(printed).collect::<String>())
+}
+
+/// Replaces the screen by the first lines of `text` that fit, and by `footer` below them.
+pub(super) fn redraw(text: Text, mut footer: Text, size: Size) -> Result<(), CliError> {
+    // The last row is the cursor's, so that the screen never scrolls. One row is the hint's.
+    let rows = size.rows.saturating_sub(1);
+    let shown = text.lines().len().min(rows.saturating_sub(footer.lines().len() + 1));
+    let hint = match text.lines().len() - shown {
+        0 => "Ctrl-C ends.".to_owned(),
+        hidden => format!("Ctrl-C ends. Lines that don't fit: {hidden}; --once prints all."),
+    };
+    footer.line([(Style::Dim, hint)]);
+    let lines = text.lines()[..shown].iter().chain(footer.lines()).take(rows);
+    let screen: String = lines.map(|line| format!("{CLEAR_LINE}{}\n", styled(line))).collect();
+    write(&format!("{CURSOR_TO_TOP}{WRAPPING_OFF}{screen}{WRAPPING_ON}{CLEAR_BELOW}"))
+}

@@ -1,0 +1,114 @@
+//! The metrics and the readiness of the controller and of the embedded S3 server. The crates of
+//! these two servers have no port for metrics, so this program adds it.
+
+use ebb_controller::Layout;
+use ebb_dataplane_protocol::auth::Role;
+use ebb_metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Watched};
+use ebb_rpc::{Identity, LeaderClient};
+use ebb_s3::server::port::Replies;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+/// The pause before the controller tries a port again that is in use.
+const BIND_PAUSE: Duration = Duration::from_secs(1);
+
+/// Serves the controller's metrics, and retries while their port is in use. The controller must run
+/// without the port, too, because nothing else restarts the servers.
+pub(crate) async fn serve_controller_metrics(layout: Layout) {
+    let Some(address) = layout.load().ok().and_then(|config| config.metrics_address()) else {
+        return;
+    };
+    let mut is_first = true;
+    let monitor = loop {
+        match Monitor::open("controller", Some(address)).await {
+            Ok(monitor) => break monitor,
+            Err(error) if std::mem::take(&mut is_first) => tracing::warn!(%error, "trying again"),
+            Err(_) => {}
+        }
+        tokio::time::sleep(BIND_PAUSE).await;
+    };
+    monitor.watch(ControllerMetrics { layout, leader: Mutex::default() });
+    std::future::pending().await
+}
+
+/// The controller serves the metrics of the whole cluster, at an address that stays when the leader
+/// changes.
+struct ControllerMetrics {
+    layout: Layout,
+    leader: Mutex<Option<LeaderClient>>,
+}
+
+impl ControllerMetrics {
+    /// A client of the voters that the controller has published.
+    fn leader(&self) -> Option<LeaderClient> {
+        let addresses = self.layout.load_endpoints().ok()?.meta;
+        let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        if leader.as_ref().is_none_or(|known| known.addresses() != addresses) {
+            let identity = Identity::new(self.layout.load_key().ok()?, Role::Controller);
+            *leader = Some(LeaderClient::new(addresses, identity));
+        }
+        leader.clone()
+    }
+
+    /// The name and the port of each server that has written its ready file.
+    fn servers(&self) -> Vec<(String, SocketAddr)> {
+        let files = std::fs::read_dir(self.layout.run("")).into_iter().flatten().flatten();
+        let server = |file: std::fs::DirEntry| {
+            let name = file.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
+            let ready: serde_json::Value =
+                serde_json::from_slice(&std::fs::read(file.path()).ok()?).ok()?;
+            Some((name, ready["metrics"].as_str()?.parse().ok()?))
+        };
+        let mut servers: Vec<_> = files.filter_map(server).collect();
+        servers.sort();
+        servers
+    }
+}
+
+impl Watched for ControllerMetrics {
+    fn write(&self, _: &mut Sheet) {}
+
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { ebb_metrics::voters(&self.leader().ok_or(NO_LEADER)?).await.map(drop) })
+    }
+
+    fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
+        Box::pin(async {
+            let leader = self.leader()?;
+            let replies =
+                tokio::try_join!(ebb_metrics::status(&leader), ebb_metrics::voters(&leader));
+            replies.ok().map(|(status, voters)| ClusterFigures { status, voters })
+        })
+    }
+
+    /// Only the controller's target has the cluster's metrics, so each series exists once. The
+    /// label `instance` is the process's name, because a server's port changes with each start.
+    fn targets(&self, host: Option<&str>) -> Option<String> {
+        let controller = ("controller".to_owned(), self.layout.load().ok()?.metrics_address()?);
+        let target = |(name, address): (String, SocketAddr)| {
+            let address = match host.filter(|_| address.ip().is_unspecified()) {
+                Some(host) => format!("{host}:{}", address.port()),
+                None => address.to_string(),
+            };
+            let path = if name == "controller" { "/metrics" } else { "/metrics/own" };
+            let labels = serde_json::json!({ "instance": name, "__metrics_path__": path });
+            serde_json::json!({ "targets": [address], "labels": labels })
+        };
+        let targets = [controller].into_iter().chain(self.servers()).map(target);
+        Some(targets.collect::<serde_json::Value>().to_string())
+    }
+}
+
+/// The embedded S3 server, which is ready as soon as it serves.
+pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
+
+impl Watched for S3Metrics {
+    fn write(&self, sheet: &mut Sheet) {
+        ebb_metrics::replies(sheet, &self.0);
+    }
+
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+}

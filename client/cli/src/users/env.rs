@@ -1,0 +1,128 @@
+//! `ebb env`: the variables by which S3 tools find the gateway, or the bucket itself. And
+//! `ebb login`, which gets a token from a gateway.
+
+use clap::Args;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_controller::Layout;
+use ebb_controller::layout::write_atomically;
+use ebb_gateway::S3Key;
+use std::path::PathBuf;
+
+/// `ebb env`
+#[derive(Args, Debug)]
+pub(crate) struct Env {
+    /// Print the variables of the bucket itself, which gets each change only at its flush
+    #[arg(long)]
+    bucket: bool,
+    /// The gateway, if it isn't that of the local cluster
+    #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+    gateway: Option<String>,
+}
+
+/// `ebb login`
+#[derive(Args, Debug)]
+pub(crate) struct Login {
+    /// A gateway that trusts the provider
+    #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+    gateway: String,
+    /// File with the JWT
+    #[arg(long, env = "AWS_WEB_IDENTITY_TOKEN_FILE", value_name = "FILE")]
+    jwt_file: PathBuf,
+}
+
+type Variables = Vec<(&'static str, String)>;
+
+/// `ebb env`
+pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
+    let url = args.gateway.as_deref();
+    let layout = find::layout(cli)?;
+    let vars = if args.bucket { bucket(&layout)? } else { gateway(cli, &layout, url)? };
+    if cli.json {
+        let map: serde_json::Map<String, serde_json::Value> =
+            vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
+        return output::json(&map);
+    }
+    for (name, value) in vars {
+        output::line(&format!("export {name}={value}"))?;
+    }
+    Ok(())
+}
+
+fn endpoint(url: String) -> Variables {
+    // s5cmd reads S3_ENDPOINT_URL.
+    vec![("AWS_ENDPOINT_URL", url.clone()), ("S3_ENDPOINT_URL", url)]
+}
+
+fn credentials(key: S3Key) -> Variables {
+    let region = ("AWS_REGION", "us-east-1".into());
+    vec![("AWS_ACCESS_KEY_ID", key.access), ("AWS_SECRET_ACCESS_KEY", key.secret), region]
+}
+
+fn bucket(layout: &Layout) -> Result<Variables, CliError> {
+    let config = layout.load()?;
+    if !config.embedded_s3 {
+        return Ok(config.endpoint.map(endpoint).unwrap_or_default());
+    }
+    let url = layout.load_endpoints().ok().and_then(|e| e.s3);
+    let url =
+        url.ok_or_else(|| CliError::no_cluster("the embedded S3 server is not running: `ebb up`"))?;
+    let key = S3Key { access: config.embedded_access_key, secret: config.embedded_secret_key };
+    Ok([endpoint(url), credentials(key)].concat())
+}
+
+fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables, CliError> {
+    let url = match url {
+        Some(url) => url.trim_end_matches('/').to_owned(),
+        None if cli.cluster.is_none() => format!("http://{}", find::gateway(layout)?),
+        None => {
+            return Err(CliError::usage("give the gateway's URL with --gateway or EBB_GATEWAY"));
+        }
+    };
+    // A shell evaluates the output, so the URL must have no special characters.
+    let is_plain =
+        |host: &str| host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_:[]".contains(&b));
+    let Some((scheme @ ("http" | "https"), host)) =
+        url.split_once("://").filter(|(_, h)| is_plain(h))
+    else {
+        return Err(CliError::usage("--gateway is http://HOST:PORT or https://HOST:PORT"));
+    };
+    // DuckDB puts the bucket in front of the host's name, and no variable changes that. So it needs
+    // a name, not an IP address.
+    let duckdb_endpoint =
+        host.strip_prefix("127.0.0.1:").map_or(host.into(), |port| format!("localhost:{port}"));
+    let tool_variables = [
+        ("AWS_DEFAULT_REGION", "us-east-1"),
+        // For the crate object_store, and so for polars and obstore.
+        ("AWS_ALLOW_HTTP", "true"),
+        ("DUCKDB_S3_ENDPOINT", &duckdb_endpoint),
+        ("DUCKDB_S3_USE_SSL", if scheme == "http" { "false" } else { "true" }),
+        // The remote `ebb:` of rclone.
+        ("RCLONE_CONFIG_EBB_TYPE", "s3"),
+        ("RCLONE_CONFIG_EBB_PROVIDER", "Other"),
+        ("RCLONE_CONFIG_EBB_ENV_AUTH", "true"),
+        ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
+    ];
+    let tool_variables = tool_variables.map(|(name, value)| (name, value.to_owned())).to_vec();
+    Ok([endpoint(url), credentials(find::s3_key(cli, layout)?), tool_variables].concat())
+}
+
+/// `ebb login`
+pub(crate) async fn login(cli: &Target, args: &Login) -> Result<(), CliError> {
+    let Login { gateway: url, jwt_file } = args;
+    let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
+    let file = file.ok_or_else(|| {
+        CliError::usage("say where the token goes: --token-file, or EBB_TOKEN_FILE")
+    })?;
+    let jwt = std::fs::read_to_string(jwt_file);
+    let jwt = jwt.map_err(|e| CliError::usage(format!("{}: {e}", jwt_file.display())))?;
+    let token = ebb_gateway::log_in(url, &jwt).await;
+    let token = token.map_err(|why| CliError::new(format!("{url}: {why}")))?;
+    write_atomically(&file, format!("{}\n", token.text()).as_bytes())?;
+    let (user, until) = (&token.claims().user, token.claims().until());
+    if cli.json {
+        return output::json(&serde_json::json!({ "user": user, "until": until }));
+    }
+    output::line(&format!("the token of {user} is in {}", file.display()))
+}

@@ -1,0 +1,17 @@
+//! Limits of quotas, as arguments and in output. `u64::MAX` stands for no limit.
+
+use ebb_cli::target::parse_bytes;
+
+/// `None` for the value that stands for no limit.
+pub(crate) fn if_limited(limit: u64) -> Option<u64> {
+    (limit != u64::MAX).then_some(limit)
+}
+
+pub(crate) fn parse_limit(text: &str) -> Result<u64, String> {
+    if text == "none" { Ok(u64::MAX) } else { parse_bytes(text) }
+}
+
+pub(crate) fn parse_count(text: &str) -> Result<u64, String> {
+    let wrong = |_| "a whole number, or \"none\"".to_owned();
+    if text == "none" { Ok(u64::MAX) } else { text.parse().map_err(wrong) }
+}

@@ -1,0 +1,181 @@
+//! `ebb usage` and `ebb cache clear` (docs/USERS.md).
+
+use super::volume::volumes;
+use crate::files::session::subtrees;
+use clap::{Args, Subcommand};
+use ebb_cli::admin::{admin, admin_within, unexpected};
+use ebb_cli::clock::now_s;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::{Target, parse_seconds};
+use ebb_cli::{find, output};
+use ebb_client::{JobInfo, Time};
+use ebb_metaplane_protocol::bill::{Line, Used};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use std::time::Duration;
+
+/// Timeout for clearing the cache of one subtree. Its flush may take hours.
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+
+/// `ebb usage`
+#[derive(Args, Debug)]
+pub(crate) struct Usage {
+    /// Only the bill of this user; with a token, always that of the token's user
+    #[arg(long, value_name = "USER")]
+    pub user: Option<String>,
+    /// Start of the bill, rounded down to the hour: 8h or 30d ago, or a day in UTC, such as
+    /// 2026-12-01
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_since)]
+    pub since: Since,
+    /// Print CSV, in byte-seconds
+    #[arg(long, conflicts_with = "json")]
+    pub csv: bool,
+}
+
+/// The start of a bill.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Since {
+    /// Seconds before now.
+    Ago(u64),
+    /// Seconds since 1970.
+    At(u64),
+}
+
+impl Since {
+    pub(crate) fn seconds_at(self, now: u64) -> u64 {
+        match self {
+            Self::Ago(seconds) => now.saturating_sub(seconds),
+            Self::At(seconds) => seconds,
+        }
+    }
+}
+
+fn parse_since(text: &str) -> Result<Since, String> {
+    match time::Date::parse(text, time::macros::format_description!("[year]-[month]-[day]")) {
+        Ok(day) => Ok(Since::At(day.midnight().assume_utc().unix_timestamp().max(0) as u64)),
+        Err(_) => parse_seconds(text).map(Since::Ago).map_err(|e| e + ", or a day: 2026-12-01"),
+    }
+}
+
+/// `ebb cache`
+#[derive(Subcommand, Debug)]
+pub(crate) enum Cache {
+    /// Flush a user's volumes, compare them with the bucket, and drop their data from the nodes
+    Clear {
+        /// Default: the token's user
+        #[arg(long, value_name = "USER")]
+        user: Option<String>,
+    },
+}
+
+/// Stored, cached on devices, cached in memory: in byte-seconds.
+fn byte_seconds(used: Used) -> [f64; 3] {
+    [used.stored, used.device, used.memory].map(|byte_ms| (byte_ms / 1_000) as f64)
+}
+
+/// "1.5 GiB·h", "12 MiB·s"
+fn amount(byte_seconds: f64) -> String {
+    match byte_seconds < 3_600.0 * f64::from(1 << 30) {
+        true => format!("{}·s", output::bytes(byte_seconds as u64)),
+        false => format!("{}·h", output::bytes((byte_seconds / 3_600.0) as u64)),
+    }
+}
+
+/// The usage in byte-seconds, for `--json`.
+pub(crate) fn used_json(used: Used) -> serde_json::Value {
+    let [stored, device, memory] = byte_seconds(used);
+    serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
+}
+
+pub(crate) fn line_json(line: &Line) -> serde_json::Value {
+    let user = Some(&line.user).filter(|user| !user.is_empty());
+    serde_json::json!({ "user": user, "path": line.path, "byte_seconds": used_json(line.used) })
+}
+
+/// A sentence about the storage and the cache that a job has used so far.
+pub(crate) fn job_usage_text(job: &JobInfo) -> String {
+    let [stored, device, memory] = byte_seconds(job.used);
+    let (peak, cached) = (output::bytes(job.peak_bytes), amount(device + memory));
+    format!(
+        "{} used {} stored and {cached} cached, with {peak} at most",
+        job.name(),
+        amount(stored)
+    )
+}
+
+fn csv_field(text: &str) -> String {
+    if text.contains([',', '"']) {
+        format!("\"{}\"", text.replace('"', "\"\""))
+    } else {
+        text.into()
+    }
+}
+
+/// The lines of the bill from the time `since`, which is in seconds since 1970.
+pub(crate) async fn bill(
+    meta: &ebb_rpc::MetaClient,
+    since: u64,
+    user: Option<String>,
+) -> Result<Vec<Line>, CliError> {
+    let since = Time(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
+    match admin(meta, AdminCall::Usage { since, user }).await? {
+        AdminReply::Usage(lines) => Ok(lines),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// `ebb usage`
+pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
+    let lines = bill(&find::meta(cli)?, args.since.seconds_at(now_s()), args.user.clone()).await?;
+    if cli.json {
+        return output::json(&lines.iter().map(line_json).collect::<Vec<_>>());
+    }
+    if args.csv {
+        output::line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;
+        return lines.iter().try_for_each(|Line { user, path, used, .. }| {
+            let [stored, device, memory] = byte_seconds(*used);
+            output::line(&format!("{user},{},{stored},{device},{memory}", csv_field(path)))
+        });
+    }
+    let width = lines.iter().map(|line| line.path.chars().count() + 2).fold(16, usize::max);
+    let row = |name: &str, amounts: [String; 3]| {
+        let [stored, device, memory] = amounts;
+        output::line(&format!("{name:<width$} {stored:>14} {device:>14} {memory:>14}"))
+    };
+    row("", ["stored", "on devices", "in memory"].map(String::from))?;
+    for of_user in lines.chunk_by(|a, b| a.user == b.user) {
+        let user = of_user.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
+        let sum = of_user.iter().fold(Used::default(), |sum, line| sum.plus(line.used));
+        row(user.unwrap_or("(operators)"), byte_seconds(sum).map(amount))?;
+        for line in of_user {
+            row(&format!("  {}", line.path), byte_seconds(line.used).map(amount))?;
+        }
+    }
+    Ok(())
+}
+
+/// `ebb cache`
+pub(crate) async fn cache(cli: &Target, args: &Cache) -> Result<(), CliError> {
+    let Cache::Clear { user } = args;
+    let token_user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let user = user.clone().or(token_user).ok_or_else(|| {
+        CliError::usage("give --user; `ebb evict PATH` drops the cache of any directory")
+    })?;
+    let meta = find::meta(cli)?;
+    let mut paths = Vec::new();
+    let spinner = output::spinner("clearing the cache", cli.json);
+    for volume in volumes(&meta).await?.into_iter().filter(|v| v.owner.as_ref() == Some(&user)) {
+        let path = format!("/{}", volume.path);
+        spinner.set_message(format!("clearing the cache of {path}"));
+        for inode in subtrees(cli, &path).await? {
+            let cleared = admin_within(&meta, AdminCall::Clear { inode }, CLEAR_TIMEOUT).await;
+            cleared.map_err(|e| e.context(&path))?;
+        }
+        paths.push(path);
+    }
+    spinner.finish_and_clear();
+    match paths.as_slice() {
+        [] => Err(CliError::new(format!("{user} owns none of the volumes of `ebb volume list`"))),
+        _ if cli.json => output::json(&serde_json::json!({ "cleared": paths })),
+        _ => output::line(&format!("cleared the cache of {}", paths.join(", "))),
+    }
+}

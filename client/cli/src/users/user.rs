@@ -1,0 +1,116 @@
+//! `ebb user`: adds, lists and revokes users (docs/USERS.md).
+
+use super::limit::{if_limited, parse_count, parse_limit};
+use super::volume::volumes;
+use clap::Subcommand;
+use ebb_cli::admin::{admin, unexpected};
+use ebb_cli::exit::CliError;
+use ebb_cli::target::Target;
+use ebb_cli::{find, output};
+use ebb_metaplane_protocol::roster::{Change, Limits, Login, User};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_rpc::MetaClient;
+
+/// `ebb user`
+#[derive(Subcommand, Debug)]
+pub(crate) enum UserCommand {
+    /// Add a user, or change one
+    Add {
+        /// Letters, digits, '.', '_', '-' and '@'
+        name: String,
+        /// The user may do all that an operator may; --admin=false takes that back
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        admin: Option<bool>,
+        /// An identity of an OpenID Connect provider that gets tokens of this user
+        #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_login)]
+        login: Vec<Login>,
+        /// Space for all jobs of this user together, or "none"; it also sets --job-names
+        #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+        job_quota: Option<u64>,
+        /// Most files and directories in those jobs, or "none"; default: one for each 64 KiB, at
+        /// least 10,000 and at most 1,000,000
+        #[arg(long, value_name = "N", value_parser = parse_count, requires = "job_quota")]
+        job_names: Option<u64>,
+    },
+    /// List the users
+    List,
+    /// End all tokens, logins and sessions of a user; the files stay
+    Revoke {
+        /// The user
+        name: String,
+    },
+}
+
+fn parse_login(text: &str) -> Result<Login, String> {
+    match text.split_once('=') {
+        Some((issuer, subject)) if !issuer.is_empty() && !subject.is_empty() => {
+            Ok(Login { issuer: issuer.into(), subject: subject.into() })
+        }
+        _ => Err("the provider's URL, '=', and the claim `sub` of the identity".into()),
+    }
+}
+
+/// The default quota of files and directories for a user's jobs, from their quota of bytes. Empty
+/// files need this limit: they take no bytes, but each takes space on the metadata servers' disks.
+fn default_job_names(bytes: u64) -> u64 {
+    if_limited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
+}
+
+/// `ebb user`
+pub(crate) async fn user(cli: &Target, what: &UserCommand) -> Result<(), CliError> {
+    let meta = find::meta(cli)?;
+    let change = match what {
+        UserCommand::Add { name, admin, login, job_quota, job_names } => Change::AddUser {
+            name: name.clone(),
+            is_admin: *admin,
+            logins: login.clone(),
+            job_limits: job_quota.map(|bytes| Limits {
+                bytes,
+                names: job_names.unwrap_or(default_job_names(bytes)),
+            }),
+        },
+        UserCommand::Revoke { name } => Change::Revoke(name.clone()),
+        UserCommand::List => return list_users(cli, &meta).await,
+    };
+    admin(&meta, AdminCall::Change(change)).await?;
+    let UserCommand::Revoke { name } = what else { return Ok(()) };
+    // Lists the shares of the user's volumes, because the holder of a leaked token may have made
+    // them.
+    for volume in volumes(&meta).await? {
+        if volume.owner.as_ref() == Some(name) && !volume.shares.is_empty() {
+            let users = Vec::from_iter(volume.shares.iter().map(|(user, _)| user.as_str()));
+            eprintln!("/{} stays shared with {}", volume.path, users.join(", "));
+        }
+    }
+    Ok(())
+}
+
+async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
+    let users = match admin(meta, AdminCall::Users).await? {
+        AdminReply::Users(users) => users,
+        other => return Err(unexpected(&other)),
+    };
+    if cli.json {
+        return output::json(&users.iter().map(user_json).collect::<Vec<_>>());
+    }
+    for user in users {
+        let mut notes = Vec::new();
+        notes.extend(user.is_admin.then(|| "admin".to_owned()));
+        notes.extend(user.is_revoked.then(|| "revoked".to_owned()));
+        notes.extend(
+            if_limited(user.job_limits.bytes).map(|n| format!("{} for jobs", output::bytes(n))),
+        );
+        notes.extend(if_limited(user.job_limits.names).map(|n| format!("{n} names in jobs")));
+        notes.extend(user.logins.iter().map(|l| format!("login {}={}", l.issuer, l.subject)));
+        output::line(format!("{:<16} {}", user.name, notes.join(", ")).trim_end())?;
+    }
+    Ok(())
+}
+
+pub(crate) fn user_json(user: &User) -> serde_json::Value {
+    serde_json::json!({
+        "name": user.name, "admin": user.is_admin, "revoked": user.is_revoked,
+        "logins": user.logins, "job_quota": if_limited(user.job_limits.bytes),
+        "job_names": if_limited(user.job_limits.names),
+    })
+}
