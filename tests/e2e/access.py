@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from front import refuse
-from harness import Cluster, Failure, check, cluster, wait_for
+from harness import Cluster, Failure, check, cluster, slow, wait_for
 
 PAGE = Path(__file__).parents[2] / "docs" / "BUCKETS.md"
 PREFIX = "some/prefix/"
@@ -135,6 +135,7 @@ def test_read_only_clusters_read_beside_a_writer_and_write_nothing():
         check(not changes and c.s3.get(".ebb/owner") == owner, f"nothing is written: {changes}")
 
 
+@slow
 def test_a_read_only_cluster_with_shards_survives_zero_nodes_and_restarts():
     """A job that outgrows the nodes gets ENOSPC, and the cluster goes on."""
     with cluster(start=False, s3="any", nodes=1, size="256MiB", meta=3, meta_shards=2) as c:
@@ -215,6 +216,7 @@ def test_a_key_that_may_not_delete_starts_and_names_the_missing_rights():
         check(c.s3.keys() == before, "a start leaves no more objects behind")
 
 
+@slow
 def test_new_objects_get_the_encryption_and_the_storage_class():
     """Small, large and renamed ones. A value that S3 refuses fails the start."""
     with cluster(start=False, nodes=1) as c:
@@ -256,6 +258,7 @@ def openssl(*args, data=None):
     ).stdout
 
 
+@slow
 def test_a_private_authority_is_trusted_if_the_bundle_names_it():
     with cluster(start=False, nodes=1) as c:
         d = c.dir.parent / "certificates"
@@ -292,6 +295,7 @@ def test_a_private_authority_is_trusted_if_the_bundle_names_it():
         check(c.ebb("cat", "/a").stdout == "text", "the data node reads over TLS")
 
 
+@slow
 def test_a_self_signed_certificate_is_trusted_if_it_is_in_the_bundle_and_names_the_server():
     with cluster(start=False, nodes=1) as c:
         d = c.dir.parent / "certificates"
@@ -382,6 +386,7 @@ def test_renewed_credentials_of_a_process_are_used():
         goes_on_after(c, renew)
 
 
+@slow
 def test_a_web_identity_gets_credentials_from_minio():
     """The test is the OpenID provider that MinIO trusts."""
 
@@ -474,6 +479,7 @@ def test_objects_of_other_tools_belong_to_the_user_that_was_named():
         check("ebb up --uid" in said, f"a mount names the option: {said}")
 
 
+@slow
 def test_a_deleted_owner_object_is_written_again():
     """Servers answer If-Match for a missing key in different ways: run this with each `--s3`."""
     with cluster(s3="any", nodes=1) as c:
@@ -489,6 +495,7 @@ def test_a_deleted_owner_object_is_written_again():
         check(json.loads(c.s3.get(".ebb/owner"))["asleep"], "the next cluster may take the bucket")
 
 
+@slow
 def test_a_cluster_that_lost_the_bucket_does_not_take_it_when_the_owner_object_is_deleted():
     """The other cluster may still run."""
     with cluster(s3="any", nodes=1) as c:

@@ -18,7 +18,7 @@ from pathlib import Path
 import harness
 from front import refuse
 from full import filled, small_disk
-from harness import Skipped, check, cluster, free_port, standing_still, wait_for
+from harness import Skipped, check, cluster, free_port, slow, standing_still, wait_for
 from metrics import MIB, ROOT, address_of, fetch, targets
 
 RULES = (ROOT / "deploy/prometheus-alerts.yml").read_text()
@@ -189,6 +189,7 @@ def test_each_query_of_the_dashboard_returns_data():
         return f"{len(queries)} queries"
 
 
+@slow
 def test_alerts_fire_when_s3_refuses_or_bytes_are_damaged():
     with cluster(s3="any", nodes=1, size="256MiB", flush_after_ms=500, dram_bytes=0) as c:
         m, own = c.mount(), address_of(c)
@@ -241,6 +242,7 @@ def test_alerts_fire_when_s3_refuses_or_bytes_are_damaged():
             p.check_fires("EbbProcessDown", standing_still(c.pid("gateway")))
 
 
+@slow
 def test_alerts_fire_when_servers_are_lost_or_a_clock_is_wrong():
     """Prometheus scrapes only the metadata servers, as in a cluster without a controller."""
     faketime = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
@@ -289,6 +291,7 @@ def test_alerts_fire_when_servers_are_lost_or_a_clock_is_wrong():
             check(e.errno == errno.EIO, e)
 
 
+@slow
 def test_alerts_fire_when_a_disk_is_slow():
     with cluster(nodes=1) as c, prometheus(c, address_of(c)) as p:
         m = c.mount()
@@ -299,6 +302,7 @@ def test_alerts_fire_when_a_disk_is_slow():
             p.check_fires("EbbSlowMetadataDisk", fault, "metadata server is slow")
 
 
+@slow
 def test_an_alert_fires_when_the_disk_of_the_metadata_is_full():
     with small_disk("600m") as meta, cluster(start=False, nodes=1) as c:
         c.dir.mkdir()

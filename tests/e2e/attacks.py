@@ -21,7 +21,7 @@ from pathlib import Path
 
 import harness
 import tls
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from semantics import expect
 from users import volumes
 
@@ -207,6 +207,7 @@ def is_answered(s, seconds=0):
     return bool(poll.poll(seconds * 1000))
 
 
+@slow
 def test_no_port_buffers_a_strangers_unfinished_message():
     """Each message lacks its end. A server that waits for it holds the rest in memory."""
     with cluster(nodes=1) as c:
@@ -254,6 +255,7 @@ def test_no_port_buffers_a_strangers_unfinished_message():
             check(is_answered(s, 30), "the S3 server waits for the end of 100 KB of headers")
 
 
+@slow
 def test_writes_that_never_end_stall_no_core():
     """Headers alone hold no buffer. Writes that stop halfway lose theirs when others need them."""
     with cluster(nodes=1) as c:
@@ -274,6 +276,7 @@ def test_writes_that_never_end_stall_no_core():
                 check(sent or not any(map(is_answered, held)), "a header alone is left alone")
 
 
+@slow
 def test_files_without_a_name_count_in_their_quota():
     with cluster(nodes=1) as c:
         m = c.mount()

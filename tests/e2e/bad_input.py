@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import harness
-from harness import check, cluster, free_port, standing_still
+from harness import check, cluster, free_port, slow, standing_still
 
 
 def refused(p, code, *words):
@@ -50,6 +50,7 @@ def test_up_explains_each_bad_input():
         refused(c.ebb("umount", c.dir.parent, ok=False), 2, "nothing is mounted")
 
 
+@slow
 def test_wrong_s3_is_told_in_words():
     """No S3 server, no such bucket, wrong keys."""
     with cluster(start=False) as c:
@@ -159,6 +160,7 @@ def test_a_full_device_makes_writers_wait_not_fail():
                     )
 
 
+@slow
 def test_a_node_takes_more_files_than_its_index_has_entries():
     """A file leaves a floor in each group that it reached, so 2,400 sparse files count like 150,000
     small ones (R96)."""

@@ -4,10 +4,12 @@ behind."""
 import json
 import shutil
 
-from harness import check, cluster, wait_for
+from harness import alone, check, cluster, slow, wait_for
 from python import LARGE, need
 
 
+@slow
+@alone
 def test_engines_are_compared_or_the_build_command_is_printed():
     """Our data node and the minimal servers reply to the same reads. A program without the other
     engines says so."""
@@ -40,6 +42,8 @@ def test_engines_are_compared_or_the_build_command_is_printed():
         return "with all engines"
 
 
+@slow
+@alone
 def test_a_chunk_bench_tells_how_writes_were_grouped():
     """Ratios of writes come with the writes per journal batch, next to fio where it is installed.
     No file stays behind."""
@@ -94,6 +98,8 @@ def test_a_chunk_bench_tells_how_writes_were_grouped():
         return f"with {' and '.join(tools) or 'neither fio nor iperf3'}"
 
 
+@slow
+@alone
 def test_two_clusters_are_measured_in_turn():
     """Compares two copies with one: a ratio for each run, and a limit. Refuses clusters that can't
     be compared."""
@@ -135,6 +141,8 @@ def test_two_clusters_are_measured_in_turn():
         return f"two copies of one: {ratios}, depth 1 and 16"
 
 
+@slow
+@alone
 def test_a_recovery_bench_opens_its_filled_device_and_leaves_nothing():
     """Opens a device file of each shape. For less than 20 GiB it prints the time in proportion. The
     file is removed."""
@@ -156,6 +164,8 @@ def test_a_recovery_bench_opens_its_filled_device_and_leaves_nothing():
         check(not list(c.dir.glob(".ebb-bench-*")), "the device file is removed")
 
 
+@slow
+@alone
 def test_a_meta_bench_compares_and_leaves_nothing():
     """Each operation has a row, next to the local file system and Redis where it is installed.
     Nothing stays behind."""
@@ -203,6 +213,8 @@ def test_a_meta_bench_compares_and_leaves_nothing():
         return f"{alone['per_s']:.0f} creates/s by one client"
 
 
+@slow
+@alone
 def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
     """The same workers sort through a job, through S3, and through Redis where it is installed."""
     with cluster(nodes=1) as c:
@@ -230,6 +242,8 @@ def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
         )
 
 
+@slow
+@alone
 def test_the_gateway_and_a_token_are_measured_beside_a_baseline_and_leave_nothing():
     with cluster(s3="any", nodes=1) as c:
         beside = ["--beside", c.s3.front.url, "--bucket", "s3://ebb/other"]
@@ -250,6 +264,8 @@ def test_the_gateway_and_a_token_are_measured_beside_a_baseline_and_leave_nothin
         check(not [key for key in c.s3.keys() if "bench" in key], "the objects are removed")
 
 
+@slow
+@alone
 def test_a_model_answers_the_same_through_a_mount_and_after_a_copy():
     """The model has random weights, in two shards."""
     need("transformers", python=LARGE)

@@ -2,9 +2,10 @@
 
 import glob
 
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 
 
+@slow
 def test_a_clock_that_jumps_stops_nothing():
     """All servers are an hour ahead for some seconds, and then right again. Files must reach S3 at
     the right age all the time."""

@@ -9,7 +9,7 @@ import subprocess
 import time
 
 from front import refuse
-from harness import also_delegated, check, cluster, directory, wait_for
+from harness import also_delegated, check, cluster, directory, slow, wait_for
 from pages import ROOT
 
 MIB = 1 << 20
@@ -55,6 +55,7 @@ def test_a_file_that_is_written_once_is_sent_once_when_it_is_closed():
             check(c.s3.get("open") == b"so far", "`ebb flush` left an open file out")
 
 
+@slow
 @also_delegated
 def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
     with cluster(s3="any", nodes=1, flush_after_ms=250, flush_after_max_ms=4000) as c:
@@ -77,6 +78,7 @@ def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
             wait_for("the last line in the bucket", lambda: c.s3.get(key) == whole)
 
 
+@slow
 def test_epochs_over_a_data_set_larger_than_the_cache_hit_most_of_the_cache():
     with cluster(s3="any", nodes=1, size="256MiB") as c:
         keys = [f"set/{n:03}.tar" for n in range(192)]
@@ -205,6 +207,7 @@ def test_one_forbidden_object_fails_only_its_own_file():
         check((mnt / "set/secret").read_bytes() == b"text", "the file stays forbidden")
 
 
+@slow
 def test_each_action_sends_the_requests_that_the_page_counts():
     page = (ROOT / "docs/COSTS.md").read_text()
     rows = re.findall(r"^\| (.*?) \| ([\d,]+) \| ([\d,]+) \|", page, re.M)
@@ -250,6 +253,7 @@ def test_each_action_sends_the_requests_that_the_page_counts():
     check(sent == on_page, f"on the page, and sent: {differ}")
 
 
+@slow
 def test_listings_end_a_minute_after_the_last_use_and_begin_again_with_the_next():
     with cluster(s3="any", nodes=1, outside_ms=1000) as c:
         for key in "fixed/f", "watched/f":

@@ -7,11 +7,12 @@ import sys
 import time
 
 import harness
-from harness import check, cluster, digest, make_tree, same, standing_still, wait_for
+from harness import check, cluster, digest, make_tree, same, slow, standing_still, wait_for
 
 FILES = int(os.environ.get("EBB_E2E_FILES", "1500"))
 
 
+@slow
 def test_tree_survives_flush_zero_and_wake():
     """A tree of files is copied in, flushed to S3, survives scale 0, and comes back from the bucket
     alone."""
@@ -47,6 +48,7 @@ def test_tree_survives_flush_zero_and_wake():
         return f"{len(wanted)} entries"
 
 
+@slow
 def test_down_goes_on_as_long_as_files_get_into_the_bucket():
     """The flush takes several times the patience of `ebb down`, which counts only the time without
     progress."""

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 
 import harness
-from harness import check, cluster, digest, wait_for
+from harness import check, cluster, digest, slow, wait_for
 
 
 def attributes(root):
@@ -51,6 +51,7 @@ def refused(c, words, *args):
     )
 
 
+@slow
 def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
     """Names, attributes and links come back as dumped. Content comes from the bucket, or the file
     is marked as lost. Later changes in the bucket are noticed."""

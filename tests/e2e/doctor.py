@@ -14,7 +14,7 @@ import front
 import harness
 from access import PREFIX, allow, smallest_policy
 from full import filled
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from shards import seats
 from users import team
 
@@ -112,6 +112,7 @@ def test_a_refusing_bucket_a_wrong_clock_and_a_dead_node_are_named():
             names(c, "error", "Node 1 is away")
 
 
+@slow
 def test_a_file_that_s3_refuses_and_a_lost_bucket_are_errors_until_they_end():
     with cluster(s3="any", nodes=1, flush_after_ms=100) as c:
         c.s3.front.rule = lambda r: front.refuse(403, "AccessDenied") if r.key == "clock" else None
@@ -130,6 +131,7 @@ def test_a_file_that_s3_refuses_and_a_lost_bucket_are_errors_until_they_end():
         check("Another cluster has taken the bucket" in top, top)
 
 
+@slow
 def test_a_narrow_key_another_shell_and_a_user_get_no_false_error():
     def check_sound(found):
         check(not any(f["level"] == "error" for f in found), str(found))
@@ -160,6 +162,7 @@ def test_a_narrow_key_another_shell_and_a_user_get_no_false_error():
         names(ada, "error", "revoked")
 
 
+@slow
 def test_the_data_is_not_called_safe_while_a_metadata_shard_is_silent():
     with cluster(nodes=1, meta=2, meta_shards=2, meta_voters=1) as c:
         wait_for("a server for each shard", lambda: seats(c)[0] == {0: {1}, 1: {2}})
@@ -183,6 +186,7 @@ def small_disk(place):
         subprocess.run(["umount", "--lazy", point])
 
 
+@slow
 def test_a_full_disk_and_a_disk_that_stands_still_are_named():
     with cluster(start=False) as c, small_disk(c.dir.parent) as disk:
         there = ["--dir", disk / "cluster"]

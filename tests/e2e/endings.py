@@ -8,7 +8,7 @@ import struct
 import subprocess
 
 import harness
-from harness import also_delegated, check, cluster, directory, kill_mount, wait_for
+from harness import also_delegated, check, cluster, directory, kill_mount, slow, wait_for
 from locks import FLOCK
 from semantics import expect
 
@@ -49,6 +49,7 @@ def test_a_command_ends_its_session_at_a_signal_and_at_a_closed_pipe():
             has_ended(p, 0)
 
 
+@slow
 def test_after_a_flush_no_removed_file_has_its_key():
     """One file is still open. The others were read by a mount that was killed."""
     with cluster(s3="any", nodes=1) as c:

@@ -6,7 +6,7 @@ import shutil
 import socket
 import subprocess
 
-from harness import Failure, cluster, digest, free_port, make_tree, same, wait_for
+from harness import Failure, cluster, digest, free_port, make_tree, same, slow, wait_for
 
 
 @contextlib.contextmanager
@@ -56,6 +56,7 @@ for name in sys.argv[2:]:
 """
 
 
+@slow
 def test_plain_path_against_moto():
     """Copy in, flush, down, up, compare, with the conditions of another server. Headers and
     metadata of other tools' objects stay."""

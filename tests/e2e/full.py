@@ -11,11 +11,12 @@ import time
 from pathlib import Path
 
 import harness
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from users import volumes
 from voters import write_small_files
 
 
+@slow
 def test_more_is_written_than_a_node_holds_long_before_it_is_due():
     """Dirty data goes to S3 when it fills a node, however long `flush_after_ms` is. Writers wait,
     and no write is refused."""
@@ -116,6 +117,7 @@ def test_a_full_disk_of_the_metadata_refuses_new_names_and_nothing_else():
         (m / "after").write_text("after")
 
 
+@slow
 def test_scratch_files_do_not_fill_the_disk_of_the_metadata():
     """More bytes go through the log than the disk has."""
     with small_disk("400m") as meta, cluster(start=False) as c:
@@ -125,6 +127,7 @@ def test_scratch_files_do_not_fill_the_disk_of_the_metadata():
         write_small_files(c.mount() / "scratch", 4500, 38)
 
 
+@slow
 def test_a_short_disk_of_the_metadata_gets_the_space_of_removed_files_back():
     """Log, snapshot and state have all grown with small files. Only the server can free that space,
     and it gets no more entries than those of the removals."""

@@ -13,7 +13,7 @@ import urllib.parse
 
 import harness
 from front import refuse
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 
 MIB = 1 << 20
 
@@ -268,6 +268,7 @@ def test_the_gateway_shows_the_keys_that_the_bucket_will_have():
         check(not heads, f"a listing sends no HEAD: {heads}")
 
 
+@slow
 def test_a_thousand_readers_fetch_each_byte_once_and_a_hit_sends_nothing():
     with cluster(s3="any", nodes=1, outside_ms=600_000) as c:
         data = random.randbytes(MIB + 5)
@@ -473,6 +474,7 @@ def test_a_put_in_a_write_through_directory_returns_when_the_bucket_has_it():
         c.s3.front.rule = None
 
 
+@slow
 def test_a_gateway_keeps_no_node_and_no_cluster_from_ending():
     with cluster(nodes=1) as c:
         s3 = client(c)
@@ -497,6 +499,7 @@ def test_a_gateway_keeps_no_node_and_no_cluster_from_ending():
         return f"`ebb down` took {took:.1f} s"
 
 
+@slow
 def test_a_new_certificate_is_used_without_a_restart():
     import botocore.exceptions
 

@@ -17,7 +17,7 @@ import urllib.parse
 from pathlib import Path
 
 from gateway import MIB, at_once, client, get, keys, put, variables
-from harness import check, cluster
+from harness import check, cluster, slow
 
 CHUNKED = {
     "x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
@@ -224,6 +224,7 @@ def test_a_bad_request_is_refused_and_changes_nothing():
         check(sorted(os.listdir(m)) == ["b", "secret"] and get(s3, "b") == b"good", os.listdir(m))
 
 
+@slow
 def test_mutated_requests_end_no_gateway():
     seed = int(os.environ.get("EBB_SEED", random.getrandbits(32)))
     dice = random.Random(seed)
@@ -328,6 +329,7 @@ def test_mutated_requests_end_no_gateway():
         return f"seed {seed}: {len(codes)} kinds of replies"
 
 
+@slow
 def test_ten_thousand_idle_connections_lock_no_client_out():
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -356,6 +358,7 @@ def test_ten_thousand_idle_connections_lock_no_client_out():
         return f"{peak_mib(c.pid('gateway'))} MiB"
 
 
+@slow
 def test_unread_listings_need_less_than_512_mib():
     with cluster(nodes=1) as c, contextlib.ExitStack() as connections:
         # XML has six bytes for each of these.
@@ -373,6 +376,7 @@ def test_unread_listings_need_less_than_512_mib():
         return f"{peak} MiB"
 
 
+@slow
 def test_200_uploads_of_1_gib_and_readers_that_stall_need_less_than_512_mib():
     with cluster(nodes=1, size="2GiB") as c, contextlib.ExitStack() as connections:
         signer, s3, piece = Signer(c), client(c), bytes(MIB)

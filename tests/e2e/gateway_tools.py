@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 from gateway import MIB, variables
-from harness import Skipped, check, cluster, digest, same
+from harness import Skipped, check, cluster, digest, same, slow
 
 
 @contextlib.contextmanager
@@ -54,6 +54,7 @@ def there_and_back(program, up, copy, down, remove):
         check(os.listdir(m) == ["copy"], f"{remove} leaves {os.listdir(m)}")
 
 
+@slow
 def test_s5cmd():
     there_and_back(
         "s5cmd",
@@ -64,6 +65,7 @@ def test_s5cmd():
     )
 
 
+@slow
 def test_the_aws_cli():
     there_and_back(
         "aws",
@@ -74,6 +76,7 @@ def test_the_aws_cli():
     )
 
 
+@slow
 def test_rclone():
     there_and_back(
         "rclone",
@@ -84,6 +87,7 @@ def test_rclone():
     )
 
 
+@slow
 def test_boto3():
     with tool(modules=["boto3"]) as (m, home, run):
         make_files(home)
@@ -111,6 +115,7 @@ def test_boto3():
         )
 
 
+@slow
 def test_duckdb():
     with tool(modules=["duckdb", "duckdb_extension_httpfs"]) as (m, _, run):
         said = run(
@@ -131,6 +136,7 @@ def test_duckdb():
         )
 
 
+@slow
 def test_polars():
     with tool(modules=["polars"]) as (m, _, run):
         said = run(
@@ -146,6 +152,7 @@ def test_polars():
         check(int(said) == 2 * sum(range(100_000)), said)
 
 
+@slow
 def test_obstore():
     with tool(modules=["obstore"]) as (m, home, run):
         make_files(home)

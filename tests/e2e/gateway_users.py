@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gateway import MIB, Upload, another_gateway, client, code_of, get, keys, put, variables
 from gateway_input import CHUNKED, Signer, code_in, peak_mib
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from users import User, team, volumes
 
 
@@ -136,6 +136,7 @@ def test_a_token_reaches_only_its_volumes():
         )
 
 
+@slow
 def test_a_quota_holds_also_for_unfinished_uploads():
     with cluster(nodes=1) as c:
         his = client(c, key=key_of(c, team(c)[1]))
@@ -225,6 +226,7 @@ def hold_in_the_bucket(c, m, held):
     return over
 
 
+@slow
 def test_one_user_never_has_all_connections():
     with two_signers() as (c, hers, his, held):
         address, _ = held.enter_context(another_gateway(c))
@@ -249,6 +251,7 @@ def test_one_user_never_has_all_connections():
         )
 
 
+@slow
 def test_a_new_connection_has_time_for_its_first_request():
     with two_signers() as (_, hers, his, held):
         for n in range(1_600):
@@ -259,6 +262,7 @@ def test_a_new_connection_has_time_for_its_first_request():
         check(code_in(waiting) == 200, "she is served")
 
 
+@slow
 def test_connections_that_are_slow_to_make_room_lock_no_client_out():
     with two_signers() as (_, hers, his, held):
         # The second one has no seat: the signature for STS is checked after the body.
@@ -271,6 +275,7 @@ def test_connections_that_are_slow_to_make_room_lock_no_client_out():
         is_served(hers)
 
 
+@slow
 def test_one_user_whose_calls_wait_at_the_leader_holds_up_no_other():
     with two_signers(s3="any") as (c, hers, his, held):
         m = c.mount()
@@ -283,6 +288,7 @@ def test_one_user_whose_calls_wait_at_the_leader_holds_up_no_other():
         check(len(os.listdir(m / "users/bob")) == 128, "his other PUTs wait in the gateway")
 
 
+@slow
 def test_a_request_whose_client_leaves_still_counts_for_its_user_and_is_audited():
     with two_signers(s3="any") as (c, hers, his, held):
         m = c.mount()
@@ -305,6 +311,7 @@ def test_a_request_whose_client_leaves_still_counts_for_its_user_and_is_audited(
         wait_for("their lines", lambda: sum("DeleteObject" in line for line in audit(c)) >= 128)
 
 
+@slow
 def test_a_request_that_waits_or_trickles_ends_with_its_right():
     with two_signers(s3="any") as (c, hers, his, held):
         c.ebb("volume", "share", "/users/ada", "bob", "--write")
@@ -369,6 +376,7 @@ def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
         check(codes == ["AccessDenied"] * 2, f"both are refused: {codes}")
 
 
+@slow
 def test_an_unfinished_upload_ends_with_its_users_right():
     with cluster(nodes=1) as c:
         ada, bob = team(c)
@@ -383,6 +391,7 @@ def test_an_unfinished_upload_ends_with_its_users_right():
         own.complete()
 
 
+@slow
 def test_writes_that_wait_for_one_quota_hold_up_no_other_user():
     with cluster(nodes=1) as c:
         ada, bob = team(c)
@@ -395,6 +404,7 @@ def test_writes_that_wait_for_one_quota_hold_up_no_other_user():
         is_served(hers, 5)
 
 
+@slow
 def test_many_listings_at_once_need_less_than_512_mib():
     with two_signers() as (c, _, his, held):
         folder = c.mount().joinpath("users/bob", *["d" * 250] * 3)
@@ -537,6 +547,7 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
             check(log_in(jwt(rs)) == "AccessDenied", "a revoke ends the login")
 
 
+@slow
 def test_one_users_large_xml_bodies_hold_up_no_other():
     with cluster(nodes=1) as c, ThreadPoolExecutor(24) as pool:
         hers, his = (Signer(c, key_of(c, user)) for user in team(c))

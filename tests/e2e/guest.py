@@ -10,7 +10,7 @@ import threading
 import time
 
 from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
-from harness import also_delegated, check, cluster, directory, wait_for
+from harness import also_delegated, check, cluster, directory, slow, wait_for
 
 MIB = 1 << 20
 ALL_RIGHTS = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::*"]}
@@ -95,6 +95,7 @@ def test_a_lost_put_delays_nothing():
             check(c.s3.get("f") == b"new %d" % n, "the new content is in the bucket")
 
 
+@slow
 def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
     """Without conditions, only the signature ends them. It lasts for seconds, not 15 minutes."""
     with cluster(s3="minio", nodes=1, flush_after_ms=200) as c:
@@ -127,6 +128,7 @@ def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
         c.down("--patience", 20)
 
 
+@slow
 def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused():
     with cluster(s3="any", nodes=1) as c:
         m, held = c.mount(), []
@@ -168,6 +170,7 @@ def test_a_flush_that_cannot_go_on_ends_with_the_reason():
         c.ebb("flush", "--wait")
 
 
+@slow
 def test_a_silent_s3_is_named_by_commands_and_by_the_status():
     with cluster(start=False, s3="any", nodes=1, flush_after_ms=200) as c:
         c.s3.put("cold/f")
@@ -186,6 +189,7 @@ def test_a_silent_s3_is_named_by_commands_and_by_the_status():
         c.ebb("flush", "--wait")
 
 
+@slow
 @also_delegated
 def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
     with cluster(s3="any", nodes=1, size="256MiB") as c:
@@ -213,6 +217,7 @@ def test_a_cluster_starts_on_a_server_that_refuses_markers():
         c.up()
 
 
+@slow
 def test_a_down_without_s3_names_the_alternatives():
     with cluster(s3="any", nodes=1) as c:
         c.s3.front.rule = lambda r: refuse(400, "ExpiredToken")
@@ -312,6 +317,7 @@ def test_a_rename_whose_object_was_replaced_is_reported_as_lost():
         check(p.returncode == 4 and "/taken is lost" in p.stdout, p.stdout + p.stderr)
 
 
+@slow
 def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
     with cluster(start=False, s3="minio", nodes=1, flush_after_ms=200) as c:
         for key in ("old/cold", "old/warm", "kept/f", "back", "mode"):
@@ -388,6 +394,7 @@ def test_a_file_at_the_key_of_an_unreadable_object_can_be_moved_away():
         check((c.s3.get("d/secret"), c.s3.get("d/mine")) == (b"theirs", b"ours"), "both objects")
 
 
+@slow
 def test_uploads_on_a_slow_link_are_sent_once():
     """8 Mbit/s for two nodes. The parts of this file together take longer than any fixed
     timeout."""
@@ -405,6 +412,7 @@ def test_uploads_on_a_slow_link_are_sent_once():
             check(all(c.s3.get(name) == body for name, body in files.items()), "the objects")
 
 
+@slow
 def test_an_object_of_5_tib_is_read_renamed_and_written():
     """No disk here has 5 TiB, so the front plays S3 for this object. It checks the parts."""
     size = 5 << 40

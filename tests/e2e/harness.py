@@ -128,6 +128,22 @@ def waits_for_mount(process):
     return "request_wait" in place or "fuse_" in place
 
 
+# -- markers of tests, which run.py reads ----------------------------------
+
+
+def slow(test):
+    """Puts a test into the long form. It is for tests that take more than about 15 s, that repeat
+    another test in another way, or that work only if the machine keeps up with a clock."""
+    test.slow = True
+    return test
+
+
+def alone(test):
+    """No other test runs beside this one, because it measures, or uses all processors."""
+    test.alone = True
+    return test
+
+
 # -- second runs, in delegated directories ---------------------------------
 
 IS_DELEGATED_RUN = False  # set by run.py

@@ -13,7 +13,7 @@ import subprocess
 import time
 
 import harness
-from harness import check, cluster, standing_still, wait_for
+from harness import alone, check, cluster, slow, standing_still, wait_for
 from partitions import in_namespaces, machines
 from voters import complete, leader, voter_elsewhere, voters
 
@@ -105,6 +105,8 @@ def told(said, changes):
     )
 
 
+@slow
+@alone
 def test_histories_have_an_order_while_leaders_are_killed():
     """kill -9 of the leader, again and again. Leaders answer reads without asking the majority
     (R62)."""
@@ -122,6 +124,8 @@ def test_histories_have_an_order_while_leaders_are_killed():
         return told(said, len(leaders))
 
 
+@slow
+@alone
 def test_histories_have_an_order_while_leaders_of_shards_are_killed():
     """Each tree is in two metadata shards. A name that moves between them is never seen in both, in
     none, or at its old place."""
@@ -142,6 +146,8 @@ def test_histories_have_an_order_while_leaders_of_shards_are_killed():
         return f"{renames} renames between shards, {told(said, killed)}"
 
 
+@slow
+@alone
 def test_histories_have_an_order_while_leaders_stand_still():
     """SIGSTOP of the leader until another one leads. When it continues, its sockets have reads that
     were sent meanwhile. With `lease_reads`, as above."""
@@ -201,6 +207,8 @@ def in_step(voters, n=3):
     )
 
 
+@slow
+@alone
 @in_namespaces
 def test_histories_have_an_order_while_leaders_are_cut_off():
     """The leader and the other voters are cut off from each other, in both directions or in one, or

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import harness
-from harness import check, cluster, server_of, standing_still, wait_for
+from harness import check, cluster, server_of, slow, standing_still, wait_for
 
 # Eight workers write in parallel, each in a directory of its own; then one reads everything.
 WORK = """
@@ -158,6 +158,7 @@ def test_the_librarys_example_sorts_with_worker_processes():
         return done.stdout.strip()
 
 
+@slow
 def test_a_job_ends_with_its_holder_and_not_with_a_worker():
     """SIGTERM ends the command, and with it the job. After SIGKILL of the holder the job lives
     until its session has ended."""
@@ -244,6 +245,7 @@ def test_every_command_takes_the_jobs_directory():
         check(c.ebb("rm", "-r", m / "out", ok=False).returncode == 1, "other paths aren't local")
 
 
+@slow
 def test_a_job_outlives_ctrl_z():
     """The command stays stopped until the session of `ebb job run` has ended."""
     with cluster(nodes=1) as c:

@@ -31,6 +31,7 @@ from harness import (
     keeper_of,
     lives,
     server_of,
+    slow,
     standing_still,
     stop_holders,
     wait_for,
@@ -175,6 +176,7 @@ def test_a_mount_whose_servers_die_young_lets_others_append():
         check(first.wait(60) == second.wait(60) == 0, "no call has failed")
 
 
+@slow
 def test_programs_notice_none_of_200_kills():
     """Also fio and cargo, with two metadata shards and S3 far away."""
     if not shutil.which("fio") or not shutil.which("cargo"):
@@ -313,6 +315,7 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
         check(sorted(os.listdir(m)) == ["d", "f"], "the killed program's call has had no effect")
 
 
+@slow
 def test_a_keeper_gives_up_if_no_server_stays_alive():
     with cluster(nodes=1) as c:
         m = c.mount()
@@ -324,6 +327,7 @@ def test_a_keeper_gives_up_if_no_server_stays_alive():
         wait_for("the reason in the log", lambda: "giving up" in log.read_text())
 
 
+@slow
 def test_a_successor_needs_no_token_file_and_waits_for_a_new_token():
     with cluster(nodes=1) as c:
         ada, _ = team(c)

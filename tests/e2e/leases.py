@@ -22,6 +22,7 @@ from harness import (
     expect_delegated,
     is_delegated,
     server_of,
+    slow,
     standing_still,
     wait_for,
 )
@@ -134,6 +135,7 @@ def test_a_mount_that_stands_still_holds_up_others_for_a_second():
         return f"the slowest chmod took {slowest:.2f} s"
 
 
+@slow
 def test_mounts_are_right_while_leaders_are_killed():
     """Two mounts take turns by a number in a file's mode, and a third one watches. The leader is
     killed meanwhile."""

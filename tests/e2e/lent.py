@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 
-from harness import check, cluster, kill_mount, server_of, stand_still, wait_for
+from harness import check, cluster, kill_mount, server_of, slow, stand_still, wait_for
 from leases import counters
 from voters import leader
 
@@ -24,6 +24,7 @@ def read_all(fd):
     return b"".join(pieces)
 
 
+@slow
 def test_open_files_stay_readable_through_new_leaders_and_unlinks():
     """A mount has files open, while the leader is killed, the mount is paused, or nothing happens.
     Another mount unlinks or replaces all of them."""
@@ -90,6 +91,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
         return f"{9 * FILES} opens, {entries} entries, {killed} leaders killed"
 
 
+@slow
 def test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open():
     """A mount dies or is paused, with files open that another mount unlinks. `ebb down` doesn't
     wait for it, and the files are not in the bucket."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import harness
 from front import refuse
 from full import filled, small_disk
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from sizing import PROGRAM
 
 
@@ -51,6 +51,7 @@ def write_until_sizing_says(c, words):
     check((m / "large20").read_bytes() == data, "the last file is there")
 
 
+@slow
 def test_dirty_data_brings_no_node_that_takes_the_metadatas_reserve():
     """The disk would hold a second node, but then not the reserve."""
     with cluster_on_a_disk("640m", s3="any") as c:
@@ -61,6 +62,7 @@ def test_dirty_data_brings_no_node_that_takes_the_metadatas_reserve():
             check(said.returncode != 0 and "has room for 1" in said.stderr, f"{asked}: {said}")
 
 
+@slow
 def test_dirty_data_brings_no_machine_beyond_the_maximum():
     with cluster(start=False, nodes=1, s3="any") as c:
         program = c.dir.parent / "nodes"
@@ -90,6 +92,7 @@ def test_no_node_starts_that_the_memory_or_the_disk_has_no_room_for():
             check(len(list(c.dir.glob("nodes/node-*"))) == 1, "no node was started")
 
 
+@slow
 def test_all_servers_come_back_when_a_full_disk_has_space_again():
     """The embedded S3 server leaves the metadata its reserve. Another program doesn't."""
     with cluster_on_a_disk("480m") as c:

@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from semantics import expect
 from voters import complete, leader
 
@@ -88,6 +88,7 @@ def test_names_share_a_file_on_all_mounts():
         in_bucket(c, b)
 
 
+@slow
 def test_names_survive_the_bucket():
     """All names are objects that any tool can read. After zero and a new start from the bucket they
     are one file again."""
@@ -152,6 +153,7 @@ def test_names_survive_the_bucket():
         )
 
 
+@slow
 def test_programs_that_link():
     """git, cp -al, tar and rsync give the same trees as on a local disk."""
     with cluster() as c:
@@ -219,6 +221,7 @@ def test_programs_that_link():
         return f"{len(ours)} names of {len({v[2] for v in ours.values()})} files"
 
 
+@slow
 def test_random_operations_match_a_local_disk():
     """The same random calls by two mounts in turn and on a local disk, while leaders and nodes die.
     The files and their names must be the same, also in the bucket."""

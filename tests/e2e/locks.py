@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 
-from harness import also_delegated, check, cluster, directory, kill_mount, wait_for
+from harness import also_delegated, check, cluster, directory, kill_mount, slow, wait_for
 from voters import complete, leader
 
 # struct flock on 64-bit Linux: type, whence, start, length, pid.
@@ -168,6 +168,7 @@ def test_locks_end_with_their_programs_and_waits_with_a_signal():
         return f"a wait ends {max(ended):.1f} s after a signal, a dead program's lock after {freed:.1f} s, who waits has it after {handed:.2f} s"
 
 
+@slow
 @also_delegated
 def test_locks_outlive_leaders_and_end_with_their_mount():
     """The leader dies, twice. Then the mount of a program that has a lock dies."""

@@ -3,7 +3,7 @@
 import errno
 import itertools
 
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from jobs import begin, spilled
 from lost_nodes import lose, write
 from spills import content, write_all
@@ -58,6 +58,7 @@ def test_files_in_memory_survive_a_kill_and_a_scale_in_to_zero():
         check(not second.exists(), "the memory is free after `ebb down`")
 
 
+@slow
 def test_lost_memory_takes_only_files_of_its_jobs_along():
     """As in a reboot. Files that came when the memory was half full are on the device."""
     with cluster(nodes=1, memory_bytes=SIZE) as c:

@@ -14,7 +14,7 @@ import urllib.parse
 from pathlib import Path
 
 import harness
-from harness import check, cluster, free_port, standing_still, wait_for
+from harness import check, cluster, free_port, slow, standing_still, wait_for
 
 ROOT = Path(__file__).parents[2]
 MIB = 1 << 20
@@ -139,6 +139,7 @@ def test_the_counters_are_those_of_s3_and_outlast_their_nodes():
         check(status["desired_nodes"] == 0 and not status["wake_wanted"], "a scrape wakes a node")
 
 
+@slow
 def test_a_server_is_ready_only_while_the_next_one_may_go():
     with cluster(meta=3, replicas=2) as c:
         own, m = address_of(c), c.mount()
@@ -169,6 +170,7 @@ def test_a_server_is_ready_only_while_the_next_one_may_go():
         check(address_of(c) == own, "the address stays")
 
 
+@slow
 def test_silent_connections_and_taken_ports_stop_no_server():
     with cluster(nodes=1) as c:
         own = address_of(c)

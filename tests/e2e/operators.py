@@ -19,7 +19,7 @@ from pathlib import Path
 
 import harness
 import pages
-from harness import check, cluster, free_port, standing_still, wait_for
+from harness import check, cluster, free_port, slow, standing_still, wait_for
 from network import HERE, ip, network
 from partitions import in_namespaces
 
@@ -116,6 +116,7 @@ def crowd(port, size):
         c.join()
 
 
+@slow
 def test_a_crowd_of_strangers_locks_no_client_out():
     """Opens more silent connections than each port has room for, again and again. The log must stay
     short."""
@@ -162,6 +163,7 @@ def within(seconds, command):
     return p
 
 
+@slow
 def test_a_silent_s3_server_is_named_in_bounded_time():
     """An S3 server that accepts connections and never replies: `ebb status`, `down` and `up` say
     so."""
@@ -355,6 +357,7 @@ def s3_for_all(net, base):
     return f'endpoint = "http://{net.address(HERE)}:{port}"\ncredentials = {{ access_key = "tide", secret_key = "pool" }}'
 
 
+@slow
 @in_namespaces
 def test_three_machines_as_the_operations_page_has_them():
     """Runs the page's commands exactly as they are: from nothing to a mount, a rolling upgrade, the

@@ -8,7 +8,7 @@ import threading
 
 from buckets import KEY
 from front import LOSE_REQUEST, refuse, reply
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 
 MIB = 1 << 20
 
@@ -102,6 +102,7 @@ def test_large_files_change_on_a_server_without_part_copies():
             check(any("UploadPartCopy" in w for w in c.status()["warnings"]), "no warning")
 
 
+@slow
 def test_dirty_ranges_are_rescued_on_a_server_without_part_copies():
     with cluster(start=False, s3="any", nodes=1) as c:
         c.s3.front.rule = lambda r: refuse(501, "NotImplemented") if r.op == "PARTCOPY" else None
@@ -173,6 +174,7 @@ def test_a_server_that_refuses_quoted_etags_gets_conditions_without_quotes():
         check_overwrite_has_a_condition(c, m, "file")
 
 
+@slow
 def test_a_node_that_registers_while_s3_is_away_finds_the_form_of_etags_itself():
     with cluster(start=False, s3="minio", nodes=1, meta=3) as c:
         front = c.s3.front
@@ -202,6 +204,7 @@ def test_a_directory_bucket_is_refused_with_the_reason():
         check(said.returncode != 0 and "S3 Express" in said.stderr, said.stderr)
 
 
+@slow
 def test_an_idle_cluster_reads_its_owner_object_and_makes_no_version_of_it():
     with cluster(s3="any", nodes=1) as c:
         c.s3.front.forget()
@@ -210,6 +213,7 @@ def test_an_idle_cluster_reads_its_owner_object_and_makes_no_version_of_it():
         check(set(sent) == {"HEAD"}, sent)
 
 
+@slow
 def test_a_late_put_of_a_failed_down_does_not_give_the_bucket_away():
     with cluster(s3="any", nodes=1) as c:
         front, lost = c.s3.front, []

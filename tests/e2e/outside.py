@@ -6,7 +6,16 @@ import os
 import time
 
 from guest import errno_of
-from harness import also_delegated, check, cluster, directory, expect_delegated, names_in, wait_for
+from harness import (
+    also_delegated,
+    check,
+    cluster,
+    directory,
+    expect_delegated,
+    names_in,
+    slow,
+    wait_for,
+)
 
 
 def test_an_overwritten_object_is_seen_at_the_next_open():
@@ -39,6 +48,7 @@ def test_stat_shows_a_change_of_a_file_that_was_only_looked_up():
         wait_for("the new size", lambda: f.stat().st_size == 6, 15)
 
 
+@slow
 def test_stat_shows_a_change_of_a_file_that_was_cached_when_it_was_new():
     """A client asks again after 30 s in any case. Each way has a cluster of its own, because one
     LIST compares all keys."""
@@ -59,6 +69,7 @@ def test_stat_shows_a_change_of_a_file_that_was_cached_when_it_was_new():
             wait_for(f"{way}: the new size", lambda: (seen / "f").stat().st_size == 6, 20)
 
 
+@slow
 def test_cached_files_need_no_s3_however_far_it_is():
     """Reads names, attributes and content of 400 unchanged files again and again, with S3 25 ms
     away."""

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 import harness
-from harness import check
+from harness import check, slow
 
 PACKAGES = (
     Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).parents[2] / "target")) / "package"
@@ -54,6 +54,7 @@ def install_and_mount(pattern, install, prefix, helper):
     return f"{found[0].name}: {found[0].stat().st_size / 1e6:.0f} MB"
 
 
+@slow
 def test_the_deb_installs_into_an_empty_root_and_mounts():
     def install(deb, root):
         (root / "var/lib/dpkg").mkdir(parents=True)
@@ -62,6 +63,7 @@ def test_the_deb_installs_into_an_empty_root_and_mounts():
     return install_and_mount("*.deb", install, "/usr", "/usr/sbin/mount.ebb")
 
 
+@slow
 def test_the_tarball_installs_into_an_empty_root_and_mounts():
     def install(tarball, root):
         (root / "usr/local").mkdir(parents=True)

@@ -26,7 +26,7 @@ from browser import browser
 from front import refuse
 from full import filled, small_disk
 from gateway import another_gateway
-from harness import Skipped, check, cluster, free_port, wait_for
+from harness import Skipped, check, cluster, free_port, slow, wait_for
 from users import User, team
 from voters import leader
 
@@ -151,6 +151,7 @@ def test_each_button_does_its_work():
         check("users" not in c.s5cmd("ls", "s3://ebb/.ebb/*").stdout, "the link has made a roster")
 
 
+@slow
 def test_a_user_sees_only_their_volumes_and_html_stays_text():
     with cluster(nodes=1) as c, browser() as b:
         ada, bob = team(c)
@@ -338,6 +339,7 @@ class Screen:
         check(self.bytes.endswith(b"\x1b[?1049l"), "the terminal stays on the second screen")
 
 
+@slow
 def test_top_shows_and_does_the_same_in_a_terminal():
     with cluster(nodes=1) as c:
         put(c, "/a\x1b]0;title\x07b")
@@ -367,6 +369,7 @@ def test_top_shows_and_does_the_same_in_a_terminal():
         top.ends()
 
 
+@slow
 def test_watching_starts_no_node_and_sends_nothing_to_s3():
     with cluster(s3="any", nodes=1, outside_ms=1000) as c, browser() as b:
         team(c)
@@ -394,6 +397,7 @@ def test_watching_starts_no_node_and_sends_nothing_to_s3():
         check(not status["desired_nodes"] and not status["sessions"], status)
 
 
+@slow
 def test_the_page_fits_a_phone_and_works_by_keyboard_in_the_dark():
     with cluster(nodes=1) as c, browser() as b:
         team(c)
@@ -429,6 +433,7 @@ def test_the_page_fits_a_phone_and_works_by_keyboard_in_the_dark():
         return f"{size} bytes"
 
 
+@slow
 def test_the_page_says_when_the_leader_changes_or_the_cluster_is_away_and_comes_back():
     with cluster(nodes=1, meta=3) as c, browser() as b:
         put(c, "/f")
@@ -453,6 +458,7 @@ def test_the_page_says_when_the_leader_changes_or_the_cluster_is_away_and_comes_
         shows_file(b, "f", "only in S3")
 
 
+@slow
 def test_a_directory_of_a_million_files_is_shown_page_by_page():
     with cluster(s3="any", nodes=1) as c, browser() as b:
         c.s3.front.make_up({f"large/{i:07}": 1 for i in range(1_000_000)})
@@ -472,6 +478,7 @@ def test_a_directory_of_a_million_files_is_shown_page_by_page():
         check(len(c.s3.front.seen("HEAD")) < 10, "a request to S3 for each file")
 
 
+@slow
 def test_a_script_of_another_site_gets_nothing_even_with_the_token():
     class Site(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
@@ -494,6 +501,7 @@ def test_a_script_of_another_site_gets_nothing_even_with_the_token():
         b.errors.clear()
 
 
+@slow
 def test_a_gateway_with_a_certificate_serves_the_page_over_tls():
     from access import NEW_CERTIFICATE, openssl
 
@@ -508,6 +516,7 @@ def test_a_gateway_with_a_certificate_serves_the_page_over_tls():
             check(said[0] == 200, said)
 
 
+@slow
 def test_the_page_names_a_refusal_of_s3_and_a_dead_node():
     with cluster(s3="any", nodes=1, flush_after_ms=500) as c, browser() as b:
         b.open(link_of(c))
@@ -528,6 +537,7 @@ def test_the_page_names_a_refusal_of_s3_and_a_dead_node():
         b.sees("#headline", "Everything is in S3")
 
 
+@slow
 def test_the_page_names_a_full_disk_a_wrong_clock_and_a_slow_disk():
     faketime = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
     if not faketime:

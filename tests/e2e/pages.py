@@ -19,7 +19,7 @@ import textwrap
 from pathlib import Path
 
 import harness
-from harness import Skipped, check, cluster, free_port
+from harness import Skipped, check, cluster, free_port, slow
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -151,10 +151,12 @@ def test_the_readme():
     return run("README.md", before, s3="any", needs=["s5cmd"])
 
 
+@slow
 def test_serve_a_model():
     return run("docs/SERVE-A-MODEL.md", MODEL_HUB, needs=["safetensors", "numpy"])
 
 
+@slow
 def test_train_with_checkpoints():
     return run("docs/TRAIN.md", s3="any")
 
@@ -163,6 +165,7 @@ def test_a_pipeline_with_jobs():
     return run("docs/PIPELINE.md")
 
 
+@slow
 def test_the_guide():
     before = f"{EACH_UP_ANEW}\necho 1,2 > scores.csv"
     then = f"{STARTED} --bucket s3://my-bucket && mkdir ~/tide/results ~/tide/images &&"
@@ -170,21 +173,25 @@ def test_the_guide():
     return run("docs/GUIDE.md", before, {first: f"{then} {first}"}, s3="any")
 
 
+@slow
 def test_the_page_of_buckets():
     return run("docs/BUCKETS.md", EACH_UP_ANEW, s3="minio")
 
 
+@slow
 def test_the_page_of_users():
     port = free_port()
     before = f"ebb up --address 127.0.0.1:{port} --detach; mkdir tide results"
     return run("docs/USERS.md", before, {"10.0.0.1:7400": f"127.0.0.1:{port}"}, compare=False)
 
 
+@slow
 def test_the_page_of_the_gateway():
     needs = ["aws", "s5cmd", "rclone", "duckdb_extension_httpfs"]
     return run("docs/GATEWAY.md", f"{DUCKDB}\necho weights > model.bin", needs=needs)
 
 
+@slow
 def test_the_pages_to_look_things_up():
     run("docs/JOBS.md", f"{STARTED}; seq 1000 > ~/tide/input; ebb umount ~/tide")
     run("docs/SEMANTICS.md", f"{STARTED}; mkdir ~/tide/output")

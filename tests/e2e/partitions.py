@@ -14,7 +14,7 @@ import time
 
 import cloud
 import harness
-from harness import Cluster, also_delegated, check, cluster, wait_for
+from harness import Cluster, also_delegated, check, cluster, slow, wait_for
 from network import HERE, Impossible, network
 from replicas import GROUPS, read_back, whole, writers
 
@@ -264,6 +264,7 @@ def seeded():
     return seed
 
 
+@slow
 @in_namespaces
 @also_delegated
 def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
@@ -311,6 +312,7 @@ def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
         )
 
 
+@slow
 @in_namespaces
 @also_delegated
 def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
@@ -351,6 +353,7 @@ def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
         return f"{'; '.join(said)}; {finish(c, net, found)}"
 
 
+@slow
 @in_namespaces
 @also_delegated
 def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
@@ -446,6 +449,7 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
         )
 
 
+@slow
 @in_namespaces
 @also_delegated
 def test_random_cuts_lose_nothing_acked():
@@ -474,12 +478,15 @@ def test_random_cuts_lose_nothing_acked():
         return f"{ROUNDS} rounds, whole again after {time.monotonic() - began:.1f} s; {finish(c, net, found, others)}"
 
 
+@slow
 def test_a_link_too_slow_for_a_lease_keeps_its_session():
     if os.geteuid() or not os.path.exists("/dev/net/tun"):
         raise harness.Skipped("a slow link needs root and /dev/net/tun")
     with cloud.link(0.8) as (address, inside), cluster(nodes=1, address=address) as c:
-        slow, stopped = c.mount("slow", inside=inside), c.mount("stopped")
+        far, stopped = c.mount("far", inside=inside), c.mount("stopped")
         with harness.standing_still(harness.server_of(stopped)):
             wait_for("the younger session to end", lambda: len(c.status()["sessions"]) < 2, 90)
-        (slow / "made").mkdir()
-        check(dict(c.status()["counters"])["sessions_expired"] == 1, "the slow one has ended, too")
+        (far / "made").mkdir()
+        check(
+            dict(c.status()["counters"])["sessions_expired"] == 1, "the far session has ended, too"
+        )

@@ -5,7 +5,7 @@ import os
 import random
 import shutil
 
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from replicas import id_of, read_back, writers
 
 
@@ -29,6 +29,7 @@ def refused(path, value):
     return 0
 
 
+@slow
 def test_copies_are_chosen_by_directory():
     """The cluster keeps one copy, and one directory two. A node and its device are lost, and all
     files that were fsynced in that directory are there."""

@@ -33,6 +33,7 @@ from harness import (
     kill_mount,
     names_in,
     server_of,
+    slow,
     standing_still,
     stop_holders,
     wait_for,
@@ -88,6 +89,7 @@ def check_filled(d):
     check([(d / f"f{n}").read_text() for n in range(3)] == ["closed"] * 3, f"the files of {d.name}")
 
 
+@slow
 @also_delegated
 def test_a_reader_sees_the_writes_to_a_file_that_stays_open():
     """The writer neither syncs nor closes. Each second write makes the file longer."""
@@ -111,6 +113,7 @@ def test_a_reader_sees_the_writes_to_a_file_that_stays_open():
         return ", ".join(check_times(what, took, 1) for what, took in times.items())
 
 
+@slow
 @also_delegated
 def test_a_reader_sees_a_change_that_its_mounts_dead_server_has_missed():
     with cluster(nodes=1) as c:
@@ -129,6 +132,7 @@ def test_a_reader_sees_a_change_that_its_mounts_dead_server_has_missed():
             wait_for("the new bytes", lambda: os.pread(reader.fileno(), 3, 0) == b"new", 20)
 
 
+@slow
 @also_delegated
 def test_an_open_and_a_truncate_wait_a_second_for_a_program_that_appends():
     with cluster(nodes=1) as c:
@@ -148,6 +152,7 @@ def test_an_open_and_a_truncate_wait_a_second_for_a_program_that_appends():
         return check_times("a wait", times, 1)
 
 
+@slow
 @also_delegated
 def test_the_first_call_of_another_client_waits_briefly_and_sees_each_closed_file():
     with cluster(nodes=1) as c:
@@ -170,6 +175,7 @@ def test_the_first_call_of_another_client_waits_briefly_and_sees_each_closed_fil
         return check_times("the first call", times, 0.1)
 
 
+@slow
 @also_delegated
 def test_closed_files_become_durable_by_themselves_and_before_a_rename():
     """Both processes of each mount die. Its directory opens to others with its session's end."""
@@ -202,6 +208,7 @@ def test_closed_files_become_durable_by_themselves_and_before_a_rename():
         return check_times("a batch", times, 0.2)
 
 
+@slow
 @also_delegated
 def test_changes_wait_while_the_leader_does_not_answer():
     with cluster(nodes=1) as c:
@@ -236,6 +243,7 @@ def until_waiting(program):
     wait_for("a call to wait", waits)
 
 
+@slow
 @also_delegated
 def test_a_signal_ends_a_call_that_waits_for_the_queue():
     with cluster(nodes=1) as c:
@@ -257,6 +265,7 @@ def test_a_signal_ends_a_call_that_waits_for_the_queue():
         return check_times(error, [took], 0.6)
 
 
+@slow
 @also_delegated
 def test_a_flush_stores_each_closed_file_and_waits_for_no_paused_mount():
     with cluster(s3="any", nodes=1) as c:
@@ -280,6 +289,7 @@ def test_a_flush_stores_each_closed_file_and_waits_for_no_paused_mount():
         check(os.getxattr(c.mount() / "d/f0", "user.note") == b"kept", "the extended attribute")
 
 
+@slow
 @also_delegated
 def test_each_close_is_durable_once_its_directory_is_write_through_or_has_copies():
     with cluster(s3="any", nodes=1) as c:
@@ -332,6 +342,7 @@ def outside_changes(c, d):
     }
 
 
+@slow
 @also_delegated
 def test_changes_of_other_tools_are_seen_after_five_seconds():
     """One way at a time, because one LIST compares all keys, and a found name recalls all
@@ -361,6 +372,7 @@ def test_changes_of_other_tools_are_seen_after_five_seconds():
         return times
 
 
+@slow
 @also_delegated
 def test_a_directory_chooses_the_age_of_its_comparisons():
     with cluster(s3="any", nodes=1, outside_ms=600_000) as c:
@@ -384,6 +396,7 @@ def test_a_directory_chooses_the_age_of_its_comparisons():
         return check_times("with 3s", times[3], 3)
 
 
+@slow
 @also_delegated
 def test_calls_wait_a_second_for_a_silent_s3_and_get_the_cached_metadata():
     with cluster(s3="any", nodes=1, outside_ms=1000) as c:
@@ -403,6 +416,7 @@ def test_calls_wait_a_second_for_a_silent_s3_and_get_the_cached_metadata():
         return check_times("the slowest call", [max(times)], 1)
 
 
+@slow
 @also_delegated
 def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
     """Three clusters wait at the same time."""
@@ -444,6 +458,7 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
         return ", ".join(pool.map(lambda test: test(), [without_leader, without_node, without_s3]))
 
 
+@slow
 @also_delegated
 def test_a_revoked_token_changes_nothing_from_then_on_and_loses_the_nodes_in_time():
     with cluster(nodes=1) as c:
@@ -461,6 +476,7 @@ def test_a_revoked_token_changes_nothing_from_then_on_and_loses_the_nodes_in_tim
         return check_times("the last call", [took], 3.5)
 
 
+@slow
 @also_delegated
 def test_open_files_outlive_the_end_of_their_token_by_less_than_40_seconds():
     with cluster(nodes=1) as c:
@@ -479,6 +495,7 @@ def test_open_files_outlive_the_end_of_their_token_by_less_than_40_seconds():
         return check_times("the last read", [took], 40)
 
 
+@slow
 @also_delegated
 def test_a_store_that_fails_is_named_after_ten_seconds_and_tried_again():
     with cluster(s3="any", nodes=1, flush_after_ms=200) as c:
@@ -500,6 +517,7 @@ def test_a_store_that_fails_is_named_after_ten_seconds_and_tried_again():
         return check_times("the longest pause", [max(b - a for a, b in zip(tries, tries[1:]))], 31)
 
 
+@slow
 def test_the_operators_link_ends_after_seven_days():
     with cluster(nodes=1) as c:
         token = c.ebb("page").stdout.strip().partition("#token=")[2]
@@ -508,6 +526,7 @@ def test_the_operators_link_ends_after_seven_days():
         check(6.99 < days <= 7, f"it ends after {days} days")
 
 
+@slow
 @also_delegated
 def test_a_directory_that_is_slow_to_list_is_compared_after_20_times_as_long():
     with cluster(s3="any", nodes=1) as c:
@@ -522,6 +541,7 @@ def test_a_directory_that_is_slow_to_list_is_compared_after_20_times_as_long():
         return check_times("with listings of 0.5 s", times, 20 * 0.55 + 1)
 
 
+@slow
 @also_delegated
 def test_a_signal_from_another_pid_namespace_ends_a_call_after_20_seconds():
     if os.geteuid():
@@ -548,6 +568,7 @@ def test_a_signal_from_another_pid_namespace_ends_a_call_after_20_seconds():
         return check_times(error, [took], 21)
 
 
+@slow
 def test_a_lost_request_to_the_embedded_s3_server_delays_a_down_by_seconds():
     """A request to another server would block its key for a minute or more."""
     with cluster(nodes=1) as c:

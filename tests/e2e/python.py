@@ -17,7 +17,7 @@ from pathlib import Path
 import access
 import harness
 import pages
-from harness import Skipped, check, cluster, wait_for
+from harness import Skipped, check, cluster, slow, wait_for
 from users import team
 
 PACKAGE = pages.ROOT / "client/python"
@@ -84,6 +84,7 @@ def test_fsspec_and_its_users():
     return suite("test_fsspec.py")
 
 
+@slow
 def test_dask_datasets_and_a_later_python():
     need("pytest", "distributed", "datasets", "zarr", python=LARGE)
     return suite("test_engines.py", "test_processes.py", python=LARGE)
@@ -142,6 +143,7 @@ assert sorted(path.name for path in (two / "set").iterdir()) == ["a", "big"]
 """
 
 
+@slow
 def test_it_works_with_the_smallest_key_beside_two_mounts_and_another_tool():
     need("fsspec")
     with cluster(start=False, s3="minio", nodes=1, bucket=f"s3://ebb/{access.PREFIX}") as c:
@@ -192,6 +194,7 @@ assert os.wait()[1] == 0
 """
 
 
+@slow
 def test_calls_end_with_a_timeout_while_the_cluster_is_away_also_in_a_child():
     need("pytest", "fsspec")
     with cluster(nodes=1) as c:
@@ -200,6 +203,7 @@ def test_calls_end_with_a_timeout_while_the_cluster_is_away_also_in_a_child():
         run(c, "-c", OUTAGE, *map(c.pid, c.servers()))
 
 
+@slow
 def test_the_package_and_the_examples_have_strict_types():
     need("mypy", "torch", "distributed", "safetensors", python=LARGE)
     with tempfile.TemporaryDirectory() as cache:
@@ -216,6 +220,7 @@ def example(c, name, *arguments):
     return said
 
 
+@slow
 def test_a_loader_reads_small_files_in_workers():
     need("torch", python=LARGE)
     with cluster(s3="any", nodes=1) as c:
@@ -223,6 +228,7 @@ def test_a_loader_reads_small_files_in_workers():
         example(c, "loader.py")
 
 
+@slow
 def test_a_checkpoint_is_read_back_after_its_node_died():
     need("torch", python=LARGE)
     with cluster(s3="any", nodes=2, replicas=2) as c:
@@ -237,6 +243,7 @@ def test_a_checkpoint_is_read_back_after_its_node_died():
         c.whole = False
 
 
+@slow
 def test_a_model_is_loaded_with_safetensors():
     need("safetensors", python=LARGE)
     model = TOOLS / "minilm/model.safetensors"
@@ -249,6 +256,7 @@ def test_a_model_is_loaded_with_safetensors():
         example(c, "model.py")
 
 
+@slow
 def test_a_shuffle_on_dask_brings_nodes_and_leaves_nothing_behind():
     need("distributed", python=LARGE)
     with cluster(s3="any", nodes=1, size="256MiB", flush_after_ms=1000) as c:
@@ -291,6 +299,7 @@ def test_the_code_of_the_page_runs():
         run(c, "page.py")
 
 
+@slow
 def test_a_wheel_works_in_a_new_environment_without_rust():
     wheels = Path(os.environ.get("CARGO_TARGET_DIR", pages.ROOT / "target")).resolve() / "wheels"
     if not (wheel := next(wheels.glob("ebbtide-*"), None)):

@@ -6,7 +6,7 @@ import os
 import random
 import time
 
-from harness import also_delegated, check, cluster, directory, standing_still, wait_for
+from harness import also_delegated, check, cluster, directory, slow, standing_still, wait_for
 from kills import Writer
 from lost_nodes import lose
 
@@ -70,6 +70,7 @@ def read_back(m, found):
     return files, size
 
 
+@slow
 @also_delegated
 def test_a_lost_device_takes_nothing_acked_along():
     """kill -9 of a node, and its device is deleted, while programs write and fsync. An empty node

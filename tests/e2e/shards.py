@@ -18,7 +18,7 @@ import lost_nodes
 import memory
 import partitions
 import semantics
-from harness import check, cluster, digest, same, wait_for
+from harness import check, cluster, digest, same, slow, wait_for
 from semantics import expect
 from voters import Loads, at_rest, complete, leader
 
@@ -54,6 +54,7 @@ def directories(m, n):
     raise AssertionError(f"of 100 names only {found} are in different shards")
 
 
+@slow
 def test_a_flush_in_any_shard_starts_the_nodes_that_it_needs():
     """A file is truncated while the cluster has no data node."""
     with cluster(meta_shards=2, nodes=1) as c:
@@ -66,6 +67,7 @@ def test_a_flush_in_any_shard_starts_the_nodes_that_it_needs():
             check(c.bucket_sizes()[f"{name}/f"] == 5, f"{name}/f is in S3 with its new size")
 
 
+@slow
 def test_three_shards_are_one_tree():
     """Open files, directories and existing names move between metadata shards, and the bucket
     follows. Then two shards serve the tree, and then one."""
@@ -172,6 +174,7 @@ def test_three_shards_are_one_tree():
             same(content, digest(c.mount()), f"with {shards} shards")
 
 
+@slow
 def test_mounts_see_each_rename_between_shards_at_once():
     """Two mounts with leases: when a directory moves to another metadata shard, neither mount sees
     it at its old place."""
@@ -263,6 +266,7 @@ class Mover(Renames):
         check((root / self.at / self.name).read_bytes() == self.text, f"{self.name} has all data")
 
 
+@slow
 def test_leaders_die_while_files_go_from_shard_to_shard():
     """kill -9 of each voter in turn; each leads a shard. Every rename happens once, no call fails,
     and no acknowledged data is lost."""
@@ -329,6 +333,7 @@ class Passer(Renames):
             )
 
 
+@slow
 def test_groups_change_hands_while_files_go_from_shard_to_shard():
     """Data nodes join and leave all the time. No metadata shard may treat a file as stored that
     only a node has (R67)."""
@@ -391,6 +396,7 @@ def fair(c, servers):
     wait_for("each server to have its part of the votes", look, 60)
 
 
+@slow
 def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
     """Four servers, of which three vote in each of four shards. A fifth joins, the first leaves,
     another is killed, and no call fails."""
@@ -444,47 +450,56 @@ def shards(n):
         del os.environ["EBB_E2E_META_SHARDS"]
 
 
+@slow
 def test_everyday_calls():
     with shards(3):
         return semantics.test_everyday_calls()
 
 
+@slow
 def test_kill9_of_each_server_loses_nothing_acked():
     with shards(2):
         return kills.test_kill9_of_each_server_loses_nothing_acked()
 
 
+@slow
 def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
     with shards(3):
         return lost_nodes.test_data_that_only_a_lost_node_had_waits_until_it_is_given_up()
 
 
+@slow
 def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
     with shards(3):
         return partitions.test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served()
 
 
+@slow
 def test_lost_memory_takes_only_files_of_its_jobs_along():
     """With fewer than five shards, jobs are in the first one."""
     with shards(5):
         return memory.test_lost_memory_takes_only_files_of_its_jobs_along()
 
 
+@slow
 def test_a_dump_brings_names_back_when_all_servers_are_lost():
     with shards(3):
         return disaster.test_a_dump_brings_names_back_when_all_servers_are_lost(files=200)
 
 
+@slow
 def test_mounts_see_each_others_changes_at_once():
     with shards(3):
         return leases.test_mounts_see_each_others_changes_at_once()
 
 
+@slow
 def test_a_mount_that_stands_still_holds_up_others_for_a_second():
     with shards(3):
         return leases.test_a_mount_that_stands_still_holds_up_others_for_a_second()
 
 
+@slow
 def test_mounts_are_right_while_leaders_are_killed():
     with shards(2):
         return leases.test_mounts_are_right_while_leaders_are_killed()

@@ -7,7 +7,7 @@ import threading
 import time
 
 import harness
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 
 # Starts and stops data nodes as processes, as a cloud's command line does with machines. The file
 # "trouble" says what the next start does.
@@ -50,6 +50,7 @@ print(f"127.0.0.1:{port}")
 """
 
 
+@slow
 def test_the_controller_chooses_the_number_of_nodes_and_says_why():
     """The minimum brings a node, rest takes it away, a dry run changes nothing, and a person ends
     it."""
@@ -232,10 +233,11 @@ class Load:
         check(not self.errors, "; ".join(self.errors))
         took = sorted(self.calls)
         at = lambda part: f"{took[int(part * (len(took) - 1))][0] * 1000:.0f} ms"
-        slow = sum(s > 1 for s, _ in took)
-        return f"{len(took)} steps: median {at(0.5)}, 99.9 % {at(0.999)}, longest {at(1)} ({took[-1][1]}), {slow} over a second"
+        late = sum(s > 1 for s, _ in took)
+        return f"{len(took)} steps: median {at(0.5)}, 99.9 % {at(0.999)}, longest {at(1)} ({took[-1][1]}), {late} over a second"
 
 
+@slow
 def test_no_call_fails_while_the_cluster_is_resized():
     """EBB_RESIZES says how often; EBB_SEED chooses the numbers of nodes."""
     seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 32)))

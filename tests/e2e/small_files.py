@@ -11,7 +11,17 @@ import sys
 import threading
 
 from bad_input import refused
-from harness import check, cluster, digest, kill_mount, same, server_of, standing_still, wait_for
+from harness import (
+    check,
+    cluster,
+    digest,
+    kill_mount,
+    same,
+    server_of,
+    slow,
+    standing_still,
+    wait_for,
+)
 from keeper import calls
 
 
@@ -147,6 +157,7 @@ def test_tar_and_rm_notice_no_kill_or_pause_of_the_mounts_server():
     return f"{kills} kills"
 
 
+@slow
 def test_a_dead_mount_leaves_a_beginning_of_an_untar():
     with cluster(nodes=1) as c:
         (source, untar), m, second = archive(c, 1500), c.mount(), c.mount("second")
@@ -169,6 +180,7 @@ def test_a_dead_mount_leaves_a_beginning_of_an_untar():
     return f"{len(left)} of {len(order)} names"
 
 
+@slow
 def test_tar_notices_no_pause_that_outlasts_the_mounts_session():
     with cluster(nodes=1, flush_after_ms=200) as c, contextlib.ExitStack() as pauses:
         # Only the result of a request that was under way would be unknown, so no file needs one.
@@ -193,6 +205,7 @@ def queued_batches(c, mount):
     return json.loads(c.ebb("stats", mount, "--json").stdout)["queued_batches"]
 
 
+@slow
 def test_an_unmount_loses_no_closed_file_while_the_leader_is_away():
     with cluster(nodes=1) as c:
         m, second, leader, names = c.mount(), c.mount("second"), c.pid("meta"), []
@@ -213,6 +226,7 @@ def test_an_unmount_loses_no_closed_file_while_the_leader_is_away():
         check(all((second / "d" / name).read_text() == "closed" for name in names), "the files")
 
 
+@slow
 def test_closed_files_outlive_the_expiry_of_a_token():
     with cluster(nodes=1) as c:
         c.ebb("user", "add", "ada")
@@ -266,6 +280,7 @@ def test_a_synced_small_file_goes_to_s3_as_soon_as_a_large_one():
             busy.wait()
 
 
+@slow
 def test_a_long_queue_of_dirty_files_delays_no_other_top_level_directory():
     with cluster(s3="any", nodes=1, flush_after_ms=500) as c:
         m, files, is_open, puts = c.mount(), 5000, threading.Event(), []

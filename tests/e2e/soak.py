@@ -13,7 +13,7 @@ import time
 import soak_work
 from buckets import BUCKET
 from front import refuse
-from harness import check, cluster, kill_mount, server_of, standing_still, wait_for
+from harness import check, cluster, kill_mount, server_of, slow, standing_still, wait_for
 from network import limit_ports, own_loopback
 from partitions import in_namespaces
 from users import team
@@ -116,6 +116,7 @@ def faults(c, rng, workers):
     }
 
 
+@slow
 @in_namespaces
 def test_kills_slow_links_and_outages_of_s3_lose_nothing_of_two_users():
     seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 30)))

@@ -8,7 +8,7 @@ import shutil
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from harness import check, cluster, lives, standing_still, wait_for
+from harness import check, cluster, lives, slow, standing_still, wait_for
 from jobs import begin, spilled
 from lost_nodes import healed, id_of, lose, write
 
@@ -29,6 +29,7 @@ def pressure(c):
     )
 
 
+@slow
 def test_a_full_node_spills_and_fails_no_write():
     """A job writes twice as much as the node holds. While S3 is silent the job waits, and other
     programs can still write."""
@@ -55,6 +56,7 @@ def test_a_full_node_spills_and_fails_no_write():
         return f"500 MiB through a node of 256 MiB, {objects} objects"
 
 
+@slow
 def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
     """That takes longer than a writer waits without progress."""
     with cluster(nodes=1, size="256MiB", s3="any") as c:
@@ -68,6 +70,7 @@ def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
         )
 
 
+@slow
 def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
     """Files of a job and an open file without a name go to S3. A cluster that has only the bucket
     deletes those of the job."""
@@ -110,6 +113,7 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
         wait_for("the new cluster to delete them", lambda: not spilled(c))
 
 
+@slow
 def test_a_dead_node_hangs_no_reader():
     """Without an operator, its files are errors after 10 s, never their older versions in S3.
     Restarts and pauses lose nothing."""

@@ -10,7 +10,7 @@ import subprocess
 import time
 
 import harness
-from harness import check, cluster, standing_still, wait_for
+from harness import check, cluster, slow, standing_still, wait_for
 from sizing import PROGRAM
 
 
@@ -43,6 +43,7 @@ def test_a_stall_of_the_leader_counts_against_no_node_and_no_hold():
         wait_for("the job to end without a stall", lambda: not jobs(c))
 
 
+@slow
 def test_a_stall_of_the_leader_ends_no_session():
     """The holder stands still a little longer, so that no renewal wins a race."""
     with cluster(nodes=1, size="256MiB") as c:
@@ -59,6 +60,7 @@ def test_a_stall_of_the_leader_ends_no_session():
         wait_for("the job of a dead holder to end", lambda: not jobs(c), 90)
 
 
+@slow
 def test_a_stall_of_a_client_fails_none_of_its_calls():
     """The server comes back a moment after the client, whose call has a time limit of 6 s."""
     with cluster(nodes=1, size="256MiB") as c:
@@ -87,6 +89,7 @@ def may_write(path):
         return False
 
 
+@slow
 def test_the_cluster_works_again_after_a_killed_down():
     """With kill -9, and a second Ctrl-C. The first time S3 has everything, and the bucket
     sleeps."""
@@ -125,6 +128,7 @@ def test_the_cluster_works_again_after_a_killed_down():
         check(c.s3.get("first") == c.s3.get("second") == b"written", "the files are in the bucket")
 
 
+@slow
 def test_down_gives_machines_back_though_the_leader_is_silent_at_its_end():
     with cluster(start=False, nodes=1) as c:
         program = c.dir.parent / "nodes"

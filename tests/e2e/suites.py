@@ -7,7 +7,7 @@ import os
 import subprocess
 
 import harness
-from harness import Failure, check, cluster, digest, same
+from harness import Failure, check, cluster, digest, same, slow
 from xattrs import number
 
 # A path has at most the 1,024 bytes of a key in S3, which is shorter than PATH_MAX: these make one
@@ -114,6 +114,7 @@ def open_to_all(c):
             directory.chmod(0o755)
 
 
+@slow
 def test_pjdfstest():
     with cluster() as c:
         open_to_all(c)
@@ -136,6 +137,7 @@ def test_pjdfstest():
         return f"{rest}; read-only: {read_only}"
 
 
+@slow
 def test_paths_end_where_keys_do():
     """A key has at most 1,024 bytes. A longer path is refused, and one that fits reaches the
     bucket."""
@@ -160,6 +162,7 @@ def test_paths_end_where_keys_do():
         check(c.bucket_sizes().get(fits) == 4, "it is in the bucket")
 
 
+@slow
 def test_mount_and_fstab_find_it():
     """`mount -t ebb` with the cluster's directory, and a line of fstab with address and key, as at
     boot: without HOME. `mount -a` leaves existing mounts alone."""
@@ -178,6 +181,7 @@ def test_mount_and_fstab_find_it():
         check(said.splitlines()[-1] == "kept", said)
 
 
+@slow
 def test_fsx():
     """Reads, writes, mappings, truncates, copies and reopens at random, with each read compared.
     Then again from S3 alone."""

@@ -15,7 +15,7 @@ import threading
 import time
 from os import O_APPEND, O_DIRECT, O_DSYNC, O_SYNC
 
-from harness import check, cluster, kill_mount, wait_for
+from harness import check, cluster, kill_mount, slow, wait_for
 from keeper import replace_server
 from through import make_through
 
@@ -288,6 +288,7 @@ def sync_until_death(c, machine, is_taken_over):
     return cells
 
 
+@slow
 def test_each_way_to_sync_outlives_the_mounts_machine():
     SOURCE[:] = random.randbytes(len(SOURCE))
     resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)

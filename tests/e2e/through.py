@@ -12,7 +12,7 @@ import time
 
 from front import refuse
 from guest import MIB, errno_of
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 
 DURABILITY = "user.ebb.durability"
 
@@ -97,6 +97,7 @@ def test_each_call_returns_when_the_bucket_has_its_change():
             check(code == errno.EINVAL, f"{value} on /{path}: {code}")
 
 
+@slow
 def test_a_file_that_is_not_stored_under_its_name_fails_its_call():
     with cluster(s3="any", nodes=1, outside_ms=600_000) as c:
         d = make_through(c.mount() / "out")
@@ -165,6 +166,7 @@ def test_a_write_through_waits_for_no_other_file():
         check(done == wanted, done)
 
 
+@slow
 def test_an_unlink_that_is_sent_again_still_waits_for_its_delete():
     """The leader holds a reply for 20 s. The look-up of the name fails for the second request."""
     with cluster(start=False, s3="any", nodes=1) as c:
@@ -190,6 +192,7 @@ def test_an_unlink_that_is_sent_again_still_waits_for_its_delete():
         check(c.s3.get("out/f") is None, "the unlink has returned before the delete")
 
 
+@slow
 def test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster():
     """With several metadata shards, so that some renames go from one to another."""
     with cluster(s3="minio", nodes=1, meta_shards=3) as c:
@@ -219,6 +222,7 @@ def test_write_through_outlasts_a_leader_a_short_outage_and_the_cluster():
         check(c.s3.get("out/again") == b"new", "a new cluster has the setting")
 
 
+@slow
 def test_a_chmod_and_the_files_of_a_job_wait_for_no_store():
     with cluster(s3="any", nodes=1) as c:
         m = c.mount()

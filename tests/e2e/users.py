@@ -9,7 +9,7 @@ import time
 
 import harness
 import pages
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 from semantics import expect
 
 DENIED = 6
@@ -245,6 +245,7 @@ def usage(who, *args):
     }
 
 
+@slow
 def test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right():
     with cluster(nodes=1) as c:
         code, day = pages.shell(c, pages.ROOT / "docs/two-users.sh", WAIT_SECONDS="60")
@@ -264,6 +265,7 @@ def test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right():
         return f"billed {billed}, counted {counted} byte-seconds"
 
 
+@slow
 def test_the_bill_has_the_cached_bytes_and_outlives_the_cluster():
     with cluster(s3="any", nodes=2, census_ms=200, meta_shards=3, outside_ms=3_600_000) as c:
         ada, bob = team(c)

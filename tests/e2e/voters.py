@@ -17,7 +17,7 @@ from pathlib import Path
 
 import cloud
 import harness
-from harness import Failure, check, cluster, standing_still, wait_for
+from harness import Failure, check, cluster, slow, standing_still, wait_for
 from partitions import in_namespaces, machines
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
@@ -174,6 +174,7 @@ def at_rest(c, m, loads):
     loads.verify()
 
 
+@slow
 def test_kill9_and_pauses_of_the_leader_fail_no_call():
     """Leaders die or are paused, one after another. Calls wait for the next leader, none fails, and
     no acknowledged data is lost."""
@@ -202,6 +203,7 @@ def test_kill9_and_pauses_of_the_leader_fail_no_call():
         return f"{kills} kills and {pauses} pauses of leaders, {said}"
 
 
+@slow
 def test_a_rolling_restart_of_three_voters_fails_no_call():
     """Each voter is stopped in order and comes back, twice, whether it leads or not."""
     with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
@@ -220,6 +222,7 @@ def test_a_rolling_restart_of_three_voters_fails_no_call():
         return f"{restarts} restarts, {loads.said()}"
 
 
+@slow
 def test_a_voter_whose_disk_is_gone_is_replaced():
     """A voter with an emptied directory is refused. Another one takes its place, and then the loss
     of one more does no harm."""
@@ -262,6 +265,7 @@ def test_a_voter_whose_disk_is_gone_is_replaced():
         return said
 
 
+@slow
 def test_one_voter_becomes_three_and_five_and_one():
     """Voters join and leave while programs work. A mount that was told only the first address
     follows."""
@@ -317,6 +321,7 @@ def voter_elsewhere(c, number, host, inside):
         server.wait()
 
 
+@slow
 @in_namespaces
 def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
     """The leader is cut off from the other voters, while clients and nodes reach all. Then only the
@@ -362,6 +367,7 @@ def write_small_files(directory, count, kept):
     os.close(fd)
 
 
+@slow
 def test_voters_behind_a_slow_link_take_small_files_and_keep_their_leader():
     """Both followers share one link of 20 Mbit/s, with 30 ms in each direction."""
     if os.geteuid() or not os.path.exists("/dev/net/tun") or not shutil.which("tc"):
@@ -396,6 +402,7 @@ def test_voters_behind_a_slow_link_take_small_files_and_keep_their_leader():
             return f"{logged / 1e6:.0f} MB of log in {took:.0f} s; {sent / 1e6:.0f} MB were sent"
 
 
+@slow
 def test_a_follower_that_was_away_costs_the_leader_little_memory_and_disk():
     def figure(file, name):
         return int(re.search(rf"{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text())[1])
