@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from front import refuse
-from harness import Cluster, Failure, check, cluster, slow, wait_for
+from harness import Cluster, Failure, also_timed, check, cluster, slow, time_limit, wait_for
 
 PAGE = Path(__file__).parents[2] / "docs" / "BUCKETS.md"
 PREFIX = "some/prefix/"
@@ -187,6 +187,7 @@ def test_the_policy_on_the_page_is_enough():
         check(tags == [{"Key": "team", "Value": "a"}], f"the tags stay: {tags}")
 
 
+@also_timed
 def test_a_key_that_may_not_delete_starts_and_names_the_missing_rights():
     with cluster(start=False, s3="minio", nodes=1) as c:
         c.s3.put("theirs/a", b"text")
@@ -209,7 +210,7 @@ def test_a_key_that_may_not_delete_starts_and_names_the_missing_rights():
         (m / "new").rename(m / "newer")
         (m / "scratch").write_text("1")
         (m / "scratch").unlink()
-        c.down("--patience", "20")
+        c.down("--patience", time_limit(20))
         check(c.s3.get("theirs/a") == b"saved", "a file is replaced")
         before = c.s3.keys()
         c.up()

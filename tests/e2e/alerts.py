@@ -18,10 +18,22 @@ from pathlib import Path
 import harness
 from front import refuse
 from full import filled, small_disk
-from harness import Skipped, check, cluster, free_port, slow, standing_still, wait_for
+from harness import (
+    Skipped,
+    also_timed,
+    check,
+    check_time,
+    cluster,
+    free_port,
+    slow,
+    standing_still,
+    wait_for,
+)
 from metrics import MIB, ROOT, address_of, fetch, targets
 
 RULES = (ROOT / "deploy/prometheus-alerts.yml").read_text()
+# Without their `for`, these alerts also fire if a process is some seconds late.
+ALERTS_OF_DELAYS = {"EbbProcessDown", "EbbNodeDown", "EbbNoLeader", "EbbFlushOverdue"}
 
 
 class Prometheus:
@@ -153,6 +165,7 @@ def test_each_alert_has_a_fault_in_this_file():
     check(rules == injected == page, f"rules {rules}, faults {injected}, docs/METRICS.md {page}")
 
 
+@also_timed
 def test_each_query_of_the_dashboard_returns_data():
     dashboard = json.loads((ROOT / "deploy/grafana-dashboard.json").read_text())
     variables = {v["name"]: v for v in dashboard["templating"]["list"]}
@@ -181,11 +194,10 @@ def test_each_query_of_the_dashboard_returns_data():
                 wait_for(f"data for {query}", lambda query=query: p.values(query))
             wait_for("all six processes", lambda: p.values("up") == ["1"] * 6)
             check(len(p.values("ebb_dirty_bytes")) == 1, "each series exists once")
-            loud = p.firing() - {
-                "EbbSlowDisk",
-                "EbbSlowMetadataDisk",
-            }  # Other tests share the disk.
-            check(not loud, f"a sound cluster fires {loud}")
+            # Other tests share the disk.
+            loud = p.firing() - {"EbbSlowDisk", "EbbSlowMetadataDisk"}
+            check(loud <= ALERTS_OF_DELAYS, f"a sound cluster fires {loud}")
+            check_time(not loud, f"a sound cluster fires {loud}")
         return f"{len(queries)} queries"
 
 

@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import harness
-from harness import check, cluster, free_port, slow, standing_still
+from harness import HANG_SECONDS, check, cluster, free_port, slow, standing_still
 
 
 def refused(p, code, *words):
@@ -108,7 +108,7 @@ def test_strangers_change_nothing():
                 b"EBB1" + b"\0" * 60,
                 os.urandom(3000),
             ):
-                with socket.create_connection(("127.0.0.1", port), timeout=10) as sock:
+                with socket.create_connection(("127.0.0.1", port), HANG_SECONDS) as sock:
                     sock.sendall(junk)
                     try:
                         sock.shutdown(socket.SHUT_WR)

@@ -53,7 +53,7 @@ def serve_file(device, image, seconds):
                 else:
                     reply = struct.pack("<I4x", os.pwrite(image, request[80:], offset))
             elif opcode == FSYNC:
-                time.sleep(seconds)
+                time.sleep(seconds)  # The time of a sync.
             elif opcode in (FORGET, INTERRUPT):
                 continue
             else:

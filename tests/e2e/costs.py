@@ -6,10 +6,21 @@ import os
 import random
 import re
 import subprocess
+import threading
 import time
 
 from front import refuse
-from harness import also_delegated, check, cluster, directory, slow, wait_for
+from harness import (
+    HANG_SECONDS,
+    also_delegated,
+    also_timed,
+    check,
+    cluster,
+    directory,
+    slow,
+    time_limit,
+    wait_for,
+)
 from pages import ROOT
 
 MIB = 1 << 20
@@ -112,9 +123,17 @@ def test_a_listing_of_names_sends_no_head():
         mnt = c.mount()
         (mnt / "set").stat()
         c.s3.front.forget()
+        has_first_name = threading.Event()
+
+        def hold_fourth_list(request):
+            if request.op == "LIST" and len(c.s3.front.seen("LIST")) >= 3:
+                has_first_name.wait(HANG_SECONDS)
+
+        c.s3.front.rule = hold_fourth_list
         with os.scandir(mnt / "set") as entries:
             check(next(entries).name == "part", "the first name")
             check(len(c.s3.front.seen("LIST")) <= 3, "the first name waited for the whole listing")
+            has_first_name.set()
             check([e.name for e in entries if e.is_file()] == files, "the names differ")
         check(c.ebb("ls", "/set").stdout.split() == ["part", *files], "`ebb ls` differs")
         heads, lists = counts(c)
@@ -125,11 +144,11 @@ def test_a_listing_of_names_sends_no_head():
         check(counts(c)[0] == 22, "a `stat` here and there is one HEAD")
         for name in files[1000:1500]:
             check((mnt / "set" / name).stat().st_size == sizes[f"set/{name}"], f"{name}'s size")
-        times = sorted(r.at for r in c.s3.front.seen("HEAD"))
-        check(497 <= len(times) <= 628, f"{len(times)} HEADs for 500 files in order")
-        check(len(set(r.key for r in c.s3.front.seen("HEAD"))) == len(times), "HEADs were repeated")
-        # One after another they would be 25 ms apart.
-        check(sum(b - a < 0.02 for a, b in zip(times, times[1:])) > 100, "HEADs went one by one")
+        heads = sorted(c.s3.front.seen("HEAD"), key=lambda r: r.at)
+        check(497 <= len(heads) <= 628, f"{len(heads)} HEADs for 500 files in order")
+        check(len({r.key for r in heads}) == len(heads), "HEADs were repeated")
+        overlaps = sum(later.at < earlier.ended for earlier, later in zip(heads, heads[1:]))
+        check(overlaps > 100, f"only {overlaps} HEADs came before the reply to the one before")
 
 
 def test_kinds_and_modes_are_right_after_a_listing_of_names():
@@ -153,6 +172,7 @@ def test_kinds_and_modes_are_right_after_a_listing_of_names():
             check((folder / "file").stat().st_mode == 0o100751, "the mode is lost")
 
 
+@also_timed
 def test_where_the_listing_is_enough_a_first_read_is_one_get():
     for by_cluster in False, True:
         with cluster(s3="any", nodes=1, listing_is_enough=by_cluster, outside_ms=1000) as c:
@@ -174,7 +194,7 @@ def test_where_the_listing_is_enough_a_first_read_is_one_get():
                     return (mnt / "set/0/02").read_bytes() == b"longer text"
 
             c.s3.put("set/0/02", b"longer text")
-            wait_for("the outside change", is_replaced, 20)
+            wait_for("the outside change", is_replaced, time_limit(20))
             # A change keeps the attributes that the listing doesn't show.
             (mnt / "set/1/03").rename(mnt / "set/moved")
             with open(mnt / "set/0/04", "ab") as file:

@@ -88,7 +88,7 @@ def test_an_interrupted_down_lets_writers_go_on():
             down = subprocess.Popen(
                 [harness.EBB, "down"], env=c.env(), stderr=subprocess.PIPE, text=True
             )
-            wait_for("the shutdown to begin", lambda: c.status()["shutting_down"], 30)
+            wait_for("the shutdown to begin", lambda: c.status()["shutting_down"])
             down.send_signal(signal.SIGHUP)  # A closed terminal changes nothing.
             down.send_signal(signal.SIGINT)
             said = down.communicate(timeout=60)[1]

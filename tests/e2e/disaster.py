@@ -220,11 +220,9 @@ def test_a_load_that_is_killed_goes_on():
         load.kill()
         load.wait()
         old = c.kill9("meta")
-        wait_for("the metadata server to be back", lambda: c.pid("meta") not in (None, old), 30)
+        wait_for("the metadata server to be back", lambda: c.pid("meta") not in (None, old))
         wait_for(
-            "the metadata server to lead again",
-            lambda: c.ebb("status", ok=False).returncode == 0,
-            30,
+            "the metadata server to lead again", lambda: c.ebb("status", ok=False).returncode == 0
         )
         had = inodes()
         check(1 < had <= names, f"the load was interrupted in the middle: {had}")

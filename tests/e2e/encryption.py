@@ -11,7 +11,7 @@ import sys
 import threading
 
 from attacks import HELLO, Wire
-from harness import check, cluster, wait_for
+from harness import HANG_SECONDS, check, cluster, wait_for
 from partitions import NODES, in_namespaces, machines, write
 
 # Writes all frames of its namespace to a file, each after its length, until its input ends.
@@ -168,7 +168,7 @@ def test_a_relay_that_replays_a_command_changes_nothing():
         through_a_relay("ls", "/").inject(b"".join(b"".join(said[2:]) for said in seen))
         for said in seen:
             with (
-                socket.create_connection(("127.0.0.1", port), 30) as s,
+                socket.create_connection(("127.0.0.1", port), HANG_SECONDS) as s,
                 contextlib.suppress(ConnectionError),
             ):
                 s.sendall(b"".join(said))
@@ -190,7 +190,7 @@ def test_an_old_program_a_wrong_key_and_junk_are_refused_with_advice():
         now, wire.version = wire.version, 26
 
         def reply(port, data):
-            with socket.create_connection(("127.0.0.1", port), 30) as s:
+            with socket.create_connection(("127.0.0.1", port), HANG_SECONDS) as s:
                 s.sendall(data)
                 return s.makefile("rb").read()
 

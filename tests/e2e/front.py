@@ -38,7 +38,9 @@ class Request:
     received: int = 0
     # 0 if no reply was sent.
     status: int = 0
+    # When the request has arrived, and when its reply was ready to be sent.
     at: float = dataclasses.field(default_factory=time.monotonic)
+    ended: float = 0.0
 
     @property
     def source(self):
@@ -163,6 +165,7 @@ class Front:
                 threading.Thread(target=self.serve, args=(client,), daemon=True).start()
 
     def use_link(self, size):
+        """Takes as long as a link with `bytes_per_s` needs for these bytes."""
         if self.bytes_per_s:
             with self.link:
                 begins = max(self.link_free_at, time.monotonic())
@@ -190,7 +193,7 @@ class Front:
             if "expect" in headers:
                 client.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
             request.body = read_body(stream, headers, took)
-            time.sleep(self.ms / 1000)
+            time.sleep(self.ms / 1000)  # The distance of S3.
             rule = self.rule
             answer = rule(request) if rule else None
             if answer == LOSE_REPLY:
@@ -203,6 +206,7 @@ class Front:
             request.received = len(body)
         finally:
             request.body = request.head = b""
+            request.ended = time.monotonic()
             self.requests.append(request)
         client.sendall(top + body)
         return b"connection: close" not in top.lower()

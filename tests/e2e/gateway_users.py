@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gateway import MIB, Upload, another_gateway, client, code_of, get, keys, put, variables
 from gateway_input import CHUNKED, Signer, code_in, peak_mib
-from harness import check, cluster, slow, wait_for
+from harness import also_timed, check, check_time, cluster, slow, time_limit, wait_for
 from users import User, team, volumes
 
 
@@ -157,12 +157,15 @@ def test_a_quota_holds_also_for_unfinished_uploads():
         )
 
 
+@also_timed
 def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request():
     with cluster(nodes=1) as c:
         ada, bob = team(c)
         hers, signer = client(c, key=key_of(c, ada)), Signer(c, key_of(c, ada))
         brief = client(c, key=key_of(c, User(c, "bob", "--for", "5s")))
-        put(brief, "users/bob/f")
+        code = code_of(brief.put_object, Key="users/bob/f")
+        check(code in (None, "ExpiredToken"), code)
+        check_time(code is None, "the token works before its end")
         put(hers, "users/ada/large", bytes(48 * MIB))
         with signer.connect() as putting, signer.connect() as getting:
             putting.sendall(
@@ -174,7 +177,7 @@ def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request(
             wait_for(
                 "the token to die",
                 lambda: code_of(hers.get_object, Key="users/ada/none") == "AccessDenied",
-                5,
+                time_limit(5),
             )
             putting.sendall(b"no")
             check(
@@ -184,7 +187,7 @@ def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request(
         wait_for(
             "the other token to end",
             lambda: code_of(brief.get_object, Key="users/bob/f") == "ExpiredToken",
-            10,
+            time_limit(10),
         )
         check("users/ada/late" not in keys(client(c)), "the PUT has changed nothing")
 
@@ -358,6 +361,7 @@ def test_a_request_that_waits_or_trickles_ends_with_its_right():
         check(codes == ["AccessDenied"] * 4 + [200], f"only that in his volume goes on: {codes}")
 
 
+@also_timed
 def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
     with two_signers() as (c, _, his, held):
         chunked = CHUNKED | {"x-amz-decoded-content-length": str(MIB), "expect": "100-continue"}
@@ -371,7 +375,7 @@ def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
         for connection in connections:
             # s3s hands out nothing before the end of the chunk, or of the XML.
             connection.sendall(b"10000\r\nx")
-            connection.settimeout(30)
+            connection.settimeout(time_limit(30))
         codes = [code_in(connection) for connection in connections]
         check(codes == ["AccessDenied"] * 2, f"both are refused: {codes}")
 
@@ -420,6 +424,7 @@ def test_many_listings_at_once_need_less_than_512_mib():
         return f"{peak} MiB"
 
 
+@also_timed
 def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
     import boto3
     import botocore.config
@@ -541,7 +546,7 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
             wait_for(
                 "a key that was taken out to end",
                 lambda: log_in(jwt()) == "InvalidIdentityToken",
-                5,
+                time_limit(5),
             )
             c.ebb("user", "revoke", "ada")
             check(log_in(jwt(rs)) == "AccessDenied", "a revoke ends the login")

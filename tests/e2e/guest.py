@@ -10,7 +10,17 @@ import threading
 import time
 
 from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
-from harness import also_delegated, check, cluster, directory, slow, wait_for
+from harness import (
+    also_delegated,
+    also_timed,
+    check,
+    check_time,
+    cluster,
+    directory,
+    slow,
+    time_limit,
+    wait_for,
+)
 
 MIB = 1 << 20
 ALL_RIGHTS = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::*"]}
@@ -44,6 +54,7 @@ def overdue(c, name):
     return [w for w in c.warnings() if "overdue" in w and name in w]
 
 
+@also_timed
 def test_nothing_of_another_writer_is_changed():
     """I13, over a cluster's whole life. Only the upload of a killed leader is aborted."""
     with cluster(start=False, s3="any", nodes=1) as c:
@@ -75,12 +86,13 @@ def test_nothing_of_another_writer_is_changed():
         check({r.query["uploadId"] for r in c.s3.front.seen("ABORT")} < ours, "only ours")
         left = s3.list_multipart_uploads(Bucket="ebb", Prefix="large").get("Uploads", [])
         check(len(left) == 1, f"uploads of that key: {left}")
-        c.down("--patience", 20)
+        c.down("--patience", time_limit(20))
         for upload, etag in uploads:
             parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
             s3.complete_multipart_upload(**upload, MultipartUpload=parts)
 
 
+@also_timed
 def test_a_lost_put_delays_nothing():
     """MinIO lacks the conditions of COPY and DELETE, but has those of PUT."""
     with cluster(s3="any", nodes=1) as c:
@@ -91,7 +103,7 @@ def test_a_lost_put_delays_nothing():
             c.ebb("flush")
             wait_for("the PUT", came.is_set)
             (m / "f").write_text(f"new {n}")
-            c.ebb("flush", "--wait", timeout=40)
+            c.ebb("flush", "--wait", timeout=time_limit(40))
             check(c.s3.get("f") == b"new %d" % n, "the new content is in the bucket")
 
 
@@ -158,13 +170,14 @@ def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused(
         c.down("--patience", 20)
 
 
+@also_timed
 def test_a_flush_that_cannot_go_on_ends_with_the_reason():
     with cluster(s3="any", nodes=1) as c:
         m = c.mount()
         (m / "f").write_text("data")
         over = threading.Event()
         c.s3.front.rule = lambda r: over.wait(60) and None if r.key == "f" else None
-        p = c.ebb("flush", "--wait", "--patience", 2, ok=False, timeout=30)
+        p = c.ebb("flush", "--wait", "--patience", 2, ok=False, timeout=time_limit(30))
         check(p.returncode == 4 and "taken nothing for 2 s" in p.stderr, p.stderr)
         over.set()
         c.ebb("flush", "--wait")
@@ -226,6 +239,7 @@ def test_a_down_without_s3_names_the_alternatives():
         c.ebb("down", "--keep")
 
 
+@also_timed
 def test_calls_wait_while_s3_asks_to_slow_down():
     """No call fails, and the requests of all threads together become few."""
     with cluster(start=False, s3="any", nodes=1) as c:
@@ -249,7 +263,7 @@ def test_calls_wait_while_s3_asks_to_slow_down():
             thread.join()
         check(results == [(["f"], b"text")] * 16, f"{len(results)} of 16 threads had no error")
         late = [r for r in c.s3.front.requests if until - 2 < r.at < until]
-        check(len(late) <= 25, f"{len(late)} requests in the last 2 s")
+        check_time(len(late) <= 25, f"{len(late)} requests in the last 2 s")
         return f"{len(late)} requests in the last 2 s of SlowDown"
 
 
@@ -379,6 +393,7 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         c.down("--patience", 20)
 
 
+@also_timed
 def test_a_file_at_the_key_of_an_unreadable_object_can_be_moved_away():
     with cluster(start=False, s3="minio", nodes=1) as c:
         c.extra_env |= c.s3.key_with([ALL_RIGHTS, deny("s3:GetObject", "d/secret")])
@@ -387,10 +402,10 @@ def test_a_file_at_the_key_of_an_unreadable_object_can_be_moved_away():
         (m / "d").mkdir()
         (m / "d/secret").write_text("ours")
         c.s3.put("d/secret", b"theirs")
-        p = c.ebb("flush", "--wait", ok=False, timeout=30)
+        p = c.ebb("flush", "--wait", ok=False, timeout=time_limit(30))
         check(p.returncode == 4 and "move the file" in p.stdout, p.stdout)
         (m / "d/secret").rename(m / "d/mine")
-        c.ebb("flush", "--wait", timeout=30)
+        c.ebb("flush", "--wait", timeout=time_limit(30))
         check((c.s3.get("d/secret"), c.s3.get("d/mine")) == (b"theirs", b"ours"), "both objects")
 
 

@@ -21,6 +21,8 @@ import time
 from pathlib import Path
 
 EBB = "ebb"  # set by run.py
+# A wait that is not about time ends after this. Only a hang takes so long, also on a slow machine.
+HANG_SECONDS = 60
 
 
 class Failure(AssertionError):
@@ -36,9 +38,10 @@ def check(condition, message):
         raise Failure(message)
 
 
-def wait_for(what, condition, seconds=60.0, pause=0.05):
-    """Waits until a condition is true, with a time limit. Tests never sleep for a fixed time
-    instead."""
+def wait_for(what, condition, seconds=HANG_SECONDS, pause=0.05):
+    """Waits until a condition is true, and returns its value. The condition should be the effect
+    itself, not a sign of it. A limit below `HANG_SECONDS` must come from `time_limit`."""
+    check(seconds >= HANG_SECONDS or not IS_SHORT_FORM, f"{what}: {seconds} s need `time_limit`")
     end = time.monotonic() + seconds
     while True:
         value = condition()
@@ -122,6 +125,16 @@ def kill_mount(mount):
     wait_for("the mount to die", lambda: not any(map(lives, both)), pause=0.001)
 
 
+def mount_stats(path):
+    """What `ebb stats --json` shows for the mount of a path. This starts no process."""
+    return json.loads(os.getxattr(path, "system.ebb.stats"))
+
+
+def calls_begun(path, name):
+    """How many FUSE calls of a kind the mount of a path has begun."""
+    return mount_stats(path)["calls"].get(name, {}).get("count", 0)
+
+
 def waits_for_mount(process):
     """Whether a program waits for the reply to a request of FUSE."""
     place = Path(f"/proc/{process.pid}/wchan").read_text()
@@ -142,6 +155,35 @@ def alone(test):
     """No other test runs beside this one, because it measures, or uses all processors."""
     test.alone = True
     return test
+
+
+# -- checks of time, which only the long form makes -------------------------
+
+IS_SHORT_FORM = False  # set by run.py
+# Whether the running test has called `check_time` or `time_limit`.
+has_timed_checks = False
+
+
+def also_timed(test):
+    """Has run.py run a test of the short form a second time, in the long form. Only that run
+    enforces the test's `check_time` and `time_limit`."""
+    test.also_timed = True
+    return test
+
+
+def check_time(condition, message):
+    """A `check` that a slow machine can fail. The short form leaves it out: see `also_timed`."""
+    global has_timed_checks
+    has_timed_checks = True
+    check(condition or IS_SHORT_FORM, message)
+
+
+def time_limit(seconds):
+    """The limit of a wait, if that limit is part of what the test checks. In the short form the
+    wait may take `HANG_SECONDS`: see `also_timed`."""
+    global has_timed_checks
+    has_timed_checks = True
+    return max(seconds, HANG_SECONDS) if IS_SHORT_FORM else seconds
 
 
 # -- second runs, in delegated directories ---------------------------------
@@ -324,6 +366,38 @@ class Cluster:
     def status(self):
         return json.loads(self.ebb("status", "--json").stdout)
 
+    def settle(self, *mounts):
+        """Returns a status that includes each call that has returned so far.
+
+        1. Each mount sends its queue, and the leader applies it. Name the mounts if some of the
+           cluster's are paused or dead.
+        2. The leader gets two more heartbeats from each data node that is not cut off. The first
+           may have been under way, and so have old counters.
+
+        It doesn't wait for work in the background, such as flushes, deletes in S3, and moves of
+        groups. Use `ebb flush --wait` for these, or `wait_for` with the effect.
+        """
+        for mount in mounts or self.mounts:
+            fd = os.open(mount, os.O_RDONLY)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+        self.status_after_a_heartbeat()
+        return self.status_after_a_heartbeat()
+
+    def status_after_a_heartbeat(self):
+        """The first status for which each node's last heartbeat has arrived during this call."""
+        begun = time.monotonic()
+
+        def new_status():
+            waited_ms, status = (time.monotonic() - begun) * 1000, self.status()
+            cut_off = {node["node"] for node in status["cut_off"]}
+            ages = [n["heartbeat_age_ms"] for n in status["nodes"] if n["node"] not in cut_off]
+            return all(age is not None and age + 1 <= waited_ms for age in ages) and status
+
+        return wait_for("a heartbeat of each node", new_status, pause=0.1)
+
     def warnings(self):
         """The warnings of `ebb status`, except the lasting ones about the S3 server and about a
         single voter, and those about a slow disk: other tests share it."""
@@ -485,7 +559,7 @@ def kill_all(name, value):
         for pid in left:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(0.02)
+        time.sleep(0.02)  # The pause between two polls.
 
 
 class Mark:

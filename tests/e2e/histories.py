@@ -234,6 +234,7 @@ def test_histories_have_an_order_while_leaders_are_cut_off():
                     # Give other clients time to write, and wake the leader before it has noticed
                     # anything.
                     time.sleep(0.1)
+                # The old leader runs, and stays cut off for this time, while clients read from it.
                 time.sleep(1)
                 changes += 1
                 net.heal()

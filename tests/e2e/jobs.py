@@ -50,7 +50,7 @@ def test_a_jobs_files_go_with_its_command():
     with cluster(nodes=2, flush_after_ms=200) as c:
         m = c.mount()
         work = {**c.env(), "TARGET": str(m / "sum")}
-        before, took = dirty(c), []
+        before = dirty(c)
         for _ in range(3):
             done = subprocess.run(
                 [harness.EBB, "job", "run", "--label", "work", "--", "sh", "-c", WORK + "exit 7"],
@@ -58,13 +58,13 @@ def test_a_jobs_files_go_with_its_command():
                 capture_output=True,
                 text=True,
             )
-            ended = time.monotonic()
             check(
                 done.returncode == 7,
                 f"the exit code is that of the command: {done.returncode} {done.stderr}",
             )
-            wait_for("the space to be free again", lambda: dirty(c) <= before, pause=0.02)
-            took.append(time.monotonic() - ended)
+            # An older status might not have the job's bytes yet.
+            c.settle()
+            wait_for("the space to be free again", lambda: dirty(c) <= before)
         check(len((m / "sum").read_text()) == 65, "a result that was copied out stays")
         wait_for("no job", lambda: not jobs(c))
         check(sorted(os.listdir(m)) == ["sum"], f"the root shows no job: {os.listdir(m)}")
@@ -123,7 +123,6 @@ def test_a_jobs_files_go_with_its_command():
             if ".ebb" in str(p) and "jobs" in str(p)
         ]
         check(not found, f"the bucket has nothing of a job: {found}")
-        return f"space free after {min(took) * 1000:.0f} ms"
 
 
 def test_a_mount_that_hangs_does_not_hide_the_jobs_directory():

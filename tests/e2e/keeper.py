@@ -6,7 +6,6 @@ import ctypes
 import errno
 import fcntl
 import itertools
-import json
 import os
 import random
 import resource
@@ -23,8 +22,11 @@ import harness
 import keeper_work
 from bad_input import refused
 from harness import (
+    HANG_SECONDS,
     Skipped,
     also_delegated,
+    also_timed,
+    calls_begun,
     check,
     cluster,
     directory,
@@ -34,6 +36,7 @@ from harness import (
     slow,
     standing_still,
     stop_holders,
+    time_limit,
     wait_for,
 )
 from locks import HOLD, holder, is_free
@@ -100,9 +103,10 @@ def work_under_kills(c, kills, more=()):
     ]
     locker, stalls = holder(a / "locked"), []
     for n in range(kills):
+        # The programs work for a random time between two kills.
         time.sleep(rng.uniform(0, 0.6))
         if n % 5 == 4:
-            # Its successor dies during the takeover.
+            # The next server dies, too, at a random point of its takeover.
             os.kill(server_of(a), signal.SIGKILL)
             time.sleep(rng.uniform(0.01, 0.08))
         stalls.append(replace_server(a))
@@ -138,12 +142,12 @@ def work_under_kills(c, kills, more=()):
     check(said == ["ok", 0, rounds["database"]], f"the database says {said}")
     check(not is_free(b / "locked"), "a lock that was held all the time is still there")
     locker.kill()
-    wait_for("the lock to end with its program", lambda: is_free(b / "locked"), 20)
+    wait_for("the lock to end with its program", lambda: is_free(b / "locked"))
     check(sum(f"mount on {a}," in s for s in c.status()["sessions"]) == 1, "it is one session")
     # A handle that a dead server has left would keep its file.
     before = len([*(b / "w").rglob("*")])
     shutil.rmtree(b / "w")
-    wait_for("the removed files to go", lambda: c.status()["inodes"] <= 2, 30)
+    wait_for("the removed files to go", lambda: c.status()["inodes"] <= 2)
     stalls.sort()
     return (
         f"{kills + kills // 5} kills, the next reply after {stalls[len(stalls) // 2]:.2f} s (at most "
@@ -168,7 +172,7 @@ def test_a_mount_whose_servers_die_young_lets_others_append():
         second = subprocess.Popen(["sh", "-c", f"echo second >> {b}/log"])
         kills = 0
         while second.poll() is None and kills < 30:
-            time.sleep(0.1)
+            time.sleep(0.1)  # The life of each server.
             replace_server(a)
             kills += 1
         stop.touch()
@@ -252,12 +256,12 @@ print(flush=True); print(ctypes.CDLL(None).flock(fd, 2))
 """,
             a / "locked",
         )
-        wait_for("it to wait for the lock", lambda: calls(c, a, "setlk") == 1)
+        wait_for("it to wait for the lock", lambda: calls_begun(a, "setlk") == 1)
         harness.stand_still(server_of(a))
-        before = calls(c, b, "release")
+        before = calls_begun(b, "release")
         first.kill()
         p.send_signal(signal.SIGALRM)
-        wait_for("the first lock to end", lambda: calls(c, b, "release") > before)
+        wait_for("the first lock to end", lambda: calls_begun(b, "release") > before)
         replace_server(a)
         check(finish(p) == "0", "the call has its lock")
 
@@ -299,6 +303,7 @@ def test_a_dead_keeper_is_replaced_and_the_death_of_both_ends_the_mount():
         c.mounts.clear()
 
 
+@also_timed
 def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
     with cluster(nodes=1) as c:
         m = c.mount()
@@ -310,7 +315,7 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
             waiting, killed = (subprocess.Popen(["mkdir", m / name]) for name in ("d", "never"))
             wait_for("both to wait", lambda: all(map(harness.waits_for_mount, (waiting, killed))))
             killed.kill()
-            killed.wait(10)
+            killed.wait(time_limit(10))
         check(waiting.wait(60) == 0 and finish(p) == "synced and not", "the calls go on")
         check(sorted(os.listdir(m)) == ["d", "f"], "the killed program's call has had no effect")
 
@@ -367,18 +372,16 @@ def test_calls_under_way_fail_on_a_kernel_without_resend():
         waiting = subprocess.Popen(
             [sys.executable, "-c", HOLD, m / "locked"], stderr=subprocess.PIPE
         )
-        wait_for("it to wait for the lock", lambda: calls(c, m, "setlk") == 2)
+        wait_for("it to wait for the lock", lambda: calls_begun(m, "setlk") == 2)
         # Many later requests: the wait is far behind the last one.
         for _ in range(15_000):
             os.close(os.open(m, os.O_RDONLY))
         replace_server(m)
-        check(b"Input/output error" in waiting.communicate(timeout=30)[1], "the call fails")
+        check(
+            b"Input/output error" in waiting.communicate(timeout=HANG_SECONDS)[1], "the call fails"
+        )
         check(finish(p) == "synced and not" and not is_free(m / "locked"), "all else goes on")
         first.kill()
-
-
-def calls(c, m, name):
-    return json.loads(c.ebb("stats", m, "--json").stdout)["calls"].get(name, {}).get("count", 0)
 
 
 def copy_of_ebb(c, name, old=b"", new=b""):
@@ -451,6 +454,7 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
         wait_for("the metrics' port", lambda: socket.socket().connect_ex(("127.0.0.1", port)) == 0)
 
 
+@also_timed
 def test_another_user_cannot_stand_in_for_a_keeper():
     with cluster(nodes=1) as c:
         m = c.mount()
@@ -461,7 +465,7 @@ sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in names]
 [(s.bind(name), s.listen()) for s, name in zip(sockets, names)]; wait()
 """
         first, p = server_of(m), python(pretend, os.minor(m.stat().st_dev))
-        c.ebb("mount", "--upgrade", m, timeout=30)
+        c.ebb("mount", "--upgrade", m, timeout=time_limit(30))
         check(server_of(m) != first and finish(p) == "", "the real keeper has made the upgrade")
 
 
@@ -493,7 +497,7 @@ def test_a_passed_descriptor_is_served_by_one_command_after_another():
         for end in (signal.SIGKILL, signal.SIGTERM):
             first, p = holder(m / "locked"), python(UNSYNCED, m / f"f{end}")
             command.send_signal(end)
-            command.wait(30)
+            command.wait(HANG_SECONDS)
             command = start(device, journal)
             check(
                 finish(p) == "synced and not" and not is_free(m / "locked"), "the next one goes on"
@@ -505,7 +509,7 @@ def test_a_passed_descriptor_is_served_by_one_command_after_another():
         command = start(device)
         check(finish(p) == f"{errno.EIO} synced", "without the journal, fsync says EIO")
         c.umount(m)
-        check(command.wait(30) == 0, "it ends with the mount")
+        check(command.wait(HANG_SECONDS) == 0, "it ends with the mount")
 
 
 def test_descriptors_come_back_from_the_store_of_systemd():
@@ -548,7 +552,9 @@ def test_descriptors_come_back_from_the_store_of_systemd():
         check(finish(p) == "synced and not", "the restarted service goes on")
         service.terminate()
         take_until(lambda _: not store)
-        check(service.wait(30) == 0 and not os.path.ismount(m), "a stopped service unmounts")
+        check(
+            service.wait(HANG_SECONDS) == 0 and not os.path.ismount(m), "a stopped service unmounts"
+        )
         c.mounts.clear()
 
 
@@ -572,4 +578,4 @@ def test_a_user_other_than_root_has_a_keeper_too():
         os.kill(server_of(m), signal.SIGKILL)
         check(subprocess.check_output([*nobody, "ls", m / "users"]) == b"ada\n", "it goes on")
         mount.terminate()
-        check(mount.wait(30) == 0, "it unmounts at SIGTERM")
+        check(mount.wait(HANG_SECONDS) == 0, "it unmounts at SIGTERM")

@@ -74,7 +74,7 @@ def test_kill9_of_each_server_loses_nothing_acked():
                 )
                 old = c.kill9(name)
                 kills += 1
-                wait_for(f"{name} to be back", lambda: c.pid(name) not in (None, old), 30)
+                wait_for(f"{name} to be back", lambda: c.pid(name) not in (None, old))
                 after = writer.writes
                 wait_for("the writer to go on", lambda: writer.error or writer.writes > after, 90)
                 if writer.error:
@@ -103,10 +103,8 @@ def test_a_killed_controller_is_taken_over():
         check({n: c.pid(n) for n in c.servers()} == pids, "the same servers still run")
         check((m / "f").read_text() == "without a controller", "the data is still there")
         old = c.kill9("node-1")
-        wait_for(
-            "the new controller to restart a node", lambda: c.pid("node-1") not in (None, old), 30
-        )
-        wait_for("reads to work", lambda: (m / "f").read_text() == "without a controller", 30)
+        wait_for("the new controller to restart a node", lambda: c.pid("node-1") not in (None, old))
+        wait_for("reads to work", lambda: (m / "f").read_text() == "without a controller")
 
 
 @also_delegated

@@ -144,7 +144,7 @@ def nodes():
         return json.loads(ebb("--json", "node", "list"))
 
 
-def settled(count, seconds=120):
+def wait_for_nodes(count, seconds=120):
     """Waits until just so many nodes serve, with the lowest ordinals, and no other has a volume."""
     wanted = [f"ebb-data-{n}" for n in range(count)]
 

@@ -53,7 +53,7 @@ def write(control):
             state["failed"] = [*state["failed"], f"{time.strftime('%T')} {e}"][:20]
         (control / "new").write_text(json.dumps(state))
         (control / "new").rename(control / "state")
-        time.sleep(0.05)
+        time.sleep(0.05)  # The pace of the writes.
 
 
 def check(files):

@@ -33,7 +33,7 @@ SET = ("-n", "ebb", "statefulset", "ebb-data")
 
 def follows_the_load(writer):
     kubectl("scale", *SET, "--replicas=0")
-    kube.settled(0)
+    kube.wait_for_nodes(0)
     ebb("scale", "auto", "--max", "3")
     writer.set(20_000)
     writer.goes_on()
@@ -41,20 +41,20 @@ def follows_the_load(writer):
     fill = "for n in $(seq 80); do dd if=/dev/urandom of=/s/$n bs=1M count=4 conv=fsync; done; sleep inf"
     start(pod("load", {"s": inline()}, "node2", command=["sh", "-ec", fill], restartPolicy="Never"))
     wait_for("three nodes", lambda: get(*SET)["spec"]["replicas"] == 3, 180, 0.2)
-    kube.settled(3)
+    kube.wait_for_nodes(3)
     check(get("pod", "load")["status"]["phase"] == "Running", "no write of the job has failed")
     kubectl("delete", "pod", "load")
     ebb("flush", "/", "--wait")
-    kube.settled(1, 400)
+    kube.wait_for_nodes(1, 400)
     writer.goes_on()
     writer.set(0)
     ebb("flush", "/", "--wait")
-    kube.settled(0, 400)
+    kube.wait_for_nodes(0, 400)
 
 
 def s3_is_away(writer):
     writer.set(20_000)
-    kube.settled(1)
+    kube.wait_for_nodes(1)
     writer.goes_on()
     writer.set(0)
     with kube.away("minio"):
@@ -66,7 +66,7 @@ def s3_is_away(writer):
             for p in get("pods", "-n", "ebb", "--field-selector=metadata.name=ebb-data-0")
         ]  # noqa: E731
         wait_for("the next pod", lambda: uid() not in ([], [before]), 90, 1)
-    kube.settled(0)
+    kube.wait_for_nodes(0)
 
 
 def uninstalls_only_with_all_in_the_bucket():
@@ -214,7 +214,7 @@ def test_a_wrong_release_says_why():
         described("Insufficient cpu", *SET)
         check(get(*SET)["spec"]["replicas"] == 2, "pods that never run bring no more")
         again({"data.pod.resources.requests.cpu": "100m"}, "data")
-        kube.settled(2)
+        kube.wait_for_nodes(2)
         the_least_memory_is_enough()
         for values, text in ({"meta.voters": 1}, "lowered"), ({"data.size": "2Gi"}, "changed"):
             check(text in kube.helm("upgrade", values, "--reuse-values", ok=False), f"{values}")
@@ -445,7 +445,7 @@ print(256 / (time.monotonic() - began))"""
 
 def first_byte_from_zero():
     kubectl("scale", *SET, "--replicas=0")
-    kube.settled(0)
+    kube.wait_for_nodes(0)
     read = """import os, time
 began = time.time(); os.pread(os.open("/a/large", os.O_RDONLY), 1, 0); print(began, time.time())"""
     with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -541,7 +541,7 @@ def scales_by_hand(writer):
     for count in 3, 1, 2:
         with writer.during(f"kubectl scale to {count}"):
             kubectl("scale", *SET, f"--replicas={count}")
-            kube.settled(count)
+            kube.wait_for_nodes(count)
 
 
 def restarts(writer):
@@ -549,12 +549,12 @@ def restarts(writer):
         roll(("ebb", "statefulset/ebb-meta"))
     with writer.during("a restart of the data nodes"):
         roll(("ebb", "statefulset/ebb-data"))
-        kube.settled(2)
+        kube.wait_for_nodes(2)
     with writer.during("an upgrade of all pods"):
         image = Path(harness.EBB).parents[1] / "image"
         kube.script("add", "ebbtide:next", image)
         kube.upgrade({"image": "ebbtide:next"})
-        kube.settled(2)
+        kube.wait_for_nodes(2)
 
 
 def empty_volumes(writer):
@@ -562,7 +562,7 @@ def empty_volumes(writer):
         before = {n["node"] for n in kube.nodes()}
         empty("ebb-data-0", "data")
         wait_for("a new node", lambda: {n["node"] for n in kube.nodes()} - before, pause=1)
-        kube.settled(2)
+        kube.wait_for_nodes(2)
     for after in [2, 3, 11], [2, 3, 21]:
         with writer.during("an empty volume of a voter"):
             empty("ebb-meta-0", "meta")
@@ -576,11 +576,11 @@ def lost_machines(writer):
         writer.goes_on()
         wait_for("one more pod", lambda: get(*SET)["spec"]["replicas"] == 3, 120, 1)
         kube.script("start", machine)
-        kube.settled(2, 240)
+        kube.wait_for_nodes(2, 240)
     with writer.during("a drained machine"):
         machine = next(m for m in map(machine_of, ["ebb-data-0", "ebb-data-1"]) if m != "node1")
         kubectl("drain", machine, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=200s")
-        kube.settled(2)
+        kube.wait_for_nodes(2)
         kubectl("uncordon", machine)
         kubectl("-n", "ebb", "rollout", "status", "statefulset/ebb-meta")
 
@@ -596,9 +596,9 @@ def no_api_server_and_two_controllers(writer):
         with harness.standing_still(next(filter(is_it, kube.processes("node", "ebb-kubernetes")))):
             wait_for("the other one", lambda: holder() != old, pause=1)
             kubectl("scale", *SET, "--replicas=3")
-            kube.settled(3)
+            kube.wait_for_nodes(3)
         kubectl("scale", *SET, "--replicas=2")
-        kube.settled(2)
+        kube.wait_for_nodes(2)
 
 
 def kills_of_the_driver(writer, times=50):
@@ -607,7 +607,7 @@ def kills_of_the_driver(writer, times=50):
     rng = random.Random(seed)
     with writer.during(f"{times} kills of the mounter and {times} of the plugin"):
         for part in rng.sample(["mounter", "node"] * times, 2 * times):
-            time.sleep(rng.uniform(0, 0.3))
+            time.sleep(rng.uniform(0, 0.3))  # This varies the moment of the kill.
             kill(part)
 
 

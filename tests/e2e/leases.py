@@ -4,7 +4,6 @@ R55)."""
 import errno
 import fcntl
 import itertools
-import json
 import mmap
 import os
 import shutil
@@ -16,14 +15,18 @@ from concurrent.futures import ThreadPoolExecutor
 from guest import errno_of
 from harness import (
     also_delegated,
+    also_timed,
     check,
+    check_time,
     cluster,
     directory,
     expect_delegated,
     is_delegated,
+    mount_stats,
     server_of,
     slow,
     standing_still,
+    time_limit,
     wait_for,
 )
 from keeper import finish, python
@@ -41,15 +44,18 @@ def is_there(path):
         return None
 
 
-def looks(c, names):
-    """Stats these paths for a while. Returns the number of stats, and of requests that they
-    caused."""
-    before, looked, begun = counters(c)["queries"], 0, time.monotonic()
-    while time.monotonic() - begun < 2.5:
-        for name in names:
-            os.stat(name)
-            looked += 1
-    return looked, counters(c)["queries"] - before
+def check_stats_are_cached(c, paths):
+    """Stats these paths 10,000 times or more, for as long as some leases last. Few of these calls
+    may cause a request. Returns both counts as text."""
+    before, calls, begun = counters(c)["queries"], 0, time.monotonic()
+    while calls < 10_000 or time.monotonic() - begun < 2.5:
+        for path in paths:
+            os.stat(path)
+        calls += len(paths)
+    requests = counters(c)["queries"] - before
+    said = f"{calls} stats caused {requests} requests"
+    check(requests < calls / 20, said)
+    return said
 
 
 def test_mounts_see_each_others_changes_at_once():
@@ -96,11 +102,10 @@ def test_mounts_see_each_others_changes_at_once():
         names = [b / "d" / name for name in os.listdir(b / "d")]
         for name in names:
             os.stat(name)
-        looked, asked = looks(c, names)
-        check(looked > 500 and asked < looked / 20, f"{looked} stats caused {asked} requests")
-        return f"{looked} looks in 2.5 s, {asked} requests"
+        return check_stats_are_cached(c, names)
 
 
+@also_timed
 def test_a_mount_that_stands_still_holds_up_others_for_a_second():
     """SIGSTOP of a mount that remembers inodes which another mount changes. When it continues, it
     shows the changes."""
@@ -120,18 +125,17 @@ def test_a_mount_that_stands_still_holds_up_others_for_a_second():
                 begun = time.monotonic()
                 os.chmod(a / "f", 0o600 + n)
                 took = time.monotonic() - begun
-                check(took < 5, f"{took:.1f} s for a chmod")
+                check_time(took < 5, f"{took:.1f} s for a chmod")
                 slowest = max(slowest, took)
                 begun = time.monotonic()
                 os.chmod(a / "f", 0o610 + n)
                 seconds.append(time.monotonic() - begun)
-                time.sleep(0.2)
             check(
                 os.stat(b / "f").st_mode & 0o777 == 0o610 + n,
                 "a paused mount must not show old attributes",
             )
-        check(sorted(seconds)[1] < 0.5, f"the second changes waited, too: {seconds}")
-        check(slowest > 0.2, f"a change waited for the paused mount: {slowest:.2f} s")
+        check_time(sorted(seconds)[1] < 0.5, f"the second changes waited, too: {seconds}")
+        check_time(slowest > 0.2, f"a change waited for the paused mount: {slowest:.2f} s")
         return f"the slowest chmod took {slowest:.2f} s"
 
 
@@ -185,6 +189,7 @@ def test_mounts_are_right_while_leaders_are_killed():
         return f"{n} changes, {looks[0]} looks, {len(killed)} leaders killed"
 
 
+@also_timed
 def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
     """A mount can at once move directories that another mount has just moved, also to where they
     came from, and finds files that it has just made. While a program writes a file, it sees
@@ -212,7 +217,7 @@ def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
             check(os.listdir(b / f"new{n}") == ["f"], f"{n}: the file of the other mount is there")
             took.append(time.monotonic() - begun)
         took.sort()
-        check(took[5] < 0.15, f"the first stat of a new file took {took}")
+        check_time(took[5] < 0.15, f"the first stat of a new file took {took}")
         with open(a / "q/written", "w") as f:
             f.write("x")
             f.flush()
@@ -223,11 +228,6 @@ def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
                     f"{n}: the mode of a file that is being written",
                 )
         return f"half of the looks at what was just made took {took[5] * 1000:.0f} ms at most"
-
-
-def stats(mount):
-    """What `ebb stats` shows."""
-    return json.loads(os.getxattr(mount, "system.ebb.stats"))
 
 
 def overwrite(path):
@@ -258,6 +258,7 @@ def write_anew(path):
     path.write_bytes(b"new!" * (path.stat().st_size // 4))
 
 
+@also_timed
 @also_delegated
 def test_open_files_and_mappings_show_the_changes_of_another_mount():
     """Each file is read in one way only, so that no other call makes the kernel drop its pages."""
@@ -291,7 +292,9 @@ def test_open_files_and_mappings_show_the_changes_of_another_mount():
         for name, change, _ in cases:
             change(writer / name)
         for name, change, _ in cases:
-            wait_for(f"the change of {name}", lambda: looks[name]() == changes[change], 20)
+            wait_for(
+                f"the change of {name}", lambda: looks[name]() == changes[change], time_limit(20)
+            )
 
 
 # Reads the start of a mapping while the file is short, and its end when the file is whole again.
@@ -327,13 +330,13 @@ def test_a_file_that_another_mount_keeps_open_ends_no_delegation():
         program = python("file = open(sys.argv[1]); file.read(); wait()", b / "d/script")
         names = (a / f"d/{n}" for n in itertools.count())
         wait_for("a delegation", lambda: next(names).touch() or is_delegated(a / "d"), pause=0)
-        asked, before = stats(b)["leader_queries"]["count"], stats(a)["recalls"]
+        asked, before = mount_stats(b)["leader_queries"]["count"], mount_stats(a)["recalls"]
         wait_for(
             "three questions for the file's version",
-            lambda: next(names).touch() or stats(b)["leader_queries"]["count"] >= asked + 3,
+            lambda: next(names).touch() or mount_stats(b)["leader_queries"]["count"] >= asked + 3,
             pause=0.01,
         )
-        check(stats(a)["recalls"] == before, "the delegation was recalled")
+        check(mount_stats(a)["recalls"] == before, "the delegation was recalled")
         finish(program)
 
 
@@ -346,7 +349,7 @@ def test_a_mount_keeps_the_pages_of_a_file_that_only_it_changes():
             file.write(bytes(size))
 
             def read_bytes():
-                return stats(m)["node_reads"]["bytes"]
+                return mount_stats(m)["node_reads"]["bytes"]
 
             changes = [
                 lambda: os.pwrite(fd, bytes(4096), 0),
@@ -444,9 +447,9 @@ def test_a_mount_waits_for_no_lease_or_delegation_of_its_own():
 
         def count(name, work):
             (top := m / name).mkdir()
-            before = stats(m)["recalls"]
+            before = mount_stats(m)["recalls"]
             work(top)
-            recalls[name] = stats(m)["recalls"] - before
+            recalls[name] = mount_stats(m)["recalls"] - before
 
         for way in ways:
             count(way.__name__, lambda top: [way(top, n) for n in range(rounds)])

@@ -32,7 +32,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
     with cluster(meta=3) as c:
         a, b = c.mount("a"), c.mount("b")
         (b / "d").mkdir()
-        pid, first = server_of(a), c.status()["inodes"]
+        pid, first = server_of(a), c.settle()["inodes"]
         killed, entries = 0, 0
         for n in range(9):
             content = [rng.randbytes(rng.choice([10, 5_000, 300_000])) for _ in range(FILES)]
@@ -58,7 +58,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
                     (b / "d/new").write_bytes(b"another")
                     os.rename(b / "d/new", b / f"d/f{i}")
             if n % 3 == 2:
-                # Its lease has ended, but not its session.
+                # The pause is so long that the mount loses its lease, but not its session.
                 time.sleep(1.5)
                 os.kill(pid, signal.SIGCONT)
             for _ in range(2):
@@ -67,7 +67,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
                         read_all(fd) == content[i],
                         f"round {n}: file {i} has the content that it had when it was opened",
                     )
-                time.sleep(0.4)
+                c.settle()
             for fd in fds:
                 os.close(fd)
             if n % 3 == 1:

@@ -88,7 +88,7 @@ def test_no_node_starts_that_the_memory_or_the_disk_has_no_room_for():
             address = re.search(r"metadata at (\S+)", c.up().stdout)[1]
             c.ebb("--cluster", address, "scale", 2)
             warning = f"2 data nodes are wanted, but the {limit} has room for 1"
-            wait_for("a warning", lambda: warning in c.status()["warnings"], 30)
+            wait_for("a warning", lambda: warning in c.status()["warnings"])
             check(len(list(c.dir.glob("nodes/node-*"))) == 1, "no node was started")
 
 

@@ -3,13 +3,25 @@
 import errno
 import fcntl
 import os
+import select
 import signal
 import struct
 import subprocess
 import sys
 import time
 
-from harness import also_delegated, check, cluster, directory, kill_mount, slow, wait_for
+from harness import (
+    also_delegated,
+    also_timed,
+    calls_begun,
+    check,
+    cluster,
+    directory,
+    kill_mount,
+    slow,
+    time_limit,
+    wait_for,
+)
 from voters import complete, leader
 
 # struct flock on 64-bit Linux: type, whence, start, length, pid.
@@ -48,6 +60,16 @@ def program(text, *args):
 def holder(path):
     p = program(HOLD, path)
     check(p.stdout.readline() == "has it\n", "a program has its lock")
+    return p
+
+
+def waiter(c, path):
+    """Starts a program that asks for a lock that another one has, and returns when it waits."""
+    before, p = calls_begun(path, "setlk"), program(HOLD, path)
+    wait_for("the call for the lock", lambda: calls_begun(path, "setlk") > before)
+    c.settle()
+    has_printed = select.select([p.stdout], [], [], 0)[0]
+    check(p.poll() is None and not has_printed, "the program waits for the lock")
     return p
 
 
@@ -134,6 +156,7 @@ def test_ranges_are_as_posix_has_them():
         os.close(fa)
 
 
+@also_timed
 @also_delegated
 def test_locks_end_with_their_programs_and_waits_with_a_signal():
     with cluster() as c:
@@ -141,25 +164,22 @@ def test_locks_end_with_their_programs_and_waits_with_a_signal():
         first = holder(a / "f")
         check(not is_free(b / "f"), "it is locked on the other mount")
         check(not is_free(a / "f"), "it is locked on the same mount")
-        waiting = [program(HOLD, m / "f") for m in (a, b)]
-        time.sleep(1)
-        check(all(p.poll() is None for p in waiting), "the programs wait for the lock")
+        waiting = [waiter(c, m / "f") for m in (a, b)]
         ended = []
         for p in waiting:
             begun = time.monotonic()
             p.send_signal(signal.SIGTERM)
-            p.wait(10)
+            p.wait(time_limit(10))
             ended.append(time.monotonic() - begun)
         first.kill()
         first.wait()
         begun = time.monotonic()
-        wait_for("the lock to end with its program", lambda: is_free(b / "f"), 10)
+        wait_for("the lock to end with its program", lambda: is_free(b / "f"), time_limit(10))
         freed = time.monotonic() - begun
         check(is_free(a / "f"), "a program that gave up must not get the lock")
         # A waiting program gets the lock.
         first = holder(a / "f")
-        second = program(HOLD, b / "f")
-        time.sleep(0.5)
+        second = waiter(c, b / "f")
         begun = time.monotonic()
         first.kill()
         check(second.stdout.readline() == "has it\n", "the waiting program has the lock")

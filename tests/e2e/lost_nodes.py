@@ -7,7 +7,16 @@ import shutil
 import threading
 import time
 
-from harness import also_delegated, check, cluster, directory, standing_still, wait_for
+from harness import (
+    also_delegated,
+    also_timed,
+    check,
+    check_time,
+    cluster,
+    directory,
+    standing_still,
+    wait_for,
+)
 
 
 def nodes(c):
@@ -44,6 +53,7 @@ def write(path, data):
         os.fsync(f.fileno())
 
 
+@also_timed
 @also_delegated
 def test_a_cluster_heals_when_a_node_loses_its_directory():
     """Data that is in S3 can be read again without an operator. A new store replaces the lost
@@ -58,11 +68,12 @@ def test_a_cluster_heals_when_a_node_loses_its_directory():
         for i in range(40):
             check((m / f"f{i}").read_bytes() == bytes([i]) * (i * 5_000), f"f{i}")
         took = time.monotonic() - began
-        check(took < 30, f"readable only after {took:.1f} s")
+        check_time(took < 30, f"readable only after {took:.1f} s")
         wait_for("the new store to take its place", lambda: healed(c, lost), 60)
         write(m / "after", b"and on it goes")
         c.ebb("flush", "/", "--wait")
         check(c.bucket_sizes()["d/after"] == 14, "the file was flushed")
+        c.settle()
         check(not c.warnings(), f"warnings: {c.warnings()}")
         return f"readable again after {took:.1f} s"
 
@@ -128,6 +139,7 @@ def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
         want = b"as it is in S3" if "/both" in named else b"and never will be"
         check((m / "both").read_bytes() == want, "the file goes back to its object in S3")
         c.ebb("flush", "/", "--wait")
+        c.settle()
         check(not c.warnings(), f"warnings: {c.warnings()}")
         return f"{len(named)} of {dirty + 1} files given up; {warned[0]}"
 
@@ -154,6 +166,7 @@ def test_a_node_that_stood_still_serves_nothing_old():
         stale = []
 
         def read(some):
+            # For as long as a lease lasts: the node could serve under its old one.
             end = time.monotonic() + 3
             while time.monotonic() < end:
                 for name in some:

@@ -68,7 +68,8 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
         write(m / "checkpoint", b"dirty")
         write_all(plain, [NO_BODY] * 20)
         write(fast / "large", bytes(room * 6 // 10))
-        wait_for("the leader to know", lambda: in_memory(c).get("pressure_permille", 0) >= 500)
+        c.settle()
+        check(in_memory(c)["pressure_permille"] >= 500, "the memory is half full")
         late = c.mount("late") / fast.relative_to(m) / "late"
         late.mkdir()
         probes = (late / f"probe-{n}" for n in itertools.count())

@@ -14,7 +14,7 @@ import urllib.parse
 from pathlib import Path
 
 import harness
-from harness import check, cluster, free_port, slow, standing_still, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, slow, standing_still, wait_for
 
 ROOT = Path(__file__).parents[2]
 MIB = 1 << 20
@@ -22,7 +22,9 @@ MIB = 1 << 20
 
 def fetch(address, path, method="GET"):
     """The status and the text of a reply."""
-    with contextlib.closing(http.client.HTTPConnection(address, timeout=30)) as connection:
+    with contextlib.closing(
+        http.client.HTTPConnection(address, timeout=HANG_SECONDS)
+    ) as connection:
         connection.request(method, path)
         reply = connection.getresponse()
         return reply.status, reply.read().decode()
@@ -120,11 +122,10 @@ def test_the_counters_are_those_of_s3_and_outlast_their_nodes():
 
         before = next(i for i, r in enumerate(c.s3.front.requests) if r.op == "LIST")
         with contextlib.suppress(harness.Failure):
-            wait_for("the counters", lambda: not differences(), 20)
+            wait_for("the counters", lambda: not differences())
         check(not differences(), f"counted, and seen by S3: {differences()}")
-        # A core's counts reach the leader later than those of S3.
-        wait_for("all reads", lambda: c.status()["totals"]["read_bytes"] == 20 * MIB)
-        totals = c.status()["totals"]
+        totals = c.settle()["totals"]
+        check(totals["read_bytes"] == 20 * MIB, totals)
         check(not totals["s3"]["errors"], f"the probe and missing keys are no errors: {totals}")
         check(totals["misses"] and totals["write_bytes"] == 20 * MIB, totals)
         c.ebb("scale", 0, "--wait")
@@ -240,4 +241,4 @@ def test_stats_counts_the_calls_of_a_command_and_none_of_its_own():
         (m / "d3").rmdir()
         wait_for("the next picture", lambda: shows(rb"\nrmdir +2 "))
         live.send_signal(signal.SIGINT)
-        live.wait(30)
+        live.wait(HANG_SECONDS)

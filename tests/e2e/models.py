@@ -11,7 +11,7 @@ import threading
 import zlib
 from pathlib import Path
 
-from harness import Skipped, check, cluster, keeper_of, server_of, wait_for
+from harness import Skipped, also_timed, check, cluster, keeper_of, server_of, time_limit, wait_for
 from keeper import replace_server
 
 MIB = 1 << 20
@@ -102,6 +102,7 @@ print(zlib.crc32(pages))
         check(sent == len(data), f"S3 has sent {sent} bytes of {len(data)}")
 
 
+@also_timed
 def test_a_model_that_waits_for_s3_holds_up_no_cached_file():
     with cluster(s3="any", nodes=1) as c:
         c.s3.put("model", model(1, 100 * MIB))
@@ -121,7 +122,9 @@ def test_a_model_that_waits_for_s3_holds_up_no_cached_file():
             try:
                 file.read(8)
                 wait_for("the stream to stand", lambda: len(held) >= 20)
-                subprocess.run(["cmp", "-n", "8M", b / "warm", "/dev/zero"], check=True, timeout=9)
+                subprocess.run(
+                    ["cmp", "-n", "8M", b / "warm", "/dev/zero"], check=True, timeout=time_limit(9)
+                )
             finally:
                 back.set()
 

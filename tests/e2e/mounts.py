@@ -18,7 +18,7 @@ def test_a_mount_outlives_its_process_and_its_cluster():
     with cluster() as c:
         m = c.mount()
         (m / "f").write_text("kept")
-        os.sync()
+        c.settle()
         kill_mount(m)
         c.ebb("mount", m)
         check((m / "f").read_text() == "kept", "the dead mount is replaced")
@@ -105,6 +105,7 @@ def test_a_request_has_one_id_in_all_logs():
         m = c.mount()
         (m / "d").mkdir()
         (m / "d/f").write_text("bytes")
+        c.settle()
 
         def ids(log, message, has=lambda line: True):
             lines = [

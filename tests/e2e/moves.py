@@ -23,7 +23,7 @@ def test_dirty_data_moves_without_s3():
         unnamed.flush()
         os.fsync(unnamed.fileno())
         (m / "d/unnamed").unlink()
-        dirty = c.status()["dirty_inodes"]
+        dirty = c.settle()["dirty_inodes"]
         check(dirty >= len(files), f"{dirty} files are dirty")
         took = []
         with standing_still(c.pid("s3")):

@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 import harness
-from harness import check, cluster, free_port, lives, standing_still, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, lives, standing_still, wait_for
 
 
 class Platform:
@@ -86,12 +86,12 @@ def test_a_node_hands_its_groups_over_before_it_ends():
     with platform() as (p, check_files):
         with standing_still(p.c.pid("s3")):
             p.running["data-0"].terminate()
-            check(p.running["data-0"].wait(50) == 0, "it ends well")
+            check(p.running["data-0"].wait(HANG_SECONDS) == 0, "it ends well")
             p.serve("data-1")
             p.start("data-0")
             p.serve("data-0", "data-1")
             said = p.c.ebb(*p.flags, "node", "drain", "data-1", "--wait").stdout
-            check("has left" in said and p.running["data-1"].wait(20) == 0, said)
+            check("has left" in said and p.running["data-1"].wait(HANG_SECONDS) == 0, said)
             # The last node would need S3. A second signal stops it, and it keeps its data.
             last = p.running["data-0"]
             last.terminate()
@@ -122,5 +122,5 @@ def test_servers_with_empty_directories_replace_their_old_selves():
             p.kill(name, empty=True)
         for name in "meta-0", "meta-1":
             p.start(name)
-        check(p.running["meta-0"].wait(30) != 0, "the first founder refuses")
+        check(p.running["meta-0"].wait(HANG_SECONDS) != 0, "the first founder refuses")
         check("if a majority runs" in (p.c.dir / "log/meta-0.log").read_text(), "and says why")

@@ -73,7 +73,7 @@ def test_files_are_their_owners_alone():
                 "`ebb status` says that no controller runs",
             )
             c.up()
-            wait_for("the directory to be closed again", lambda: not open_to_others(c.dir), 30)
+            wait_for("the directory to be closed again", lambda: not open_to_others(c.dir))
             check("controller" not in c.ebb("status").stdout, "the node runs")
     finally:
         os.umask(before)

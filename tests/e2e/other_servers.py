@@ -8,7 +8,7 @@ import threading
 
 from buckets import KEY
 from front import LOSE_REQUEST, refuse, reply
-from harness import check, cluster, slow, wait_for
+from harness import also_timed, check, cluster, slow, time_limit, wait_for
 
 MIB = 1 << 20
 
@@ -46,6 +46,7 @@ def with_empty_pages(front):
     return rule
 
 
+@also_timed
 def test_empty_pages_of_a_listing_hide_no_name():
     with cluster(start=False, s3="any", nodes=1, outside_ms=1000) as c:
         front, names = c.s3.front, [f"{n:04}" for n in range(1500)]
@@ -57,7 +58,7 @@ def test_empty_pages_of_a_listing_hide_no_name():
         check((m / "deep/er/file").exists(), "a folder has vanished")
         check(sorted(os.listdir(m / "set")) == names, "the listing differs")
         front.make_up(sizes | {"set/1499-new": 1})
-        wait_for("another tool's object", (m / "set/1499-new").exists, 30)
+        wait_for("another tool's object", (m / "set/1499-new").exists, time_limit(30))
 
 
 def test_a_listing_that_is_endless_or_out_of_order_is_an_error():

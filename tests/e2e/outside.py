@@ -8,16 +8,19 @@ import time
 from guest import errno_of
 from harness import (
     also_delegated,
+    also_timed,
     check,
     cluster,
     directory,
     expect_delegated,
     names_in,
     slow,
+    time_limit,
     wait_for,
 )
 
 
+@also_timed
 def test_an_overwritten_object_is_seen_at_the_next_open():
     """s5cmd replaces an object, and the mount shows it."""
     with cluster() as c:
@@ -36,16 +39,17 @@ def test_an_overwritten_object_is_seen_at_the_next_open():
                     check(e.errno == errno.ESTALE, f"an error of a read: {e}")
                     return False
 
-            wait_for("the new content", shows, 10)
+            wait_for("the new content", shows, time_limit(10))
 
 
+@also_timed
 def test_stat_shows_a_change_of_a_file_that_was_only_looked_up():
     with cluster(nodes=1) as c:
         c.s5cmd("pipe", "s3://ebb/d/f", data="old")
         f = c.mount() / "d/f"
         check(f.read_text() == "old", "the first content")
         c.s5cmd("pipe", "s3://ebb/d/f", data="longer")
-        wait_for("the new size", lambda: f.stat().st_size == 6, 15)
+        wait_for("the new size", lambda: f.stat().st_size == 6, time_limit(15))
 
 
 @slow
@@ -149,7 +153,7 @@ def test_a_conflict_ends_as_two_files():
         def names():
             return sorted(os.listdir(m))
 
-        wait_for("two names", lambda: len(names()) == 2, 10)
+        wait_for("two names", lambda: len(names()) == 2)
         contents = {n: (m / n).read_text() for n in names()}
         check(contents.pop("f") == "theirs, meanwhile", "the foreign object keeps the name")
         ((name, text),) = contents.items()
@@ -159,9 +163,10 @@ def test_a_conflict_ends_as_two_files():
         )
         check(len(c.bucket_sizes()) == 2, "both are in the bucket")
         (m / name).unlink()
-        wait_for("the warning to end with its file", lambda: not c.warnings(), 10)
+        wait_for("the warning to end with its file", lambda: not c.warnings())
 
 
+@also_timed
 def test_objects_that_other_tools_put_into_a_listed_directory_are_seen():
     """s5cmd adds and removes objects in a directory that was completely listed."""
     with cluster() as c:
@@ -173,14 +178,20 @@ def test_objects_that_other_tools_put_into_a_listed_directory_are_seen():
         c.s5cmd("pipe", "s3://ebb/d/theirs", data="theirs")
         c.s5cmd("pipe", "s3://ebb/d/sub/deep", data="deep")
         wait_for(
-            "the new names", lambda: sorted(os.listdir(m / "d")) == ["ours", "sub", "theirs"], 20
+            "the new names",
+            lambda: sorted(os.listdir(m / "d")) == ["ours", "sub", "theirs"],
+            time_limit(20),
         )
         check((m / "d/theirs").read_text() == "theirs", "a new file")
         check((m / "d/sub/deep").read_text() == "deep", "a new directory")
         c.s5cmd("pipe", "s3://ebb/d/named", data="named")
-        wait_for("a new name that is looked up", lambda: (m / "d/named").exists(), 20)
+        wait_for("a new name that is looked up", lambda: (m / "d/named").exists(), time_limit(20))
         c.s5cmd("rm", "s3://ebb/d/theirs")
-        wait_for("the removed name to be gone", lambda: "theirs" not in os.listdir(m / "d"), 20)
+        wait_for(
+            "the removed name to be gone",
+            lambda: "theirs" not in os.listdir(m / "d"),
+            time_limit(20),
+        )
         check((m / "d/ours").read_text() == "ours", "all other names stay")
 
 
@@ -203,7 +214,7 @@ def test_a_partly_dirty_file_whose_object_is_replaced_ends_as_both():
         c.s5cmd("pipe", "s3://ebb/f", data="theirs")
         c.ebb("flush", "/", "--wait", ok=False)
         c.ebb("flush", "/", "--wait")
-        wait_for("two names", lambda: len(os.listdir(m)) == 2, 20)
+        wait_for("two names", lambda: len(os.listdir(m)) == 2)
         check((m / "f").read_text() == "theirs", "the other tool's object keeps the name")
         (conflict,) = [n for n in os.listdir(m) if n != "f"]
         check(conflict.startswith("f.conflict-"), conflict)
@@ -218,6 +229,7 @@ def test_a_partly_dirty_file_whose_object_is_replaced_ends_as_both():
         c.down()
 
 
+@also_timed
 def test_outside_changes_at_a_renamed_files_old_key_do_not_touch_the_file():
     """A rename reaches the bucket later. Until then the bytes are only in the object at the old
     key."""
@@ -236,7 +248,6 @@ def test_outside_changes_at_a_renamed_files_old_key_do_not_touch_the_file():
         wait_for(
             "the bucket to have the same names as the tree",
             lambda: c.ebb("flush", "/", "--wait", ok=None).returncode == 0,
-            30,
         )
         for name in "replaced", "deleted":
             check((m / f"{name}.1").read_text() == f"ours, {name}", f"{name}.1 has its content")
@@ -244,12 +255,13 @@ def test_outside_changes_at_a_renamed_files_old_key_do_not_touch_the_file():
         wait_for(
             "the other tool's objects",
             lambda: (m / "replaced").exists() and (m / "long").exists(),
-            20,
+            time_limit(20),
         )
         check((m / "replaced").read_text() == "theirs", "the other object has the old name")
         check(len(os.listdir(m)) == 5, f"there are no other names: {os.listdir(m)}")
 
 
+@also_timed
 @also_delegated
 def test_an_open_file_whose_object_is_replaced_gets_estale_and_never_the_new_bytes():
     with cluster(s3="any", nodes=1, outside_ms=1000) as c:
@@ -268,7 +280,7 @@ def test_an_open_file_whose_object_is_replaced_gets_estale_and_never_the_new_byt
             def is_stale(offset):
                 return errno_of(lambda: os.pread(fds[name], 4, offset)) == errno.ESTALE
 
-            wait_for(f"{name}: ESTALE", lambda: is_stale(0), 20)
+            wait_for(f"{name}: ESTALE", lambda: is_stale(0), time_limit(20))
             check((d / name).read_bytes() == new, f"{name}: the next open sees the new object")
             check(is_stale(0), f"{name}: the old handle reads the pages of the new one")
             os.fstat(fds[name])
@@ -277,6 +289,7 @@ def test_an_open_file_whose_object_is_replaced_gets_estale_and_never_the_new_byt
                 check(again.read() == new, f"{name}: an open by the old descriptor")
 
 
+@also_timed
 def test_a_program_that_writes_below_a_directory_sees_the_objects_of_other_tools_there():
     """Its mount has the delegation of both directories, and each has new names all the time."""
     with cluster(s3="any", nodes=1, outside_ms=1000) as c:
@@ -293,5 +306,5 @@ def test_a_program_that_writes_below_a_directory_sees_the_objects_of_other_tools
 
             check(not any(work() for _ in range(20)), "no object is there yet")
             c.s3.put(f"{top}/STOP")
-            wait_for(f"{top}: the object", work, 20, pause=0.02)
+            wait_for(f"{top}: the object", work, time_limit(20), pause=0.02)
             check(all(work() for _ in range(20)) and "STOP" in names_in(m / top), "it stays")

@@ -224,7 +224,7 @@ def test_requests_whose_browser_has_left_count_until_they_end():
                 return select.select([leaves], [], [], 0.03)[0] and b" 429 " in leaves.recv(100)
 
         with harness.standing_still(c.pid("meta")):
-            wait_for("the limit of a user's requests", is_refused, 20, pause=0)
+            wait_for("the limit of a user's requests", is_refused, pause=0)
         wait_for("the end of these requests", lambda: ask(link, "/api/top")[0] == 200)
 
 

@@ -281,9 +281,10 @@ def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
         groups, n1 = c.groups(), c.id_of("n1")
         its = [name for name in names if groups[group_of(m / name)][0] == n1]
         check(its, "the node has some of the files")
+        # The readers first, so that they never learn of another primary.
+        net.cut("other", "meta")
         net.cut("n1", "meta")
         cut = time.monotonic()
-        net.cut("other", "meta")
         wait_for("other nodes to take over its groups", lambda: all(g[0] != n1 for g in c.groups()))
         took = time.monotonic() - cut
         changed = {}
@@ -400,9 +401,10 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
         go_on("everybody to write", found, 10)
         groups, n1 = c.groups(), c.id_of("n1")
         its = [name for name in names if groups[group_of(m / name)] == [n1]]
+        # The readers first, so that they never learn of another primary.
+        net.cut("other", "meta")
         net.cut("n1", "meta")
         cut = time.monotonic()
-        net.cut("other", "meta")
 
         def stood_in():
             off = c.cut_off("n1")
@@ -469,7 +471,7 @@ def test_random_cuts_lose_nothing_acked():
             ]
             for a, b, back in cuts:
                 net.cut(a, b, back)
-            # The length is part of the test.
+            # The fault: the links stay cut for a random time.
             time.sleep(rng.uniform(1, 8))
             net.heal()
             go_on(f"round {turn}, {cuts}: everybody to write on", [*found, *others])

@@ -36,12 +36,12 @@ def main(out):
                 b.click("#reload")
                 b.js("document.activeElement.blur(), scrollTo(0, 0)")
                 b.call("Input.dispatchMouseEvent", type="mouseMoved", x=0, y=0)
-                time.sleep(1)
+                time.sleep(1)  # For the transitions of the page.
                 b.picture(out / f"{name}-{scheme}.png", height)
             (out / f"{name}.json").write_text(c.ebb("top", "--json").stdout)
 
         def train(seconds, *pauses):
-            """One worker for each pause."""
+            """Starts one worker for each pause, and lets all work for so many seconds."""
             stop.unlink(missing_ok=True)
             command = ["bash", "-c", TRAINING]
             arguments = [c.dir.parent / "source", stop]
@@ -60,7 +60,7 @@ def main(out):
             c.s3.put(name, os.urandom(size))
         b.open(link_of(c))
         b.sees("#headline")
-        time.sleep(10)
+        time.sleep(10)  # So that the chart has a line.
         take("idle")
         ada, _ = team(c)
         c.ebb("volume", "quota", "/users/ada", "--bytes", "1GiB")
@@ -103,7 +103,7 @@ def main(out):
         c.s3.front.rule = lambda r: refuse(503, "ServiceUnavailable")
         (m / "users/ada/checkpoint-0.pt").write_bytes(os.urandom(20 * MIB))
         b.sees("#headline", "don't reach S3")
-        time.sleep(15)
+        time.sleep(15)  # So that the chart shows the outage.
         take("s3-away")
         c.s3.front.rule = None
         b.open(ada.ebb("page", "--url", link_of(c).partition("#")[0]).stdout.strip())

@@ -31,6 +31,7 @@ from harness import (
     expect_delegated,
     is_delegated,
     kill_mount,
+    mount_stats,
     names_in,
     server_of,
     slow,
@@ -38,14 +39,13 @@ from harness import (
     stop_holders,
     wait_for,
 )
-from leases import stats
 from through import DURABILITY
 from users import User, team
 
 # What a test adds to a promised time, in seconds: its own calls and pauses.
 SLACK = 0.75
 
-# Makes directories until a call fails. The C library doesn't repeat a call after EINTR.
+# Makes a directory every 5 ms, until a call fails. The C library repeats no call after EINTR.
 MKDIRS = """
 import ctypes, errno, itertools, signal, time
 signal.signal(signal.SIGINT, lambda *_: None)
@@ -186,10 +186,10 @@ def test_closed_files_become_durable_by_themselves_and_before_a_rename():
         for _ in range(5):
             fill(d)
             # Older batches end first, and one is under way at a time.
-            sent = stats(idle)["leader_changes"]["count"]
+            sent = mount_stats(idle)["leader_changes"]["count"]
 
             def is_sent():
-                now = stats(idle)
+                now = mount_stats(idle)
                 return not now["queued_batches"] or now["leader_changes"]["count"] >= sent + 3
 
             times.append(seconds_until("the batch", is_sent))
@@ -197,7 +197,7 @@ def test_closed_files_become_durable_by_themselves_and_before_a_rename():
                 (d / name).rename(d / f"{name}.{len(times)}")
         fill(d)
         stop_holders(d)
-        wait_for("an empty queue", lambda: not stats(idle)["queued_batches"], pause=0.001)
+        wait_for("an empty queue", lambda: not mount_stats(idle)["queued_batches"], pause=0.001)
         kill_mount(idle)
         (renames / "temporary").touch()
         fill(directory(renames / "renames"))
@@ -220,7 +220,7 @@ def test_changes_wait_while_the_leader_does_not_answer():
                 for name in range(300):
                     (d / str(name)).mkdir()
                     returned.append(time.monotonic())
-                    time.sleep(0.005)
+                    time.sleep(0.005)  # The pace of the program.
 
             with ThreadPoolExecutor() as pool, standing_still(c.pid("meta")):
                 stopped, working = time.monotonic(), pool.submit(work)
@@ -410,7 +410,7 @@ def test_calls_wait_a_second_for_a_silent_s3_and_get_the_cached_metadata():
                 for call in (d / "none").exists, (d / "f0").stat, (d / f"new{n}").touch:
                     times.append(seconds_of(call))
                 times.append(seconds_of(lambda: os.listdir(d)))
-                time.sleep(0.05)
+                time.sleep(0.05)  # The pace of the program.
         finally:
             back.set()
         return check_times("the slowest call", [max(times)], 1)
@@ -532,6 +532,7 @@ def test_a_directory_that_is_slow_to_list_is_compared_after_20_times_as_long():
     with cluster(s3="any", nodes=1) as c:
         fill(d := directory(c.mount() / "d"))
         c.ebb("flush", "--wait")
+        # The fault: each LIST takes half a second.
         c.s3.front.rule = lambda r: time.sleep(0.5) if r.op == "LIST" else None
         times = []
         for name in "first", "second", "third":

@@ -17,7 +17,7 @@ from pathlib import Path
 import access
 import harness
 import pages
-from harness import Skipped, check, cluster, slow, wait_for
+from harness import Skipped, also_timed, check, cluster, slow, time_limit, wait_for
 from users import team
 
 PACKAGE = pages.ROOT / "client/python"
@@ -61,17 +61,18 @@ def run(c, *arguments, python=sys.executable, **env):
     return done.stdout
 
 
-def suite(*files, python=sys.executable):
+def suite(*files, python=sys.executable, **env):
     with cluster(nodes=1, size="1GiB", flush_after_ms=2000) as c:
         install(c)
         options = ["-q", "-p", "no:cacheprovider", "--tb=short", "--import-mode=importlib"]
         files = [PACKAGE / "tests" / file for file in files]
-        return run(c, "-m", "pytest", *options, *files, python=python).splitlines()[-1]
+        return run(c, "-m", "pytest", *options, *files, python=python, **env).splitlines()[-1]
 
 
+@also_timed
 def test_the_calls_of_both_clients():
     need("pytest", "fsspec", "numpy")
-    return suite("test_client.py", "test_async.py")
+    return suite("test_client.py", "test_async.py", JOB_END_SECONDS=str(time_limit(10)))
 
 
 def test_forks_workers_signals_and_exits():

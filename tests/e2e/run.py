@@ -4,6 +4,9 @@
     tests/e2e/run.py --ebb target/debug/ebb [--form short|long] [--only SUBSTRING] [--soak N] [--jobs N]
 
 The short form takes about ten minutes, with two tests at a time. Each change must pass it.
+It checks counts and orders, and no time that a slow machine can miss. The long form has the tests
+with the marker `slow`, and the second runs of those with `also_delegated` or `also_timed`.
+harness.py explains the markers.
 
 The output of a test is printed when it has ended. Tests mostly wait (for leases, elections, S3), so several can run at a time. A test that
 hangs fails: its output shows where each thread waits, and the next test runs.
@@ -109,8 +112,8 @@ ON_REAL_S3 = [
     "moves",
     "spills",
 ]
-# The end of the name of a second run (`harness.also_delegated`). All of these are in the long form.
-DELEGATED = ".delegated"
+# The ends of the names of second runs, by their markers in harness.py. All are in the long form.
+SECOND_RUNS = {"also_delegated": ".delegated", "also_timed": ".timed"}
 # If this many tests hang, all tests have the same problem.
 MOST_HUNG = 3
 # The exit code of a test that this machine can't run, as in Automake.
@@ -124,15 +127,31 @@ def tests():
     for name in MODULES:
         module = importlib.import_module(name)
         found.update({f"{name}.{n}": f for n, f in vars(module).items() if n.startswith("test_")})
-    second = {name: test for name, test in found.items() if hasattr(test, "also_delegated")}
-    return found | {name + DELEGATED: test for name, test in second.items()}
+    return found | {
+        name + suffix: test
+        for marker, suffix in SECOND_RUNS.items()
+        for name, test in found.items()
+        if hasattr(test, marker)
+    }
 
 
 def form_of(name):
     if name.startswith("kubernetes."):
         return "kubernetes"
-    is_long = hasattr(tests()[name], "slow") or name.endswith(DELEGATED)
+    is_long = hasattr(tests()[name], "slow") or name.endswith(tuple(SECOND_RUNS.values()))
     return "long" if is_long else "short"
+
+
+def check_markers(test):
+    """After a test has passed: each second run has a purpose, and no check of time is lost."""
+    harness.check(
+        harness.holders or not harness.IS_DELEGATED_RUN, "the test has made no `harness.directory`"
+    )
+    if harness.IS_SHORT_FORM:
+        harness.check(
+            harness.has_timed_checks == hasattr(test, "also_timed"),
+            "a test needs `@also_timed` if, and only if, it uses `check_time` or `time_limit`",
+        )
 
 
 def run_one(name):
@@ -143,14 +162,13 @@ def run_one(name):
     started = time.monotonic()
     if name.split(".")[0] in ON_REAL_S3 and os.environ["EBB_E2E_S3"] != "ebb":
         os.environ["EBB_E2E_S3_ALWAYS"] = "1"
-    harness.IS_DELEGATED_RUN = name.endswith(DELEGATED)
+    harness.IS_DELEGATED_RUN = name.endswith(SECOND_RUNS["also_delegated"])
+    harness.IS_SHORT_FORM = form_of(name) == "short"
     try:
         try:
             said = tests()[name]()
-            harness.check(
-                harness.holders or not harness.IS_DELEGATED_RUN or "SKIPPED" in str(said),
-                "the test has made no `harness.directory`",
-            )
+            if "SKIPPED" not in str(said):
+                check_markers(tests()[name])
         except harness.Skipped as why:
             said = f"SKIPPED: {why}"
     except Exception as e:  # noqa: BLE001 -- every failure is reported

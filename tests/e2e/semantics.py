@@ -7,7 +7,7 @@ import os
 import subprocess
 import threading
 
-from harness import check, cluster, digest, kill_mount, same, wait_for
+from harness import check, cluster, digest, kill_mount, same
 
 
 def expect(codes, call, what):
@@ -97,7 +97,7 @@ def test_two_mounts_are_close_to_open_consistent():
         (a / "dir").mkdir()
         check((b / "dir").is_dir(), "a directory")
         os.rename(a / "f", a / "dir/f2")
-        wait_for("the rename on the other mount", lambda: sorted(os.listdir(b)) == ["dir", "g"], 5)
+        check(sorted(os.listdir(b)) == ["dir", "g"], "the other mount sees the rename at once")
 
 
 def test_rename_over_then_flush_keeps_the_new_content():

@@ -209,9 +209,7 @@ def test_mounts_see_each_rename_between_shards_at_once():
             at = to
         # Each shard gets a request once. After that the mount answers from memory.
         names = [b / d for d in dirs] + [b / dirs[at] / "x" / "y" / "f"]
-        looks, asked = leases.looks(c, names)
-        check(looks > 500 and asked < looks / 20, f"{looks} stats caused {asked} requests")
-        return f"{150 * ROUNDS} renames; {looks} looks in 2.5 s, {asked} requests"
+        return f"{150 * ROUNDS} renames; {leases.check_stats_are_cached(c, names)}"
 
 
 class Renames(threading.Thread):

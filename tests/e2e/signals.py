@@ -10,11 +10,13 @@ from pathlib import Path
 
 from harness import (
     also_delegated,
+    also_timed,
     check,
     cluster,
     directory,
     server_of,
     standing_still,
+    time_limit,
     wait_for,
     waits_for_mount,
 )
@@ -51,10 +53,11 @@ def killed(p):
     """The seconds in which a waiting program dies."""
     began = time.monotonic()
     p.kill()
-    p.wait(10)
+    p.wait(time_limit(10))
     return time.monotonic() - began
 
 
+@also_timed
 def test_signals_end_waits_for_s3():
     with cluster(s3="any", nodes=1) as c:
         for key in ("listed/f", "opened/f", "harmless/f", "cold", "full/f"):
@@ -70,7 +73,9 @@ def test_signals_end_waits_for_s3():
                 killed(waiting("dd", f"if={m}/cold", "iflag=direct")),
             ]
             for number in (signal.SIGINT, signal.SIGALRM):
-                said = caught(number, "access", m / "opened/f").communicate(timeout=10)[0]
+                said = caught(number, "access", m / "opened/f").communicate(timeout=time_limit(10))[
+                    0
+                ]
                 check(said == "EINTR\n", f"after {number!r} the call says {said}")
             check(harmless.poll() is None, "SIGCHLD ends no call")
         finally:
@@ -79,6 +84,7 @@ def test_signals_end_waits_for_s3():
         return f"a killed program is gone after {max(took):.2f} s"
 
 
+@also_timed
 def test_an_interrupted_change_is_never_made_later():
     """The change waits at the leader, for another mount that has the directory's names."""
     with cluster(nodes=1) as c:
@@ -90,7 +96,7 @@ def test_an_interrupted_change_is_never_made_later():
         made = c.status()["inodes"]
         wait_for("some files", lambda: c.status()["inodes"] > made + 100)
         with standing_still(server_of(b)):
-            said = caught(signal.SIGINT, "rmdir", a / "d/e").communicate(timeout=20)[0]
+            said = caught(signal.SIGINT, "rmdir", a / "d/e").communicate(timeout=time_limit(20))[0]
             check(said == "EINTR\n", f"the change is cancelled: {said}")
         killed(filler)
         for name in os.listdir(a / "d/e"):
@@ -100,6 +106,7 @@ def test_an_interrupted_change_is_never_made_later():
         (a / "d/e").rmdir()
 
 
+@also_timed
 @also_delegated
 def test_a_killed_writer_dies_while_the_nodes_are_away():
     with cluster(nodes=1) as c:

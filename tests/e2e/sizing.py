@@ -117,27 +117,25 @@ def test_a_program_starts_nodes_on_other_machines():
             return [n["id"] for n in c.status()["map"]["nodes"] if n["state"] == "active"]
 
         wait_for(
-            "the failure in `ebb status`",
-            lambda: "no machine is free" in c.ebb("status").stdout,
-            30,
+            "the failure in `ebb status`", lambda: "no machine is free" in c.ebb("status").stdout
         )
-        wait_for("the next start", lambda: len(active()) == 1, 30)
-        wait_for("the warning to go", lambda: not c.warnings(), 30)
+        wait_for("the next start", lambda: len(active()) == 1)
+        wait_for("the warning to go", lambda: not c.warnings())
         m = c.mount()
         data = os.urandom(20 << 20)
         (m / "file").write_bytes(data)
         c.ebb("scale", 2, "--wait")
         c.ebb("scale", 1, "--wait")
-        wait_for("its machine to be given back", lambda: len(list(machines.iterdir())) == 1, 30)
+        wait_for("its machine to be given back", lambda: len(list(machines.iterdir())) == 1)
         # The controller dies while a start runs.
         trouble.write_text("hang")
         c.ebb("scale", 2)
-        wait_for("the start", lambda: len(list(machines.glob("*/pid"))) == 2, 30)
+        wait_for("the start", lambda: len(list(machines.glob("*/pid"))) == 2)
         started = {p.name for p in machines.iterdir()}
         c.kill9("controller")
         c.up(exec=str(program))
         wait_for("another start", lambda: len(active()) == 2, 60)
-        wait_for("the old machine to be given back", lambda: len(list(machines.iterdir())) == 2, 30)
+        wait_for("the old machine to be given back", lambda: len(list(machines.iterdir())) == 2)
         left = {p.name for p in machines.iterdir()}
         check(
             len(left) == 2 and left != started,

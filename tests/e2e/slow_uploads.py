@@ -6,7 +6,7 @@ import random
 import threading
 
 from front import refuse
-from harness import check, cluster, wait_for
+from harness import also_timed, check, cluster, time_limit, wait_for
 
 MIB = 1 << 20
 # More than the leader stores in parts at once. Their parts are more than a connection to a core
@@ -44,9 +44,12 @@ def check_small_changes(c, m):
     (m / "gone").unlink()
     (m / "old").rename(m / "new")
     for name, data in (files | {"gone": None, "old": None, "new": b"old"}).items():
-        wait_for(f"the change of {name} in the bucket", lambda: c.s3.get(name) == data, 40)
+        wait_for(
+            f"the change of {name} in the bucket", lambda: c.s3.get(name) == data, time_limit(40)
+        )
 
 
+@also_timed
 def test_slow_uploads_hold_back_no_small_file_delete_or_rename():
     with cluster(s3="any", nodes=1, flush_after_ms=200) as c:
         m, model = c.mount(), random.randbytes(17 * MIB)
@@ -63,22 +66,25 @@ def test_slow_uploads_hold_back_no_small_file_delete_or_rename():
                 files.enter_context(open(m / "log", "wb")).write(bytes(200_000))
             for n in range(20):
                 (m / f"large-put-{n}").write_bytes(bytes(2 * MIB))
-            wait_for("the small file among them", lambda: c.s3.get("log"), 40)
+            wait_for("the small file among them", lambda: c.s3.get("log"), time_limit(40))
             (m / "log").write_bytes(b"again")
-            wait_for("its next store", lambda: c.s3.get("log") == b"again", 40)
-            wait_for("the large uploads", lambda: len(begun(c)) >= 48, 40)
+            wait_for("its next store", lambda: c.s3.get("log") == b"again", time_limit(40))
+            wait_for("the large uploads", lambda: len(begun(c)) >= 48, time_limit(40))
             check_small_changes(c, m)
             (m / "model").rename(m / "renamed")
-            wait_for("the rename of a large file", lambda: not c.s3.keys("model"), 40)
+            wait_for("the rename of a large file", lambda: not c.s3.keys("model"), time_limit(40))
             check(c.s3.get("renamed") == model, "the renamed object differs")
             (m / "other").mkdir()
             (m / "other/model").write_bytes(model)
-            wait_for("the upload of another directory", lambda: "other/model" in begun(c), 40)
+            wait_for(
+                "the upload of another directory", lambda: "other/model" in begun(c), time_limit(40)
+            )
             check(len(begun(c)) == 48 + 2, f"{len(begun(c))} uploads have begun")
             for file in m.glob("large-*"):
                 file.unlink()
 
 
+@also_timed
 def test_slow_copies_hold_back_no_small_file_delete_or_rename():
     with cluster(start=False, s3="any", nodes=1, flush_after_ms=200, outside_ms=600_000) as c:
         c.s3.front.make_up({f"set/{n}": 128 * MIB for n in range(FILES)})
@@ -92,5 +98,5 @@ def test_slow_copies_hold_back_no_small_file_delete_or_rename():
                 (m / f"set/{n}").rename(m / f"set/moved-{n}")
                 # This small file must wait: the object of the large one has its key.
                 (m / f"set/{n}").write_bytes(b"x")
-            wait_for("the copies", lambda: len(held) >= 48, 40)
+            wait_for("the copies", lambda: len(held) >= 48, time_limit(40))
             check_small_changes(c, m)

@@ -9,20 +9,24 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 
 from bad_input import refused
 from harness import (
+    also_timed,
+    calls_begun,
     check,
+    check_time,
     cluster,
     digest,
     kill_mount,
+    mount_stats,
     same,
     server_of,
     slow,
     standing_still,
     wait_for,
 )
-from keeper import calls
 
 
 def source_tree(root, files, seed=1, size_max=1 << 20):
@@ -46,14 +50,14 @@ def round_trips(c, mount):
     return sum(sent[kind]["count"] for kind in kinds)
 
 
-def log_entries(c):
-    return dict(c.status()["counters"]).get("log_entries", 0)
+def log_entries(status):
+    return dict(status["counters"])["log_entries"]
 
 
-def synced_writes(c):
+def synced_writes(status):
     """The entries of the metadata log so far, and the batches of the nodes' journals."""
-    cores = [core for node in c.status()["nodes"] for core in node["cores"]]
-    return sum(core["journal_batches"] for core in cores) + log_entries(c)
+    cores = [core for node in status["nodes"] for core in node["cores"]]
+    return sum(core["journal_batches"] for core in cores) + log_entries(status)
 
 
 def archive(c, files, size_max=1 << 20):
@@ -108,23 +112,35 @@ def test_stats_in_the_order_of_names_share_round_trips_and_miss_no_change():
     return f"{each:.2f} round trips for a file"
 
 
+# Two timers send batches that are not full, so their number grows with the time and not with the
+# files. A mount sends its queue after 30 ms without a change, and a busy machine makes each program
+# pause for so long. The leader logs the finished deletes of an earlier `rm` every 250 ms.
+TIMED_BATCHES_PER_S = 1 / 0.03 + 1 / 0.25
+
+
+@also_timed
 def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
+    """On any machine it is one for ten files, plus the most that the timers can add."""
     files, said = 2000, []
     with cluster(s3="any", nodes=1) as c:
         (source, untar), first, second = archive(c, files), c.mount(), c.mount("second")
 
         def counted(what, mount, command):
-            trips, writes = round_trips(c, mount), synced_writes(c)
+            writes, trips = synced_writes(c.settle()), round_trips(c, mount)
+            begun = time.monotonic()
             subprocess.run(command, cwd=mount, check=True)
-            subprocess.run(["sync", mount], check=True)
-            trips, writes = round_trips(c, mount) - trips, synced_writes(c) - writes
-            said.append(f"{what} {trips / files:.2f}, {writes / files:.2f}")
-            check(0 < min(trips, writes) and max(trips, writes) <= 0.2 * files, said[-1])
+            seconds = time.monotonic() - begun
+            writes, trips = synced_writes(c.settle()) - writes, round_trips(c, mount) - trips
+            said.append(f"{what} {trips / files:.2f}, {writes / files:.2f} in {seconds:.1f} s")
+            check(min(trips, writes) > 0, said[-1])
+            check(max(trips, writes) <= files / 10 + seconds * TIMED_BATCHES_PER_S, said[-1])
+            check_time(max(trips, writes) <= files / 5, said[-1])
 
         counted("untar", first, untar)
-        entries = log_entries(c)
+        before = log_entries(c.status())
         c.ebb("flush", "/", "--wait")
-        check(log_entries(c) - entries < files / 3, "the stores of a flush share log entries")
+        entries = log_entries(c.status()) - before
+        check(entries < files / 3, f"the stores of a flush share log entries: {entries}")
         same(digest(source), digest(second / "tree"), "the second mount")
         counted("rm after a flush, second mount", second, ["rm", "-rf", "tree"])
         counted("untar", first, untar)
@@ -201,10 +217,6 @@ def test_tar_notices_no_pause_that_outlasts_the_mounts_session():
             same(digest(source), digest(reader / name / "tree"), name)
 
 
-def queued_batches(c, mount):
-    return json.loads(c.ebb("stats", mount, "--json").stdout)["queued_batches"]
-
-
 @slow
 def test_an_unmount_loses_no_closed_file_while_the_leader_is_away():
     with cluster(nodes=1) as c:
@@ -216,7 +228,7 @@ def test_an_unmount_loses_no_closed_file_while_the_leader_is_away():
                 names.append(str(len(names)))
                 (m / "d" / names[-1]).write_text("closed")
             with standing_still(leader):
-                if queued_batches(c, m):
+                if mount_stats(m)["queued_batches"]:
                     refused(c.ebb("umount", m, ok=False), 5, "has not confirmed")
                     c.ebb("umount", "--lazy", m)
                     return True
@@ -245,7 +257,7 @@ def test_closed_files_outlive_the_expiry_of_a_token():
         check(last and all((reader / f"v/{n}").read_text() == "closed" for n in last), "the files")
 
 
-# Makes many changes, and leaves nothing to store.
+# Makes 100 changes every 50 ms, and leaves nothing to store.
 BUSY_WRITER = """
 import os, sys, time
 os.mkdir(sys.argv[1]); os.chdir(sys.argv[1])
@@ -267,7 +279,7 @@ def test_a_synced_small_file_goes_to_s3_as_soon_as_a_large_one():
         m = c.mount()
         busy = subprocess.Popen([sys.executable, "-c", BUSY_WRITER, m / "busy"])
         try:
-            wait_for("the writer", lambda: calls(c, m, "unlink") > 100)
+            wait_for("the writer", lambda: calls_begun(m, "unlink") > 100)
             write_and_sync(m / "busy/small", 100)
             # The second file begins only when the first is stored, so the small one is long due.
             for name in ("large", "later"):

@@ -81,7 +81,7 @@ class Ours(Side):
         return self.c.mount("other", inside=self.inside)
 
     def counts(self, mount):
-        return round_trips(self.c, mount), synced_writes(self.c)
+        return round_trips(self.c, mount), synced_writes(self.c.status())
 
 
 @contextlib.contextmanager

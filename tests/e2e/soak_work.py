@@ -95,7 +95,7 @@ def main(directory, record, seed):
         new = [work.small_files, work.large_file, work.append]
         while True:
             work.rng.choice(new + [work.overwrite, work.rename, work.remove] * bool(work.files))()
-            time.sleep(work.rng.uniform(0, 0.2))
+            time.sleep(work.rng.uniform(0, 0.2))  # The pace of the changes.
 
 
 if __name__ == "__main__":

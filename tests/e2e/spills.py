@@ -61,6 +61,7 @@ def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
     """That takes longer than a writer waits without progress."""
     with cluster(nodes=1, size="256MiB", s3="any") as c:
         job = begin(c, c.mount())
+        # The fault: S3 takes so many seconds for the first request that joins parts.
         pauses = iter([38])
         c.s3.front.rule = lambda r: time.sleep(next(pauses, 0)) if r.op == "COMPLETE" else None
         write_all(job, [250 << 20])

@@ -30,13 +30,14 @@ def jobs(c):
     ]
 
 
+@slow
 def test_a_stall_of_the_leader_counts_against_no_node_and_no_hold():
     """The node stands still, too, so that no heartbeat waits for the leader."""
     with cluster(nodes=1, size="256MiB") as c:
         c.ebb("job", "begin", "--label", "held", "--hold", 6)
         with standing_still(c.pid("node-1")):
             with standing_still(c.pid("meta")):
-                time.sleep(8)
+                time.sleep(8)  # Longer than the job's hold, and than a node's lease.
             cut_off = c.status()["cut_off"]
         check(all(node["since_ms"] < 4000 for node in cut_off), f"the stall counts: {cut_off}")
         c.ebb("job", "hold", "held", "--hold", 1)
@@ -50,11 +51,10 @@ def test_a_stall_of_the_leader_ends_no_session():
         holder = start(c, "job", "run", "--label", "live", "--", "sleep", 600)
         wait_for("the job", lambda: jobs(c))
         with standing_still(holder.pid):
-            # Until the leader has taken the last renewal.
-            c.status()
+            c.settle()
             with standing_still(c.pid("meta")):
-                time.sleep(42)
-            time.sleep(3)
+                time.sleep(42)  # Longer than a session lasts without a renewal.
+            time.sleep(3)  # The leader checks its sessions, while the holder is still paused.
         check(jobs(c) == ["live"], "the job of a live holder has ended")
         holder.kill()
         wait_for("the job of a dead holder to end", lambda: not jobs(c), 90)
@@ -68,8 +68,8 @@ def test_a_stall_of_a_client_fails_none_of_its_calls():
             status = start(c, "status")
             wait_for("its connection", lambda: has_tcp_socket(status.pid), pause=0.01)
             with standing_still(status.pid):
-                time.sleep(7)
-            time.sleep(0.3)
+                time.sleep(7)  # Longer than the call's timeout.
+            time.sleep(0.3)  # The client runs, while the server is still paused.
         said = status.communicate(timeout=60)[1]
         check(status.returncode == 0, said)
 
@@ -140,7 +140,7 @@ def test_down_gives_machines_back_though_the_leader_is_silent_at_its_end():
             down = start(c, "down")
             wait_for("the end of the flush", (c.dir / "run/down").exists)
             harness.stand_still(meta := c.pid("meta"))
-        time.sleep(15)
+        time.sleep(15)  # The fault: the controller gets no reply from the leader for this time.
         if harness.lives(meta):
             os.kill(meta, signal.SIGCONT)
         said = down.communicate(timeout=120)[1]

@@ -201,7 +201,7 @@ class Cell(threading.Thread):
                     is_costly = self.is_through or not self.rounds
                     with self.turns if is_costly else contextlib.nullcontext():
                         self.add_record()
-                time.sleep(0.1 if self.repeats else 0.5)
+                time.sleep(0.1 if self.repeats else 0.5)  # The pace of the records.
         except (OSError, AssertionError) as e:
             self.error = e
 
@@ -216,6 +216,7 @@ class Cell(threading.Thread):
 
 
 def keep_delegated(directory):
+    """Makes a change every 10 ms, so that the directory's delegation is never idle."""
     with contextlib.suppress(OSError):
         while True:
             os.mkdir(f"{directory}/busy")

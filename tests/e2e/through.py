@@ -182,7 +182,7 @@ def test_an_unlink_that_is_sent_again_still_waits_for_its_delete():
         def rule(request):
             if request.op == "DELETE" and not begun:
                 begun.append(time.monotonic())
-                time.sleep(24)
+                time.sleep(24)  # Longer than the leader holds a reply.
             elif begun and time.monotonic() < begun[0] + 24 and ".ebb/" not in request.key:
                 return refuse(403, "AccessDenied")
             return listing(request)

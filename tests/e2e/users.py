@@ -9,7 +9,7 @@ import time
 
 import harness
 import pages
-from harness import check, cluster, slow, wait_for
+from harness import also_timed, check, cluster, slow, time_limit, wait_for
 from semantics import expect
 
 DENIED = 6
@@ -186,6 +186,7 @@ def test_a_quota_for_jobs_limits_their_names():
         bob.ebb("mkdir", f"{his}/d")
 
 
+@also_timed
 def test_a_revoked_token_is_dead_at_once_and_in_the_next_cluster():
     with cluster(s3="any", nodes=1) as c:
         ada, bob = team(c)
@@ -213,7 +214,7 @@ def test_a_revoked_token_is_dead_at_once_and_in_the_next_cluster():
         )
         check(bob.ebb("ls", "/", ok=False).returncode == DENIED, "commands are refused")
         for call in ((m / "users/bob/small").read_text, read):
-            wait_for("the mount to be refused", lambda: is_dead(call), 30)
+            wait_for("the mount to be refused", lambda: is_dead(call), time_limit(30))
         took = time.monotonic() - began
         os.close(fd)
         c.s3.boto.delete_object(Bucket="ebb", Key=".ebb/users")
@@ -344,7 +345,6 @@ def test_the_audit_trail_has_each_call_and_a_full_disk_fails_none():
                         all(v in str(line.get(k)) for k, v in fields.items())
                         for line in lines(kind)
                     ),
-                    10,
                 )
 
             ada, bob = team(c)
@@ -371,7 +371,7 @@ def test_the_audit_trail_has_each_call_and_a_full_disk_fails_none():
                 )
             for i in range(200):
                 (m / f"users/ada/{i}").mkdir()
-            subprocess.run(["sync", m], check=True)
+            c.settle()
             wait_for("the warning", lambda: "audit trail loses lines" in c.logs())
             (trail / "full").unlink()
             c.ebb("user", "revoke", "bob")

@@ -175,7 +175,7 @@ def test_they_go_wherever_a_file_goes():
         said = {r["path"]: r["xattrs"] for r in records if r.get("xattrs")}
         check(said["moved"] == "user.dir=another" and len(said) == 5, f"the dump: {said}")
         killed = c.kill9("meta")
-        wait_for("the metadata server to be back", lambda: c.pid("meta") not in (None, killed), 30)
+        wait_for("the metadata server to be back", lambda: c.pid("meta") not in (None, killed))
         same(want, tree(m), "after the metadata server was killed")
         c.down()
         for entry in c.dir.iterdir():

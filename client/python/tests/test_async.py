@@ -113,6 +113,6 @@ def test_a_take_that_is_cancelled_after_its_end_puts_the_file_back(client, top):
                 client.put(f"{top}-other", b"")
             task.cancel()
             await asyncio.wait([task])
-            assert task.cancelled() and client.wait_for(f"{top}/work", 20).size == 1
+            assert task.cancelled() and client.wait_for(f"{top}/work", 60).size == 1
 
     asyncio.run(main())

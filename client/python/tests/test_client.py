@@ -284,7 +284,7 @@ def test_a_closed_client_says_so_and_its_jobs_have_ended(client, top):
             call()
     assert [m.path for m in client.list(top)] == [f"{top}/lazy"]
     # The leader ends the job after its session (R87). Without the close that takes 30 s.
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + float(os.environ.get("JOB_END_SECONDS", 10))
     while client.exists(job.dir):
         assert time.monotonic() < deadline
 
