@@ -43,7 +43,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.job }}: the device of node {{ $labels.node }} returns wrong bytes"
-          description: "No program got them. Replace the device. The node's log names the files."
+          description: "No program got these bytes. Replace the device. The node's log names the files."
 
   - name: ebbtide-servers
     rules:
@@ -96,14 +96,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.job }}: a sync of node {{ $labels.node }} takes {{ $value }} s"
-          description: "Each write waits for one. Look for other load on that disk."
+          description: "Each write waits for a sync. Look for other load on that disk."
       - alert: EbbSlowMetadataDisk
         expr: max by (job) (ebb_meta_recent_sync_seconds) >= 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.job }}: a sync of the metadata takes {{ $value }} s"
-          description: "Each create and close waits for one. Look for other load on that disk."
+          description: "Each create and close waits for a sync. Look for other load on that disk."
       - alert: EbbClockSkew
         expr: max by (job, node) (abs(ebb_node_clock_offset_seconds)) > 5
         for: 1m

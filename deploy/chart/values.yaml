@@ -3,16 +3,16 @@
 # s3://BUCKET or s3://BUCKET/PREFIX
 bucket: ""
 s3:
-  # Of a server other than AWS.
+  # The URL of the S3 server. Empty for AWS.
   endpoint: ""
   region: ""
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Without it the servers use the role
   # of their service account, or of their machine.
   secret: ""
-  # For that service account, such as eks.amazonaws.com/role-arn.
+  # Annotations of the servers' service account, such as eks.amazonaws.com/role-arn.
   annotations: {}
 
-# As `scripts/image` or the Dockerfile has made it.
+# The image that `scripts/image` or the Dockerfile has made.
 image: ebbtide:0.1.0
 imagePullSecrets: []
 # A Secret with the entries `key` and `mounter`, 64 hexadecimal digits each, in the release's
@@ -36,16 +36,19 @@ data:
   nodes: auto
   min: 0
   max: 8
-  # Nodes that have each write until the bucket has it.
+  # How many nodes keep a copy of each write, until the bucket has it.
   copies: 2
-  # Of each node's volume: best a local NVMe disk. Sizes and classes can't be changed later.
+  # The size and class of each node's volume. A local NVMe disk is best.
+  # Neither can be changed later.
   size: 50Gi
   storageClass: ""
-  # true: at most one node on a machine. false: as few as can be.
+  # true: at most one node on a machine. false: nodes are spread over the machines, and may share
+  # one.
   onePerMachine: false
   # Time in which a pod that is told to stop hands its data over.
   handOverSeconds: 570
-  # false: the runtime's default profile, if that allows io_uring.
+  # true: the chart installs a seccomp profile that allows io_uring. false: the nodes use the
+  # container runtime's default profile, which must allow io_uring.
   ownSeccompProfile: true
   # Further keys of data.toml.
   config: {}
@@ -54,7 +57,7 @@ data:
     resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 1Gi}}
 
 controller:
-  # One works, and the others wait.
+  # One replica is active. The others wait to take over.
   replicas: 2
   pod:
     resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 256Mi}}
@@ -77,7 +80,7 @@ driver:
     tolerations: [{operator: Exists}]
 
 gateway:
-  # It also serves the web page. 0: neither.
+  # The gateway also serves the web page. With 0 there is no gateway and no page.
   replicas: 1
   # Further keys of gateway.toml (docs/GATEWAY.md).
   config: {}
@@ -85,17 +88,19 @@ gateway:
     resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 1Gi}}
 
 serviceMonitor:
-  # It is made only where the Prometheus operator is installed.
+  # The ServiceMonitor is made only where the Prometheus operator is installed.
   enabled: true
   labels: {}
 
 networkPolicy:
-  # Only the chart's pods, those with the label ebbtide.dev/client, and these peers reach the servers.
+  # Only the chart's pods, pods with the label ebbtide.dev/client, and the peers in `from` reach the
+  # servers.
   enabled: true
   from: []
 
 uninstall:
-  # `helm uninstall` fails when the bucket has taken nothing for so long,
-  patienceSeconds: 60
-  # and after so long in any case. Helm's --timeout must be longer; its default is 5 minutes.
+  # `helm uninstall` flushes all files. It fails if the flush makes no progress for this time.
+  timeoutSeconds: 60
+  # It also fails if the flush has not ended after this time. Helm's --timeout must be longer; its
+  # default is 5 minutes.
   deadlineSeconds: 240

@@ -10,7 +10,8 @@ ebb_crates=(--workspace --exclude ebb-csi --exclude ebb-kubernetes)
 say()  { printf '\033[1m==> %s\033[0m\n' "$*"; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-# beside COMMAND …   starts a command in the background, one at a time. It ends with the script.
+# beside COMMAND …   starts a command in the background. Only one may run at a time. The command is
+# killed when the script ends.
 beside() {
   beside_log=$(mktemp)
   set -m

@@ -1,4 +1,4 @@
-"""What a stranger can do with an object, a presigned URL or a connection (docs/PROTOCOL.md, R58,
+"""What an attacker can do with an object, a presigned URL or a connection (docs/PROTOCOL.md, R58,
 R103 and R104)."""
 
 import contextlib
@@ -31,8 +31,8 @@ MIB = 1 << 20
 
 
 def test_a_forged_mark_joins_no_object_to_a_file():
-    """The stranger knows the file's mark, bytes and attributes, and writes only below `mallory/`.
-    The new cluster has nothing but the bucket, and finds the stranger's objects first."""
+    """The attacker knows the file's mark, bytes and attributes, and writes only below `mallory/`.
+    The new cluster has nothing but the bucket, and finds the attacker's objects first."""
     with cluster(s3="any", nodes=1) as c:
         m = c.mount()
         (m / "alice").mkdir()
@@ -75,7 +75,7 @@ def test_objects_give_a_local_copy_no_privileges_and_lead_it_nowhere():
         for key in ("dir/file", "soft", "hard", "was a pipe", "\x9b31m"):
             put(f"drop/{key}", stat.S_IFREG | 0o666)
         put("link", stat.S_IFLNK | 0o777, bytes(victim))
-        # As an earlier copy of the stranger's objects may have left them.
+        # As an earlier copy of the attacker's objects may have left them.
         (out / "drop/dir").symlink_to(victim)
         (out / "drop/soft").symlink_to(victim / "file")
         os.link(victim / "file", out / "drop/hard")
@@ -189,7 +189,7 @@ class Wire:
         )
         return head + struct.pack("<I", crc32c(head)) + body
 
-    def proved(self):
+    def authenticated(self):
         """A connection to the data node, after its handshake."""
         s = tls.Client(self.data)
         signed = b"".join(struct.pack("<Q", len(part)) + part for part in [b"ebb-hello", s.binding])
@@ -242,13 +242,13 @@ def test_no_port_buffers_a_strangers_unfinished_message():
 
         for name, connect, port, message in cases:
             before = memory(name)
-            with contextlib.ExitStack() as strangers:
+            with contextlib.ExitStack() as peers:
                 for _ in range(50):
-                    s = strangers.enter_context(connect(port))
+                    s = peers.enter_context(connect(port))
                     with contextlib.suppress(ConnectionError):
                         s.sendall(message)
                 grown = memory(name) - before
-                check(grown < 32 * MIB, f"50 strangers cost {name} {grown // MIB} MiB")
+                check(grown < 32 * MIB, f"50 peers cost {name} {grown // MIB} MiB")
         with socket.create_connection(("127.0.0.1", wire.s3)) as s:
             with contextlib.suppress(ConnectionError):
                 s.sendall(b"GET / HTTP/1.1\r\nLong: " + b"x" * 100_000)
@@ -262,7 +262,7 @@ def test_writes_that_never_end_stall_no_core():
         wire, m = Wire(c), c.mount()
         for sent in (0, 20_000):
             with contextlib.ExitStack() as stack:
-                held = [stack.enter_context(wire.proved()) for _ in range(128)]
+                held = [stack.enter_context(wire.authenticated()) for _ in range(128)]
                 began = time.monotonic()
                 for s, size in zip(held, [MIB, 4 * MIB] * 64):
                     s.sendall(wire.frame(WRITE, bytes(64), size) + bytes(sent))

@@ -162,8 +162,8 @@ def test_a_full_device_makes_writers_wait_not_fail():
 
 @slow
 def test_a_node_takes_more_files_than_its_index_has_entries():
-    """A file leaves a floor in each group that it reached, so 2,400 sparse files count like 150,000
-    small ones (R96)."""
+    """A file leaves its minimum generation in each group that it reached, so 2,400 sparse files
+    count like 150,000 small ones (R96)."""
     with cluster(nodes=1, size="256MiB", flush_after_ms=3_600_000) as c:
         m = c.mount()
         with open(m / "log", "wb", buffering=0) as log:

@@ -1,4 +1,4 @@
-"""`ebb bench`: all figures and ratios are there, or a message says what is missing. No file stays
+"""`ebb bench`: all results and ratios are there, or a message says what is missing. No file stays
 behind."""
 
 import json

@@ -49,9 +49,9 @@ class Side:
     def read(self, key, length, offset):
         return os.pread(self.fds[key], length, offset)
 
-    def write(self, key, body, offset):
+    def write(self, key, data, offset):
         fd = self.fds[key]
-        return os.write(fd, body) if offset is None else os.pwrite(fd, body, offset)
+        return os.write(fd, data) if offset is None else os.pwrite(fd, data, offset)
 
     def write_mapped(self, name, byte, closed):
         """Writes through a mapping that outlives its descriptor."""
@@ -78,14 +78,14 @@ class Side:
             for name in dirs + files:
                 path = Path(directory) / name
                 at, s = str(path.relative_to(self.root)), os.lstat(path)
-                body = (
+                data = (
                     self.content(at)
                     if stat.S_ISREG(s.st_mode)
                     else os.readlink(path)
                     if stat.S_ISLNK(s.st_mode)
                     else None
                 )
-                found[at] = (shown(s), body)
+                found[at] = (shown(s), data)
         return found
 
 
@@ -109,7 +109,7 @@ def one(rng, keys):
         (rng.randrange(1, 9), rng.randrange(1, 9)),
         rng.choice([0, 1, 4095, 4096, 70_000]),
     )
-    body = rng.randbytes(rng.choice([1, 10, 5000, 70_000]))
+    data = rng.randbytes(rng.choice([1, 10, 5000, 70_000]))
     offset = rng.choice([None, None, 0, 4096, 50_000])
     by_name = [
         (f"stat {x}", 4, lambda s: os.lstat(s.at(x))),
@@ -127,7 +127,7 @@ def one(rng, keys):
         (
             f"setxattr {x}",
             1,
-            lambda s: os.setxattr(s.at(x), f"user.{y[-1]}", body[:9], follow_symlinks=False),
+            lambda s: os.setxattr(s.at(x), f"user.{y[-1]}", data[:9], follow_symlinks=False),
         ),
         (
             f"getxattr {x}",
@@ -143,7 +143,7 @@ def one(rng, keys):
         (f"read {x}", 2, lambda s: s.content(x)),
     ]
     by_descriptor = [
-        (f"write {key} {len(body)} at {offset}", 6, lambda s: s.write(key, body, offset)),
+        (f"write {key} {len(data)} at {offset}", 6, lambda s: s.write(key, data, offset)),
         (f"read {key} at {offset}", 4, lambda s: s.read(key, size, offset or 0)),
         (f"ftruncate {key} {size}", 1, lambda s: os.ftruncate(s.fds[key], size)),
         (f"fstat {key}", 2, lambda s: os.fstat(s.fds[key])),

@@ -93,7 +93,7 @@ def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
 def test_epochs_over_a_data_set_larger_than_the_cache_hit_most_of_the_cache():
     with cluster(s3="any", nodes=1, size="256MiB") as c:
         keys = [f"set/{n:03}.tar" for n in range(192)]
-        c.s3.front.make_up(dict.fromkeys(keys, 2 * MIB))
+        c.s3.front.set_synthetic_objects(dict.fromkeys(keys, 2 * MIB))
         mnt, fetched = c.mount(), []
         for epoch in range(4):
             c.s3.front.forget()
@@ -119,7 +119,7 @@ def test_a_listing_of_names_sends_no_head():
         # The directory `part` is listed after all files, but its name comes first.
         files = [f"part-{n:05}.txt" for n in range(4500)]
         sizes = {f"set/{name}": 10 + 5000 * (n % 2) for n, name in enumerate(files)}
-        c.s3.front.make_up(sizes | {"set/part/x": 1})
+        c.s3.front.set_synthetic_objects(sizes | {"set/part/x": 1})
         mnt = c.mount()
         (mnt / "set").stat()
         c.s3.front.forget()
@@ -250,7 +250,7 @@ def test_each_action_sends_the_requests_that_the_page_counts():
         "`ls -l` of them after that": ("ls -l ../set", False),
     }
     with cluster(s3="minio", nodes=1, outside_ms=3_600_000) as c:
-        c.s3.front.make_up({f"set/{n:03}": 5000 for n in range(1000)})
+        c.s3.front.set_synthetic_objects({f"set/{n:03}": 5000 for n in range(1000)})
         mnt, sent = c.mount(), {}
         os.listdir(mnt)
         (mnt / "d").mkdir()

@@ -50,7 +50,7 @@ def test_tree_survives_flush_zero_and_wake():
 
 @slow
 def test_down_goes_on_as_long_as_files_get_into_the_bucket():
-    """The flush takes several times the patience of `ebb down`, which counts only the time without
+    """The flush takes several times the timeout of `ebb down`, which counts only the time without
     progress."""
     with cluster(flush_after_ms=3_600_000, s3="any") as c:
         mnt = c.mount()
@@ -63,7 +63,7 @@ def test_down_goes_on_as_long_as_files_get_into_the_bucket():
         took = time.monotonic() - begun
         c.up()
         check(len(c.bucket_sizes()) == 3_000, "all of them are in the bucket")
-        check(took > 10, f"`ebb down` took only {took:.1f} s, less than twice its patience")
+        check(took > 10, f"`ebb down` took only {took:.1f} s, less than twice its timeout")
         return f"{took:.1f} s"
 
 
@@ -101,8 +101,8 @@ def test_an_interrupted_down_lets_writers_go_on():
 
 
 def test_a_killed_down_does_not_make_a_later_stop_delete_dirty_data():
-    """It has left its file, and the cluster has resumed. Then the controller is stopped, as in a
-    reboot."""
+    """The killed `ebb down` has left its file `run/down`, and the cluster has resumed. Then the
+    controller is stopped, as in a reboot."""
     with cluster(nodes=1, flush_after_ms=600_000) as c:
         (c.mount() / "precious").write_text("dirty")
         c.umount_all()
@@ -112,7 +112,7 @@ def test_a_killed_down_does_not_make_a_later_stop_delete_dirty_data():
         with standing_still(controller):
             left.write_text("clean")
             os.kill(controller, signal.SIGTERM)
-        wait_for("the controller to end", lambda: not harness.lives(controller))
+        wait_for("the controller to end", lambda: not harness.is_running(controller))
         c.ebb("up", "--detach")
         check(c.ebb("cat", "/precious").stdout == "dirty", "the file is there")
 
@@ -145,8 +145,8 @@ def test_cp_copies_both_ways():
 
 
 def test_large_file_goes_in_parts_and_comes_back():
-    """A file of several runs: a multipart upload in which S3 copies clean runs, and nodes upload
-    dirty ones."""
+    """A file of several stripes: a multipart upload in which S3 copies clean stripes, and nodes
+    upload dirty ones."""
     with cluster() as c:
         mnt = c.mount()
         big = mnt / "big.bin"

@@ -86,7 +86,7 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         # bucket.
         (m / "later").write_bytes(b"later")
         c.ebb("flush", "/later", "--wait")
-        c.s5cmd("pipe", "s3://ebb/replaced", data="by a stranger")
+        c.s5cmd("pipe", "s3://ebb/replaced", data="by another writer")
         c.s5cmd("rm", "s3://ebb/removed")
         refused(c, "names already", "meta", "load", dump, "--give-up-unstored")
         only_the_bucket_is_left(c)
@@ -120,7 +120,7 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         except OSError as e:
             check(e.errno == 5, f"{e}")
         check(
-            (m / "replaced").read_bytes() == b"by a stranger",
+            (m / "replaced").read_bytes() == b"by another writer",
             "the bucket has another object by now",
         )
         wait_for("a name that is not in the dump", lambda: "later" in os.listdir(m), 30)
@@ -195,7 +195,7 @@ def test_a_load_that_is_killed_goes_on():
             "dirty": True,
             "listed": False,
         }
-        lines = [{"ebb_dump": 1, "cluster": "made up", "taken_ns": 0, "records": names}, root]
+        lines = [{"ebb_dump": 1, "cluster": "synthetic", "taken_ns": 0, "records": names}, root]
         lines += [{**link, "path": f"l{n}"} for n in range(names)]
         text = "".join(json.dumps(line) + "\n" for line in lines).encode()
         end = {"end": names + 1, "unstored": 0, "crc32c": crc32c(text)}

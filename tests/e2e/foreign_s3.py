@@ -34,7 +34,7 @@ def moto():
 
 
 # Runs with moto's own Python, which has boto3. `put` makes pages with all headers that an object
-# may have; `check` looks whether they are still there.
+# may have; `check` asserts that they are still there.
 THEIRS = """
 import boto3, sys
 s3 = boto3.client("s3")

@@ -1,4 +1,4 @@
-"""A front for an S3 server. It makes the server far away, records each request, and adds faults.
+"""A proxy in front of an S3 server. It adds latency and faults, and records each request.
 
 The front runs in threads of the test's own process, so a rule is a plain function:
 
@@ -19,7 +19,7 @@ from xml.sax.saxutils import escape
 
 # The connection breaks before the server has the request, or after the server has carried it out.
 LOSE_REQUEST, LOSE_REPLY = "lose the request", "lose the reply"
-MADE_UP_ETAG = '"%s-2"' % ("5" * 32)
+SYNTHETIC_ETAG = '"%s-2"' % ("5" * 32)
 PIECE_BYTES = 64 << 10
 
 
@@ -130,16 +130,16 @@ class Front:
         # Each request that has ended.
         self.requests = []
         self.server_port = server_port
-        self.made_up, self.made_up_keys = {}, []
+        self.synthetic_sizes, self.synthetic_keys = {}, []
         self.link, self.link_free_at = threading.Lock(), 0.0
         self.listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
         self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
         threading.Thread(target=self.accept, daemon=True).start()
 
-    def make_up(self, sizes):
+    def set_synthetic_objects(self, sizes):
         """Adds objects that only the front has, as {key: size}. All their bytes are `w`. A listing
         whose prefix has such objects shows only them."""
-        self.made_up, self.made_up_keys = sizes, sorted(sizes)
+        self.synthetic_sizes, self.synthetic_keys = sizes, sorted(sizes)
 
     def seen(self, *ops, under=""):
         """The requests of these kinds, or of all. Those for keys in `.ebb/` only if asked for."""
@@ -200,7 +200,9 @@ class Front:
                 self.pass_on(method, request.message)
             if answer in (LOSE_REQUEST, LOSE_REPLY):
                 return False
-            answer = answer or self.of_made_up(request) or self.pass_on(method, request.message)
+            answer = (
+                answer or self.synthetic_reply(request) or self.pass_on(method, request.message)
+            )
             request.status, top, body = answer
             body = b"" if method == "HEAD" else body
             request.received = len(body)
@@ -223,13 +225,13 @@ class Front:
                 status = int(first[1])
             return status, head, b"" if method == "HEAD" else read_body(stream, headers)
 
-    def of_made_up(self, request):
+    def synthetic_reply(self, request):
         if request.op == "LIST":
-            return self.made_up_listing(request.query)
-        if request.op not in ("HEAD", "GET") or request.key not in self.made_up:
+            return self.synthetic_listing(request.query)
+        if request.op not in ("HEAD", "GET") or request.key not in self.synthetic_sizes:
             return None
-        size = self.made_up[request.key]
-        headers = {"ETag": MADE_UP_ETAG, "Last-Modified": "Fri, 02 Jan 2026 03:04:05 GMT"}
+        size = self.synthetic_sizes[request.key]
+        headers = {"ETag": SYNTHETIC_ETAG, "Last-Modified": "Fri, 02 Jan 2026 03:04:05 GMT"}
         if request.op == "HEAD":
             return reply(200, headers={**headers, "Content-Length": size})
         if "range" not in request.headers:
@@ -239,8 +241,12 @@ class Front:
         headers["Content-Range"] = f"bytes {first}-{last}/{size}"
         return reply(206, b"w" * (last - first + 1), headers)
 
-    def made_up_listing(self, query):
-        keys, prefix, cut = self.made_up_keys, query.get("prefix", ""), query.get("delimiter")
+    def synthetic_listing(self, query):
+        keys, prefix, delimiter = (
+            self.synthetic_keys,
+            query.get("prefix", ""),
+            query.get("delimiter"),
+        )
         at = bisect.bisect_left(keys, prefix)
 
         def has_more():
@@ -252,17 +258,17 @@ class Front:
         at, found = max(at, bisect.bisect_right(keys, after)), []
         while has_more() and len(found) < int(query.get("max-keys", 1000)):
             key = keys[at]
-            if cut and cut in key[len(prefix) :]:
-                folder = key[: key.index(cut, len(prefix)) + 1]
+            if delimiter and delimiter in key[len(prefix) :]:
+                folder = key[: key.index(delimiter, len(prefix)) + 1]
                 at = bisect.bisect_left(keys, folder + "\U0010ffff")
                 if folder > after:
                     name = f"<Prefix>{escape(folder)}</Prefix>"
                     found.append(f"<CommonPrefixes>{name}</CommonPrefixes>")
                 continue
             found.append(
-                f"<Contents><Key>{escape(key)}</Key><Size>{self.made_up[key]}</Size>"
+                f"<Contents><Key>{escape(key)}</Key><Size>{self.synthetic_sizes[key]}</Size>"
                 "<LastModified>2026-01-02T03:04:05.000Z</LastModified>"
-                f"<ETag>{MADE_UP_ETAG}</ETag></Contents>"
+                f"<ETag>{SYNTHETIC_ETAG}</ETag></Contents>"
             )
             at += 1
         found.append(f"<IsTruncated>{str(has_more()).lower()}</IsTruncated>")

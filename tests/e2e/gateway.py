@@ -490,7 +490,7 @@ def test_a_gateway_keeps_no_node_and_no_cluster_from_ending():
         gateway, begun = c.pid("gateway"), time.monotonic()
         c.down(timeout=25)
         took = time.monotonic() - begun
-        check(not harness.lives(gateway), "the gateway ends with the cluster")
+        check(not harness.is_running(gateway), "the gateway ends with the cluster")
         c.up(gateway="")
         check(
             c.pid("gateway") is None and "--bucket" in c.ebb("env", ok=False).stderr,

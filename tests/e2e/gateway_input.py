@@ -227,7 +227,7 @@ def test_a_bad_request_is_refused_and_changes_nothing():
 @slow
 def test_mutated_requests_end_no_gateway():
     seed = int(os.environ.get("EBB_SEED", random.getrandbits(32)))
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     print(f"seed {seed}")
     with cluster(nodes=1) as c:
         s3, signer, pid = client(c), Signer(c), c.pid("gateway")
@@ -286,8 +286,8 @@ def test_mutated_requests_end_no_gateway():
         ]
 
         def changed(text):
-            at = dice.randrange(len(text) + 1)
-            new = dice.choice(
+            at = rng.randrange(len(text) + 1)
+            new = rng.choice(
                 [
                     "",
                     "0",
@@ -303,13 +303,13 @@ def test_mutated_requests_end_no_gateway():
                     "f" * 16,
                 ]
             )
-            return text[:at] + new + text[at + dice.randrange(3) :]
+            return text[:at] + new + text[at + rng.randrange(3) :]
 
         # With checks for overflow, as in a debug build, s3s panics at this date.
         codes = {signer.ask("GET", "/ebb/d/f", unsigned={"x-amz-date": "2026-226T000000Z"})}
         for _ in range(int(os.environ.get("EBB_SEEDS", 1500))):
-            method, path, headers, body = dice.choice(valid)
-            what = dice.choice(["path", "bytes", *headers, *(["body"] * 2 if body else [])])
+            method, path, headers, body = rng.choice(valid)
+            what = rng.choice(["path", "bytes", *headers, *(["body"] * 2 if body else [])])
             headers = {
                 name: changed(value) if name == what else value for name, value in headers.items()
             }

@@ -85,7 +85,7 @@ def test_a_token_reaches_only_its_volumes():
                 check(code_of(call, **arguments) == "AccessDenied", f"{call.__name__} {arguments}")
         check(
             not c.s3.front.seen(under="private"),
-            f"a token causes no look-up elsewhere: {c.s3.front.seen(under='private')}",
+            f"a token causes no lookup elsewhere: {c.s3.front.seen(under='private')}",
         )
         for call, arguments in [
             (his.put_object, {"Key": "data/set/a"}),
@@ -162,8 +162,8 @@ def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request(
     with cluster(nodes=1) as c:
         ada, bob = team(c)
         hers, signer = client(c, key=key_of(c, ada)), Signer(c, key_of(c, ada))
-        brief = client(c, key=key_of(c, User(c, "bob", "--for", "5s")))
-        code = code_of(brief.put_object, Key="users/bob/f")
+        short_lived = client(c, key=key_of(c, User(c, "bob", "--for", "5s")))
+        code = code_of(short_lived.put_object, Key="users/bob/f")
         check(code in (None, "ExpiredToken"), code)
         check_time(code is None, "the token works before its end")
         put(hers, "users/ada/large", bytes(48 * MIB))
@@ -186,7 +186,7 @@ def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request(
             )
         wait_for(
             "the other token to end",
-            lambda: code_of(brief.get_object, Key="users/bob/f") == "ExpiredToken",
+            lambda: code_of(short_lived.get_object, Key="users/bob/f") == "ExpiredToken",
             time_limit(10),
         )
         check("users/ada/late" not in keys(client(c)), "the PUT has changed nothing")
@@ -436,7 +436,7 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
         data = data.to_bytes((data.bit_length() + 7) // 8, "big") if isinstance(data, int) else data
         return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
-    rs, es, stranger = (
+    rs, es, unknown_key = (
         rsa.generate_private_key(65537, 2048),
         *(ec.generate_private_key(ec.SECP256R1()) for _ in "12"),
     )
@@ -501,7 +501,7 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
                 "the token ends with the JWT",
             )
             for what, bad in {
-                "another key": jwt(stranger),
+                "another key": jwt(unknown_key),
                 "no signature": jwt(alg="none").rpartition(".")[0] + ".",
                 "another algorithm": jwt(alg="HS256"),
                 "another audience": jwt(aud="other"),

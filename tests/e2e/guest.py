@@ -344,7 +344,9 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         )
         c.up()
         m = c.mount()
-        check((m / "mode").read_text() == "mode", "a file that was read stays lent to the mount")
+        check(
+            (m / "mode").read_text() == "mode", "a file that was read keeps its cached open lease"
+        )
         (m / "old").rename(m / "new")
         (m / "back").rename(m / "shut-out")
         (m / "kept/f").unlink()
@@ -434,7 +436,7 @@ def test_an_object_of_5_tib_is_read_renamed_and_written():
     with cluster(start=False, s3="any", nodes=1) as c:
         front, parts, ids = c.s3.front, collections.defaultdict(dict), itertools.count()
         front.ms = 0
-        front.make_up({"d/huge": size})
+        front.set_synthetic_objects({"d/huge": size})
 
         def xml(name, text):
             return reply(200, f"<{name}Result>{text}</{name}Result>".encode())
@@ -473,10 +475,10 @@ def test_an_object_of_5_tib_is_read_renamed_and_written():
         # A copy of a whole object has no range.
         check(made[len(made)] == (stage, range(0)), made[len(made)])
         check(len(staged) * 16 * MIB == size - at, f"{len(staged)} staged parts for the rest")
-        check(staged.pop(len(staged)) == (True, 16 * MIB), "only the last run is uploaded")
+        check(staged.pop(len(staged)) == (True, 16 * MIB), "only the last stripe is uploaded")
         for number, what in staged.items():
             start = at + (number - 1) * 16 * MIB
             check(what == ("d/huge", range(start, start + 16 * MIB)), what)
         check(front.seen("DELETE", under=stage), "the staged object is deleted")
-        c.whole = False
+        c.runs_final_fsck = False
         return f"{len(made)} parts, 16 MiB sent"

@@ -1,7 +1,13 @@
 """Shared by the end-to-end tests: clusters of real processes, trees of real files, foreign tools.
 
-Nothing is simulated: `ebb up` starts the servers, the mount is a kernel mount, and s5cmd and moto are
-programs of other projects.
+Nothing is simulated: `ebb up` starts the servers, the mount is a kernel mount, and s5cmd and moto
+are programs of other projects.
+
+A test's way: run.py starts it in a process of its own, in a `Sandbox`. The test gets a `cluster`,
+whose S3 server may be one of buckets.py, behind the faults of front.py. It mounts (`Cluster.mount`)
+and works with plain system calls. Before it reads a counter or a warning it calls `Cluster.settle`.
+For an effect of background work it calls `wait_for`. `check` states the property. At the end
+`cluster` runs `ebb fsck`, and kills all processes.
 """
 
 import contextlib
@@ -60,9 +66,9 @@ def state(stat):
         return ""
 
 
-def lives(pid):
-    """Whether a thread of a process runs. A zombie doesn't count. The first thread may be one
-    while another still holds the process's files, and takes a request from /dev/fuse."""
+def is_running(pid):
+    """Whether a thread of a process runs. A zombie doesn't count. The first thread may be a
+    zombie while another still holds the process's files, and takes a request from /dev/fuse."""
     return any(state(t) not in ("Z", "X", "") for t in glob.glob(f"/proc/{pid}/task/*/stat"))
 
 
@@ -87,7 +93,7 @@ def standing_still(pid):
 
 
 def mount_processes(mount):
-    """The living keepers and servers of a mount, by their names."""
+    """The running supervisors and servers of a mount, by their names."""
     found = {"ebb-keeper": [], "ebb": []}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, KeyError):
@@ -102,8 +108,8 @@ def server_of(mount):
     return wait_for("a server", lambda: mount_processes(mount)["ebb"], pause=0.002)[0]
 
 
-def keeper_of(mount):
-    return wait_for("a keeper", lambda: mount_processes(mount)["ebb-keeper"])[0]
+def supervisor_of(mount):
+    return wait_for("a supervisor", lambda: mount_processes(mount)["ebb-keeper"])[0]
 
 
 def device_holders(mount):
@@ -117,12 +123,12 @@ def device_holders(mount):
 
 
 def kill_mount(mount):
-    """Kills a mount's keeper and its server, so that neither replaces the other."""
-    both = keeper_of(mount), server_of(mount)
+    """Kills a mount's supervisor and its server, so that neither replaces the other."""
+    both = supervisor_of(mount), server_of(mount)
     stand_still(both[0])
     for pid in reversed(both):
         os.kill(pid, signal.SIGKILL)
-    wait_for("the mount to die", lambda: not any(map(lives, both)), pause=0.001)
+    wait_for("the mount to die", lambda: not any(map(is_running, both)), pause=0.001)
 
 
 def mount_stats(path):
@@ -189,8 +195,8 @@ def time_limit(seconds):
 # -- second runs, in delegated directories ---------------------------------
 
 IS_DELEGATED_RUN = False  # set by run.py
-# The subdirectory in which a `Holder` works. Its key comes last: a LIST that begins there shows
-# no neighbour.
+# The subdirectory in which a `DelegationHolder` works. Its key comes last: a LIST that begins there
+# shows no neighbour.
 BUSY = "~busy"
 holders = []
 
@@ -206,7 +212,7 @@ def directory(path):
     path.mkdir(parents=True)
     if IS_DELEGATED_RUN:
         (path / BUSY).mkdir()
-        holders.append(Holder(path))
+        holders.append(DelegationHolder(path))
         expect_delegated(path)
     return path
 
@@ -223,13 +229,13 @@ def expect_delegated(path):
 
 
 def names_in(path):
-    """The names in a `directory`, without those of its `Holder`."""
+    """The names in a `directory`, without those of its `DelegationHolder`."""
     return sorted(name for name in os.listdir(path) if not name.startswith(BUSY))
 
 
-class Holder(threading.Thread):
-    """Keeps a directory delegated by changes below it. It gets a lost delegation again by changes
-    in the directory itself."""
+class DelegationHolder(threading.Thread):
+    """Keeps a directory delegated by changes below it. If the mount has lost the delegation,
+    changes in the directory itself bring it back."""
 
     def __init__(self, path):
         super().__init__(daemon=True)
@@ -262,7 +268,7 @@ class Cluster:
         self.up_options = up
         self.mounts = []
         self.extra_env = {}
-        self.whole = True
+        self.runs_final_fsck = True
         self.s3 = None
 
     # -- commands ----------------------------------------------------------
@@ -358,7 +364,7 @@ class Cluster:
         controller = self.pid("controller")
         said = self.ebb("down", *args, **kw)
         check(
-            said.returncode != 0 or not lives(controller),
+            said.returncode != 0 or not is_running(controller),
             "`ebb down` returned before the controller has ended",
         )
         return said
@@ -439,7 +445,7 @@ class Cluster:
         pid = self.pid(name)
         check(pid, f"{name} has no pid")
         os.kill(pid, signal.SIGKILL)
-        wait_for(f"{name} to die", lambda: not lives(pid), pause=0.001)
+        wait_for(f"{name} to die", lambda: not is_running(pid), pause=0.001)
         return pid
 
     def logs(self, lines=8):
@@ -487,7 +493,7 @@ class Cluster:
     def check_sound(self):
         """After each test, the namespace of a cluster that still serves must be sound, and nodes
         must have no data that it doesn't know."""
-        if self.whole and lives(self.pid("controller")):
+        if self.runs_final_fsck and is_running(self.pid("controller")):
             p = self.ebb("--json", "fsck", ok=False)
             said = json.loads(p.stdout) if p.stdout.startswith("{") else {"error": p.stderr}
             sound = p.returncode == 0 or "no metadata server" in p.stderr
@@ -562,9 +568,9 @@ def kill_all(name, value):
         time.sleep(0.02)  # The pause between two polls.
 
 
-class Mark:
-    """Marks everything that a test starts by a word in its environment, so that it can be found and
-    ended."""
+class Sandbox:
+    """The directory of one test. Each process that the test starts has its path in the environment,
+    so that the process can be found and ended."""
 
     def __init__(self):
         self.base = tempfile.mkdtemp(

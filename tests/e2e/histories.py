@@ -1,11 +1,12 @@
-"""Histories of concurrent clients, recorded while leaders die, are paused or cut off. A check looks for an order that explains them.
+"""Histories of concurrent clients, recorded while leaders die, are paused or cut off. A checker
+searches for an order that explains them.
 
-`ebb bench history` records and checks. It has clients of the library, hasty clients that send an unanswered request to the next voter, and
-readers that stay with one voter while another one leads. These readers would notice old data.
+`ebb bench history` records and checks. It has clients of the library, hedging clients that send an
+unanswered request to the next voter, and readers that stay with one voter while another one leads.
+These readers would notice old data.
 """
 
 import contextlib
-import functools
 import json
 import os
 import random
@@ -188,8 +189,7 @@ def voters_apart():
         complete(c, 4)
         addresses = ",".join(v["address"] for v in voters(c) if v["id"] in ids)
         c.ebb("--cluster", addresses, "meta", "remove", 1)
-        look = functools.partial(listed, c, addresses)
-        wait_for("all voters to be there", lambda: in_step(look()), 60)
+        wait_for("all voters to be there", lambda: in_step(listed(c, addresses)), 60)
         yield c, net, servers, addresses
 
 

@@ -126,7 +126,7 @@ def test_a_jobs_files_go_with_its_command():
 
 
 def test_a_mount_that_hangs_does_not_hide_the_jobs_directory():
-    """The process of another mount stands still. The look for the right one asks both."""
+    """The server of another mount is paused. `ebb job run` asks both mounts for their cluster."""
     with cluster(nodes=1) as c:
         hanging = server_of(c.mount("hangs"))
         m = c.mount()

@@ -30,12 +30,12 @@ from harness import (
     check,
     cluster,
     directory,
-    keeper_of,
-    lives,
+    is_running,
     server_of,
     slow,
     standing_still,
     stop_holders,
+    supervisor_of,
     time_limit,
     wait_for,
 )
@@ -48,7 +48,7 @@ def replace_server(m):
     """Kills a mount's server. Returns the seconds until the mount has answered a call again."""
     pid, began = server_of(m), time.monotonic()
     os.kill(pid, signal.SIGKILL)
-    wait_for("the server to die", lambda: not lives(pid), pause=0.001)
+    wait_for("the server to die", lambda: not is_running(pid), pause=0.001)
     os.statvfs(m)
     return time.monotonic() - began
 
@@ -220,10 +220,10 @@ print(lent.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
         check(
             f"pid {server_of(m)}" in str(c.status()["sessions"]), "the label names the new server"
         )
-        status = Path(f"/proc/{keeper_of(m)}/status").read_text()
+        status = Path(f"/proc/{supervisor_of(m)}/status").read_text()
         own, shared = (int(status.split(n)[1].split()[0]) for n in ("RssAnon:", "RssFile:"))
-        check(own < 5 << 10, f"the keeper has {own} KiB of its own")
-        return f"the keeper has {own} KiB, and {shared} KiB of the program's file"
+        check(own < 5 << 10, f"the supervisor has {own} KiB of its own")
+        return f"the supervisor has {own} KiB, and {shared} KiB of the program's file"
 
 
 def test_a_successor_knows_directories_that_are_removed_or_moved():
@@ -269,14 +269,14 @@ print(flush=True); print(ctypes.CDLL(None).flock(fd, 2))
 def test_a_detached_mount_leaves_the_next_one_at_its_place_alone():
     with cluster(nodes=1) as c:
         m = c.mount()
-        old, p = (keeper_of(m), server_of(m)), python(UNSYNCED, m / "f")
+        old, p = (supervisor_of(m), server_of(m)), python(UNSYNCED, m / "f")
         c.ebb("umount", "--lazy", m)
         c.ebb("mount", m)
         os.kill(old[1], signal.SIGKILL)
         children = Path(f"/proc/{old[0]}/task/{old[0]}/children")
-        wait_for("a successor", lambda: {*children.read_text().split()} - {str(old[1])})
+        wait_for("the next server", lambda: {*children.read_text().split()} - {str(old[1])})
         os.kill(old[0], signal.SIGTERM)
-        wait_for("it to end", lambda: not lives(old[0]))
+        wait_for("it to end", lambda: not is_running(old[0]))
         p.kill()
         check(os.path.ismount(m), "the new mount is still there")
 
@@ -284,21 +284,21 @@ def test_a_detached_mount_leaves_the_next_one_at_its_place_alone():
 def test_a_dead_keeper_is_replaced_and_the_death_of_both_ends_the_mount():
     with cluster(nodes=1) as c:
         m = c.mount()
-        first, p = keeper_of(m), python(UNSYNCED, m / "f")
+        first, p = supervisor_of(m), python(UNSYNCED, m / "f")
         os.kill(first, signal.SIGKILL)
-        wait_for("a new keeper", lambda: keeper_of(m) != first)
+        wait_for("a new supervisor", lambda: supervisor_of(m) != first)
         wait_for("it to have the device", lambda: len(harness.device_holders(m)) == 2)
         replace_server(m)
-        check(finish(p) == "synced and not", "the new keeper hands the mount over")
+        check(finish(p) == "synced and not", "the new supervisor hands the mount over")
         harness.kill_mount(m)
         expect(
             (errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call after both died"
         )
         c.ebb("mount", m)
         check((m / "f").read_text() == "synced and not", "the dead mount is replaced")
-        both = keeper_of(m), server_of(m)
+        both = supervisor_of(m), server_of(m)
         os.kill(both[0], signal.SIGTERM)
-        wait_for("both to end at SIGTERM", lambda: not any(map(lives, both)))
+        wait_for("both to end at SIGTERM", lambda: not any(map(is_running, both)))
         check(not os.path.ismount(m), "it is unmounted")
         c.mounts.clear()
 
@@ -311,7 +311,7 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
         with standing_still(c.pid("meta")):
             first = server_of(m)
             os.kill(first, signal.SIGKILL)
-            wait_for("a successor", lambda: server_of(m) != first)
+            wait_for("the next server", lambda: server_of(m) != first)
             waiting, killed = (subprocess.Popen(["mkdir", m / name]) for name in ("d", "never"))
             wait_for("both to wait", lambda: all(map(harness.waits_for_mount, (waiting, killed))))
             killed.kill()
@@ -324,9 +324,9 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
 def test_a_keeper_gives_up_if_no_server_stays_alive():
     with cluster(nodes=1) as c:
         m = c.mount()
-        log = Path(os.readlink(f"/proc/{keeper_of(m)}/fd/2"))
-        # The keeper has its stack already. Each program that it starts dies at once.
-        resource.prlimit(keeper_of(m), resource.RLIMIT_STACK, (32 << 10, 32 << 10))
+        log = Path(os.readlink(f"/proc/{supervisor_of(m)}/fd/2"))
+        # The supervisor has its stack already. Each program that it starts dies at once.
+        resource.prlimit(supervisor_of(m), resource.RLIMIT_STACK, (32 << 10, 32 << 10))
         os.kill(server_of(m), signal.SIGKILL)
         expect((errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call that waited")
         wait_for("the reason in the log", lambda: "giving up" in log.read_text())
@@ -337,19 +337,19 @@ def test_a_successor_needs_no_token_file_and_waits_for_a_new_token():
     with cluster(nodes=1) as c:
         ada, _ = team(c)
         m = ada.mount()
-        log = Path(os.readlink(f"/proc/{keeper_of(m)}/fd/2"))
+        log = Path(os.readlink(f"/proc/{supervisor_of(m)}/fd/2"))
         p = python(UNSYNCED, m / "users/ada/f")
         ada.file.unlink()
         replace_server(m)
         check(finish(p) == "synced and not", "the mount goes on without the file")
 
         p = python(UNSYNCED, m / "users/ada/g")
-        with standing_still(keeper_of(m)):
+        with standing_still(supervisor_of(m)):
             os.kill(server_of(m), signal.SIGKILL)
             short = User(c, "ada", "--for", "1s")
             ada.file.write_text(short.token)
             wait_for("the token to end", lambda: short.ebb("ls", "/", ok=False).returncode == 6)
-        # A keeper gives up after 10 s, and a successor logs this line every 10 s.
+        # A supervisor gives up after 10 s, and the next server logs this line every 10 s.
         wait_for("two refusals", lambda: log.read_text().count("take the session over yet") > 1)
         ada.file.write_text(ada.token)
         check(finish(p) == "synced and not", "the mount goes on with the new token")
@@ -448,7 +448,8 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
         new.unlink()
         replace_server(m)
         check(
-            os.readlink(f"/proc/{server_of(m)}/exe").startswith(str(new)), "successors are new, too"
+            os.readlink(f"/proc/{server_of(m)}/exe").startswith(str(new)),
+            "later servers are new, too",
         )
         check(finish(p) == "synced and not", "the open file goes on")
         wait_for("the metrics' port", lambda: socket.socket().connect_ex(("127.0.0.1", port)) == 0)
@@ -466,7 +467,7 @@ sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in names]
 """
         first, p = server_of(m), python(pretend, os.minor(m.stat().st_dev))
         c.ebb("mount", "--upgrade", m, timeout=time_limit(30))
-        check(server_of(m) != first and finish(p) == "", "the real keeper has made the upgrade")
+        check(server_of(m) != first and finish(p) == "", "the real supervisor has made the upgrade")
 
 
 def test_a_passed_descriptor_is_served_by_one_command_after_another():

@@ -27,7 +27,7 @@ PYTHON = "python:3-slim"
 ENDPOINT = "http://10.200.0.1:9000"
 KEY = {"AWS_ACCESS_KEY_ID": "test-user", "AWS_SECRET_ACCESS_KEY": "test-password"}
 # For one small machine.
-SMALL = {"s3.endpoint": ENDPOINT, "data.size": "1Gi", "uninstall.patienceSeconds": 10}
+SMALL = {"s3.endpoint": ENDPOINT, "data.size": "1Gi", "uninstall.timeoutSeconds": 10}
 
 
 def run(*command, ok=True, stdin=None, timeout=400, **more):

@@ -76,7 +76,7 @@ def uninstalls_only_with_all_in_the_bucket():
     ]["revision"]
     kube.run(STATE / "bin/helm", "rollback", "ebb", revision, "-n", "ebb")
     # The default. A PUT may lose its reply in the outage, and a shutdown then waits 50 s for it.
-    kube.upgrade({"uninstall.patienceSeconds": 60})
+    kube.upgrade({"uninstall.timeoutSeconds": 60})
     sh("reader", "echo last > /data/last")
     path = path_of("work")
     kubectl("delete", "pod", "writer", "reader")
@@ -279,14 +279,14 @@ def claims_grow_and_are_shared():
     trail = "".join(kubectl("-n", "ebb", "logs", f"ebb-meta-{n}") for n in range(3))
     check('"user":"default@default"' in trail, "the audit trail names the service account")
 
-    def figures():
+    def volume_stats():
         pods = json.loads(kubectl("get", "--raw", "/api/v1/nodes/node1/proxy/stats/summary"))[
             "pods"
         ]
         return [v for p in pods for v in p.get("volume", []) if v["name"] == "a"]
 
     is_right = lambda v: v["capacityBytes"] == 2 << 30 and v["usedBytes"] >= 6 << 20  # noqa: E731
-    wait_for("the kubelet's figures", lambda: any(map(is_right, figures())), 200, 2)
+    wait_for("the kubelet's stats", lambda: any(map(is_right, volume_stats())), 200, 2)
 
 
 def a_deleted_claim_takes_its_files_and_no_lock():
@@ -495,7 +495,7 @@ def kill(part):
     pods = ["pods", "-n", namespace, "-l", f"app.kubernetes.io/component={label}"]
 
     def has_come():
-        # After a change of its pod the kubelet looks again. Otherwise it would wait 10 s.
+        # After a change of its pod the kubelet checks it again. Otherwise it would wait 10 s.
         kubectl(
             "annotate",
             *pods,

@@ -146,9 +146,9 @@ def test_mounts_are_right_while_leaders_are_killed():
     with cluster(meta=3) as c:
         mounts = [c.mount(name) for name in "abc"]
         (mounts[0] / "f").write_text("x")
-        stop, wrong, looks, latest = threading.Event(), [], [0], [0]
+        stop, wrong, polls, latest = threading.Event(), [], [0], [0]
 
-        def look():
+        def poll():
             seen = 0
             while not stop.is_set():
                 known = latest[0]
@@ -156,11 +156,11 @@ def test_mounts_are_right_while_leaders_are_killed():
                 if seen < known:
                     wrong.append(f"{seen} after {known} had been told")
                     return
-                looks[0] += 1
+                polls[0] += 1
 
-        looker = threading.Thread(target=look)
+        poller = threading.Thread(target=poll)
         os.chmod(mounts[0] / "f", 0)
-        looker.start()
+        poller.start()
         try:
             killed = []
             for n in range(1, 0o777):
@@ -183,10 +183,10 @@ def test_mounts_are_right_while_leaders_are_killed():
                 check(not wrong, f"{wrong}")
         finally:
             stop.set()
-            looker.join()
+            poller.join()
         check(not wrong, f"{wrong}")
-        check(len(killed) >= 4 and looks[0] > 1000, f"{killed}, {looks[0]} looks")
-        return f"{n} changes, {looks[0]} looks, {len(killed)} leaders killed"
+        check(len(killed) >= 4 and polls[0] > 1000, f"{killed}, {polls[0]} polls")
+        return f"{n} changes, {polls[0]} polls, {len(killed)} leaders killed"
 
 
 @also_timed
@@ -227,7 +227,7 @@ def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
                     os.fstat(f.fileno()).st_mode & 0o777 == 0o600 + n,
                     f"{n}: the mode of a file that is being written",
                 )
-        return f"half of the looks at what was just made took {took[5] * 1000:.0f} ms at most"
+        return f"half of the listings of new directories took {took[5] * 1000:.0f} ms at most"
 
 
 def overwrite(path):
@@ -248,7 +248,7 @@ def overwrite_through_a_mapping(path):
         mapped.flush()
 
 
-def cut_and_extend(path):
+def truncate_and_extend(path):
     size = path.stat().st_size
     os.truncate(path, 0)
     os.truncate(path, size)
@@ -267,7 +267,7 @@ def test_open_files_and_mappings_show_the_changes_of_another_mount():
         overwrite_with_the_same_times: b"new!",
         overwrite_through_a_mapping: b"new!",
         write_anew: b"new!",
-        cut_and_extend: bytes(4),
+        truncate_and_extend: bytes(4),
     }
     with cluster(nodes=1) as c:
         reader, writer, cases = c.mount("reader"), c.mount("writer"), []
@@ -280,20 +280,22 @@ def test_open_files_and_mappings_show_the_changes_of_another_mount():
                         expect_delegated(d)
                         (maker / name).write_bytes(b"old!" * (size // 4))
                         cases.append((name, change, way))
-        looks = {}
+        first_bytes = {}
         for name, _, way in cases:
             fd = os.open(reader / name, os.O_RDONLY)
             if way == "map":
                 mapped = mmap.mmap(fd, 0, prot=mmap.PROT_READ)
-                looks[name] = lambda mapped=mapped: mapped[:4]
+                first_bytes[name] = lambda mapped=mapped: mapped[:4]
             else:
-                looks[name] = lambda fd=fd: os.pread(fd, 4, 0)
-            check(looks[name]() == b"old!", f"{name}: the first bytes")
+                first_bytes[name] = lambda fd=fd: os.pread(fd, 4, 0)
+            check(first_bytes[name]() == b"old!", f"{name}: the first bytes")
         for name, change, _ in cases:
             change(writer / name)
         for name, change, _ in cases:
             wait_for(
-                f"the change of {name}", lambda: looks[name]() == changes[change], time_limit(20)
+                f"the change of {name}",
+                lambda: first_bytes[name]() == changes[change],
+                time_limit(20),
             )
 
 
@@ -362,7 +364,7 @@ def test_a_mount_keeps_the_pages_of_a_file_that_only_it_changes():
                 before = read_bytes()
                 change()
                 os.fsync(fd)
-                # When this shows, the mount has looked at its other open file, too.
+                # When this shows, the mount has checked its other open file, too.
                 os.pread(clock.fileno(), 1, 0)
                 (other / "clock").write_bytes(b"%d" % n)
                 wait_for("a refresh", lambda: os.pread(clock.fileno(), 1, 0) == b"%d" % n)

@@ -26,20 +26,20 @@ def names(root):
     for path in paths:
         s = path.lstat()
         at = str(path.relative_to(root))
-        body = os.readlink(path).encode() if path.is_symlink() else path.read_bytes()
-        found[at] = (body, s.st_nlink, first.setdefault(s.st_ino, at))
+        content = os.readlink(path).encode() if path.is_symlink() else path.read_bytes()
+        found[at] = (content, s.st_nlink, first.setdefault(s.st_ino, at))
     return found
 
 
 def in_bucket(c, root):
     """Checks that each name's object has the name's content."""
-    want = {path: len(body) for path, (body, _, _) in names(root).items()}
+    want = {path: len(content) for path, (content, _, _) in names(root).items()}
     check(c.bucket_sizes() == want, f"{c.bucket_sizes()} instead of {want}")
-    for path, (body, _, _) in list(names(root).items())[:20]:
+    for path, (content, _, _) in list(names(root).items())[:20]:
         got = subprocess.run(
             ["s5cmd", "cat", f"s3://ebb/{path}"], env=c.s3_env(), stdout=subprocess.PIPE, check=True
         )
-        check(got.stdout == body, f"{path} in the bucket")
+        check(got.stdout == content, f"{path} in the bucket")
 
 
 def test_names_share_a_file_on_all_mounts():
@@ -94,13 +94,13 @@ def test_names_survive_the_bucket():
     are one file again."""
     with cluster() as c:
         m = c.mount()
-        body = os.urandom(3_000_000)
+        content = os.urandom(3_000_000)
         (m / "d").mkdir()
-        (m / "big").write_bytes(body)
+        (m / "big").write_bytes(content)
         os.link(m / "big", m / "d/same")
         c.ebb("flush", "/big", "--wait")
         check(
-            c.bucket_sizes() == {"big": len(body), "d/same": len(body)},
+            c.bucket_sizes() == {"big": len(content), "d/same": len(content)},
             "a flush of one name stores all",
         )
         os.chmod(m / "d/same", 0o640)
@@ -118,7 +118,7 @@ def test_names_survive_the_bucket():
         c.up()
         m = c.mount()
         now = names(m)
-        shown = {name: (len(body), *rest) for name, (body, *rest) in now.items()}
+        shown = {name: (len(content), *rest) for name, (content, *rest) in now.items()}
         check(
             now == was and os.stat(m / "big").st_mode & 0o777 == 0o640,
             f"each name has its old content and links: {shown}",
@@ -247,9 +247,9 @@ def test_random_operations_match_a_local_disk():
             check(answers[0] == answers[1], f"seed {seed}: {answers}")
             return answers[0]
 
-        def write(root, at, how, body):
+        def write(root, at, how, content):
             with open(root / at, how) as f:
-                f.write(body)
+                f.write(content)
 
         for step in range(600):
             x, y = rng.choice(places), rng.choice(places)
@@ -261,11 +261,11 @@ def test_random_operations_match_a_local_disk():
             elif kind == "rename":
                 said = both(lambda root: os.rename(root / x, root / y))
             elif kind == "write":
-                how, body = (
+                how, content = (
                     rng.choice(["wb", "ab", "xb"]),
                     rng.randbytes(rng.choice([0, 10, 5000, 70_000])),
                 )
-                said = both(lambda root: write(root, x, how, body))
+                said = both(lambda root: write(root, x, how, content))
             elif kind == "flush":
                 said = c.ebb("flush", "/", "--wait") and None
             else:

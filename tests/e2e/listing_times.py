@@ -20,7 +20,9 @@ def peak_mib(pid):
 def main(ebb, keys=1_000_000):
     harness.EBB = os.path.abspath(ebb)
     with harness.cluster(s3="ebb", nodes=1) as c:
-        c.s3.front.make_up({f"images/img-{n:07}.jpg": 110_000 for n in range(int(keys))})
+        c.s3.front.set_synthetic_objects(
+            {f"images/img-{n:07}.jpg": 110_000 for n in range(int(keys))}
+        )
         mnt = c.mount()
         c.s3.front.forget()
         begun = time.monotonic()

@@ -113,7 +113,7 @@ def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
         again = json.loads(c.ebb("node", "abandon", lost, "--json").stdout)
         check(again["files"] == dry["files"], "a dry run changes nothing")
         wait_for(
-            "the other groups to have a stand-in",
+            "the other groups to have a replacement",
             lambda: [
                 n for n in nodes(c) if n["node"] == lost and n["groups"] == n["waiting_groups"] > 0
             ],
@@ -145,8 +145,8 @@ def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
 
 
 def test_a_node_that_stood_still_serves_nothing_old():
-    """kill -STOP of a node past its lease: a stand-in takes over. After kill -CONT no client reads
-    old data."""
+    """kill -STOP of a node past its lease: a replacement takes over. After kill -CONT no client
+    reads old data."""
     with cluster() as c:
         writer, reader = c.mount("writer"), c.mount("reader")
         files = [f"f{i}" for i in range(24)]
@@ -158,7 +158,7 @@ def test_a_node_that_stood_still_serves_nothing_old():
         pid, still = c.pid("node-1"), id_of(c, "node-1")
         with standing_still(pid):
             wait_for(
-                "stand-ins",
+                "replacements",
                 lambda: [n for n in nodes(c) if n["node"] == still and n["groups"] == 0],
             )
             for name in files:

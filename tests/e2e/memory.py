@@ -9,8 +9,8 @@ from lost_nodes import lose, write
 from spills import content, write_all
 
 SIZE = 128 << 20
-# A file of this size goes to a node.
-NO_BODY = 140_000
+# A file of this size is too large for inline data, and goes to a node.
+NOT_INLINE_BYTES = 140_000
 
 
 def in_memory(c):
@@ -40,7 +40,7 @@ def read_all(c, mount, job, sizes):
 def test_files_in_memory_survive_a_kill_and_a_scale_in_to_zero():
     """The node comes with the job, while the job writes. `ebb down` frees its memory."""
     with cluster(nodes=1, meta_shards=2, memory_bytes=SIZE) as c:
-        job, sizes = begin(c, c.mount(), "--latency-sensitive"), [NO_BODY] * 40
+        job, sizes = begin(c, c.mount(), "--latency-sensitive"), [NOT_INLINE_BYTES] * 40
         write_all(job, sizes)
         wait_for(
             "the files to be in memory", lambda: in_memory(c).get("dirty_bytes", 0) >= sum(sizes)
@@ -66,7 +66,7 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
         fast, plain = begin(c, m, "--latency-sensitive"), begin(c, m)
         room = wait_for("a memory node", lambda: in_memory(c).get("capacity_bytes"))
         write(m / "checkpoint", b"dirty")
-        write_all(plain, [NO_BODY] * 20)
+        write_all(plain, [NOT_INLINE_BYTES] * 20)
         write(fast / "large", bytes(room * 6 // 10))
         c.settle()
         check(in_memory(c)["pressure_permille"] >= 500, "the memory is half full")
@@ -83,7 +83,7 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
 
         # Another metadata shard knows later than the first.
         wait_for("a new file on the device", is_on_device, pause=0.01)
-        write_all(late, [NO_BODY] * 60)
+        write_all(late, [NOT_INLINE_BYTES] * 60)
         lose(c, directory(c)[0])
         other = c.mount("other")
 
@@ -95,11 +95,12 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
                 return None
 
         check((other / "checkpoint").read_bytes() == b"dirty", "an ordinary file")
-        read_all(c, "plain", plain, [NO_BODY] * 20)
+        read_all(c, "plain", plain, [NOT_INLINE_BYTES] * 20)
         check(read("large") is None, "the file in memory is lost")
         found = [read(f"late/{n}") for n in range(60)]
         check(
-            any(found) and all(data in (None, content(n, NO_BODY)) for n, data in enumerate(found)),
+            any(found)
+            and all(data in (None, content(n, NOT_INLINE_BYTES)) for n, data in enumerate(found)),
             "later files are on the device",
         )
         wait_for("a new memory node, and no other", lambda: in_memory(c))
@@ -112,8 +113,8 @@ def test_a_job_uses_devices_if_the_machine_lacks_the_memory():
     """`ebb status` says why."""
     with cluster(nodes=1, memory_bytes=1 << 43) as c:
         job = begin(c, c.mount(), "--latency-sensitive")
-        write_all(job, [NO_BODY] * 5)
-        read_all(c, "other", job, [NO_BODY] * 5)
+        write_all(job, [NOT_INLINE_BYTES] * 5)
+        read_all(c, "other", job, [NOT_INLINE_BYTES] * 5)
         wait_for(
             "the warning",
             lambda: any("memory_bytes" in warning for warning in c.status()["warnings"]),

@@ -164,10 +164,10 @@ def test_a_server_is_ready_only_while_the_next_one_may_go():
             for name in ("meta", "node-1", "gateway", "controller"):
                 wait_for(f"{name} to miss the leader", lambda n=name: not is_ready(ports[n]))
                 check(fetch(ports[name], "/livez")[0] == 200, f"{name} is live")
-                check("ebb_dirty_files" not in scrape(ports[name]), f"{name} shows old figures")
+                check("ebb_dirty_files" not in scrape(ports[name]), f"{name} shows old metrics")
         wait_for("all to be ready again", all_are_ready)
         # The paused voters may still elect another leader.
-        wait_for("the figures to come back", lambda: "ebb_dirty_files" in scrape(own))
+        wait_for("the metrics to come back", lambda: "ebb_dirty_files" in scrape(own))
         check(address_of(c) == own, "the address stays")
 
 
@@ -217,8 +217,8 @@ def test_stats_counts_the_calls_of_a_command_and_none_of_its_own():
         with standing_still(c.pid("meta")):
             first = stats(c, m)
             check(not stats(c, m, "true")["calls"], "a command that uses no file makes no call")
-            check(stats(c, m)["calls"] == first["calls"], "a look at the figures changes none")
-        check("system.ebb.stats" not in os.listxattr(m), "`cp -a` would copy the figures")
+            check(stats(c, m)["calls"] == first["calls"], "reading the stats changes none")
+        check("system.ebb.stats" not in os.listxattr(m), "`cp -a` would copy the stats")
 
         p = c.ebb("stats", m / "d1", "--", "sh", "-c", f"umask; rmdir {m}/d2; exit 7", ok=False)
         umask = subprocess.check_output("umask", shell=True, text=True)

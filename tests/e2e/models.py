@@ -11,7 +11,16 @@ import threading
 import zlib
 from pathlib import Path
 
-from harness import Skipped, also_timed, check, cluster, keeper_of, server_of, time_limit, wait_for
+from harness import (
+    Skipped,
+    also_timed,
+    check,
+    cluster,
+    server_of,
+    supervisor_of,
+    time_limit,
+    wait_for,
+)
 from keeper import replace_server
 
 MIB = 1 << 20
@@ -168,14 +177,14 @@ def test_a_model_that_is_larger_than_the_memory_can_be_mapped():
                 file.writelines(bytes([n % 251]) * MIB for n in range(1, 400))
             inside = ["sh", "-c", f'echo $$ >{group}/cgroup.procs; exec "$@"', "sh"]
             m = c.mount(inside=inside)
-            before = server_of(m), keeper_of(m)
+            before = server_of(m), supervisor_of(m)
             touch = """
 import mmap, sys
 file = open(sys.argv[1], "rb"); file.read(8); pages = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
 assert all(pages[(n * 7 % 400 << 20) + 99] == n * 7 % 400 % 251 for n in range(1, 400))
 """
             subprocess.run([*inside, sys.executable, "-c", touch, m / "model"], check=True)
-            check((server_of(m), keeper_of(m)) == before, "the mount has had enough memory")
+            check((server_of(m), supervisor_of(m)) == before, "the mount has had enough memory")
     finally:
         wait_for("the cgroup to be empty", lambda: not (group / "cgroup.procs").read_text())
         group.rmdir()

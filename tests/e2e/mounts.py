@@ -131,7 +131,7 @@ def test_a_request_has_one_id_in_all_logs():
         asked = ids("mount.log", "asking")
         check(
             asked and asked <= ids("meta.log", "done") | ids("meta.log", "refused"),
-            f"the leader has logged the look-ups {asked}",
+            f"the leader has logged the lookups {asked}",
         )
 
         c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if "foreign" in r.key else None

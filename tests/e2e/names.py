@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 import harness
-from harness import HANG_SECONDS, check, cluster, free_port, lives, standing_still, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, is_running, standing_still, wait_for
 
 
 class Platform:
@@ -66,7 +66,7 @@ class Platform:
 
 @contextlib.contextmanager
 def platform():
-    """Also returns a function that checks some files, which the bucket lacks."""
+    """Yields a `Platform` with files that the bucket lacks, and a function that checks them."""
     with cluster(start=False, s3="any") as c:
         p = Platform(c)
         m = c.mount("mnt", *p.flags)
@@ -96,7 +96,9 @@ def test_a_node_hands_its_groups_over_before_it_ends():
             last = p.running["data-0"]
             last.terminate()
             wait_for("it to leave", lambda: p.list("node")[0]["state"] == "leaving")
-            wait_for("its end", lambda: last.send_signal(signal.SIGTERM) or not lives(last.pid))
+            wait_for(
+                "its end", lambda: last.send_signal(signal.SIGTERM) or not is_running(last.pid)
+            )
             p.start("data-0")
             wait_for("it to stay", lambda: p.list("node")[0]["state"] == "active")
         check_files()

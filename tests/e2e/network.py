@@ -1,8 +1,10 @@
 """Simulated machines: network namespaces on one bridge, between which frames can be lost on demand.
 
-The bridge is in a namespace of its own, so this machine's packet filters don't affect it. A cut is one entry in the sender's neighbour
-table: it then sends its frames for the receiver to a hardware address that no machine has. The frames are lost, and the sender isn't
-told. A broken switch behaves like this: in one direction, between two machines. It needs no kernel module except veth and bridge.
+The bridge is in a namespace of its own, so this machine's packet filters don't affect it. To cut a
+link, a test changes one entry in the sender's neighbour table. The sender then sends its frames for
+the receiver to a hardware address that no machine has. The frames are lost, and the sender isn't
+told. A broken switch behaves like this: in one direction, between two machines. It needs no kernel
+module except veth and bridge.
 """
 
 import contextlib
@@ -16,10 +18,10 @@ import signal
 import subprocess
 import sys
 
-HERE = "here"  # the machine that the tests, and mounts without a word, run on
+HERE = "here"  # The machine of the tests, and of mounts for which they name no other.
 PREFIX = "ebb-e2e-"
 CLONE_NEWNET = 0x40000000
-NOBODY = "02:eb:bb:00:00:ff"
+UNUSED_MAC = "02:eb:bb:00:00:ff"
 
 
 class Impossible(Exception):
@@ -34,7 +36,7 @@ def ip(*args, within=None, run=subprocess.run):
     return p.stdout
 
 
-class Hand:
+class CommandRunner:
     """Runs commands for this process. A child of this process inherits the files that its threads
     have open in a mount. Before it runs another program it closes them, and hangs if a cut delays
     that. This helper was started before those files were opened."""
@@ -83,7 +85,7 @@ class Network:
         self.net = f"198.{18 + os.getpid() % 2}.{os.getpid() // 2 % 256}"  # for tests of networks (RFC 2544)
         self.link = f"ebb{os.getpid()}"
         self.lost = set()
-        self.hand = Hand()
+        self.runner = CommandRunner()
 
     def namespace(self, name):
         return None if name == HERE else f"{PREFIX}{os.getpid()}-{name}"
@@ -134,39 +136,39 @@ class Network:
             ip("address", "add", f"{self.address(name)}/24", "dev", device, within=there)
             ip("link", "set", device, "up", within=there)
         for a, b in itertools.permutations(self.names, 2):
-            self.reaches(a, b, True)
+            self.set_reachable(a, b, True)
 
-    def reaches(self, a, b, well):
+    def set_reachable(self, a, b, is_reachable):
         ip(
             "neighbour",
             "replace",
             self.address(b),
             "lladdr",
-            self.hardware(b) if well else NOBODY,
+            self.hardware(b) if is_reachable else UNUSED_MAC,
             "dev",
             self.device(a),
             "nud",
             "permanent",
             within=self.namespace(a),
-            run=self.hand.run,
+            run=self.runner.run,
         )
 
-    # -- what happens to it ----------------------------------------------------
+    # -- faults ----------------------------------------------------------------
     def cut(self, a, b, back=True):
         """From now on `a`'s frames to `b` are lost; with `back` also `b`'s frames to `a`."""
         for x, y in [(a, b), (b, a)][: 2 if back else 1]:
             if (x, y) not in self.lost:
-                self.reaches(x, y, False)
+                self.set_reachable(x, y, False)
                 self.lost.add((x, y))
                 self.cuts += 1
 
     def heal(self):
         for a, b in sorted(self.lost):
-            self.reaches(a, b, True)
+            self.set_reachable(a, b, True)
         self.lost.clear()
 
     def destroy(self):
-        self.hand.end()
+        self.runner.end()
         sweep(os.getpid())
 
 

@@ -138,7 +138,7 @@ def test_a_crowd_of_strangers_locks_no_client_out():
         ]:
             if size + 500 > most:
                 return f"SKIPPED, only {most} open files here"
-            with crowd(number, size + 200) as strangers:
+            with crowd(number, size + 200) as peers:
                 for _ in range(5):
                     began = time.monotonic()
                     check("f" in c.s5cmd("ls", "s3://ebb/*").stdout, f"a crowd at the {name}")
@@ -150,7 +150,7 @@ def test_a_crowd_of_strangers_locks_no_client_out():
                         time.monotonic() - began < 10,
                         f"a crowd at the {name}: it took {time.monotonic() - began:.1f} s",
                     )
-                told.append(f"{name}: {strangers.opened}")
+                told.append(f"{name}: {peers.opened}")
         check(logs() - before < 50_000, f"{logs() - before} bytes of log")
         return f"connections at the {', '.join(told)}; {logs() - before} bytes of log"
 
@@ -209,9 +209,9 @@ def test_a_silent_s3_server_is_named_in_bounded_time():
 
 # -- docs/OPERATIONS.md ------------------------------------------------------
 
-# Parts of a machine that a test must not touch. Units are started as by systemd: again after a
-# failure.
-STAND_INS = r"""
+# Replacements for the commands that would change this machine. Like systemd, `systemctl` starts a
+# unit again after a failure.
+FAKE_COMMANDS = r"""
 set -e
 useradd() { :; }
 chgrp() { :; }
@@ -274,7 +274,7 @@ class Page:
         own = self.base / self.net.address(name)
         (own / "units").mkdir(parents=True, exist_ok=True)
         env = {**os.environ, "BASE": str(self.base), "OWN_DIR": str(own), "EBB": harness.EBB}
-        script = STAND_INS + self.text(block, name)
+        script = FAKE_COMMANDS + self.text(block, name)
         p = subprocess.run(
             [*self.net.inside(name), "bash", "-c", script],
             env=env,
@@ -440,7 +440,9 @@ def test_three_machines_as_the_operations_page_has_them():
             page.ebb("scale", 2, "--wait")
             wait_for("the youngest node to leave", lambda: page.is_whole(nodes=2), 60)
             ended = page.base / net.address("four") / "ebb-data.pid"
-            wait_for("its process to end", lambda: not harness.lives(int(ended.read_text())), 30)
+            wait_for(
+                "its process to end", lambda: not harness.is_running(int(ended.read_text())), 30
+            )
             page.ebb("scale", 3)
             page.run("four", "systemctl enable --now ebb-data")
             wait_for("the node to be back", page.is_whole, 60)

@@ -31,14 +31,14 @@ def without(front, request, header):
 
 
 def with_empty_pages(front):
-    """A rule that sends two empty, truncated pages before each page of made-up objects."""
+    """A rule that sends two empty, truncated pages before each page of synthetic objects."""
 
     def rule(r):
-        if r.op != "LIST" or not front.made_up_listing(r.query | {"continuation-token": ""}):
+        if r.op != "LIST" or not front.synthetic_listing(r.query | {"continuation-token": ""}):
             return None
         token = r.query.get("continuation-token", r.query.get("start-after", ""))
         if token.startswith("**"):
-            return front.made_up_listing(r.query | {"continuation-token": token[2:]})
+            return front.synthetic_listing(r.query | {"continuation-token": token[2:]})
         text = f"<IsTruncated>true</IsTruncated><NextContinuationToken>*{token}"
         body = f"<ListBucketResult>{text}</NextContinuationToken></ListBucketResult>"
         return reply(200, body.encode())
@@ -51,20 +51,22 @@ def test_empty_pages_of_a_listing_hide_no_name():
     with cluster(start=False, s3="any", nodes=1, outside_ms=1000) as c:
         front, names = c.s3.front, [f"{n:04}" for n in range(1500)]
         sizes = {f"set/{name}": 10 for name in names} | {"deep/er/file": 1}
-        front.make_up(sizes)
+        front.set_synthetic_objects(sizes)
         front.rule = with_empty_pages(front)
         c.up()
         m = c.mount()
         check((m / "deep/er/file").exists(), "a folder has vanished")
         check(sorted(os.listdir(m / "set")) == names, "the listing differs")
-        front.make_up(sizes | {"set/1499-new": 1})
+        front.set_synthetic_objects(sizes | {"set/1499-new": 1})
         wait_for("another tool's object", (m / "set/1499-new").exists, time_limit(30))
 
 
 def test_a_listing_that_is_endless_or_out_of_order_is_an_error():
     with cluster(start=False, s3="any", nodes=1, outside_ms=600_000) as c:
         front = c.s3.front
-        front.make_up({f"{folder}/{n}": 1 for folder in ("endless", "mixed") for n in "abc"})
+        front.set_synthetic_objects(
+            {f"{folder}/{n}": 1 for folder in ("endless", "mixed") for n in "abc"}
+        )
 
         def rule(r):
             if r.op != "LIST" or "delimiter" not in r.query:
@@ -74,7 +76,7 @@ def test_a_listing_that_is_endless_or_out_of_order_is_an_error():
                 body = f"<ListBucketResult>{text}</NextContinuationToken></ListBucketResult>"
                 return reply(200, body.encode())
             if r.query.get("prefix") == "mixed/":
-                return reply(200, front.made_up_listing(r.query)[2].replace(b"/a<", b"/z<"))
+                return reply(200, front.synthetic_listing(r.query)[2].replace(b"/a<", b"/z<"))
 
         front.rule = rule
         c.up()
@@ -209,7 +211,7 @@ def test_a_directory_bucket_is_refused_with_the_reason():
 def test_an_idle_cluster_reads_its_owner_object_and_makes_no_version_of_it():
     with cluster(s3="any", nodes=1) as c:
         c.s3.front.forget()
-        wait_for("two looks", lambda: len(c.s3.front.seen(under=".ebb/owner")) >= 2)
+        wait_for("two checks", lambda: len(c.s3.front.seen(under=".ebb/owner")) >= 2)
         sent = [r.op for r in c.s3.front.seen(under=".ebb/owner")]
         check(set(sent) == {"HEAD"}, sent)
 

@@ -104,8 +104,8 @@ def test_cached_files_need_no_s3_however_far_it_is():
             counts.append(requests())
         heads, lists = (counts[-1][n] - counts[0][n] for n in ("s3_heads", "s3_lists"))
         each = sorted(b["s3_heads"] - a["s3_heads"] for a, b in zip(counts, counts[1:]))
-        # The median: if the machine stalls for seconds, the last look is too old, and opens have to
-        # ask.
+        # The median: if the machine stalls for seconds, the last listing is too old, and opens have
+        # to ask S3.
         check(each[1] <= 2, f"{each} HEADs for 400 opens each")
         check(lists <= 10 + 4 * seconds, f"{lists} LISTs in {seconds:.1f} s")
         c.s5cmd("pipe", "s3://ebb/d7/f7", data="changed by others")

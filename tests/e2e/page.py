@@ -148,7 +148,9 @@ def test_each_button_does_its_work():
         foreign = [u for u in b.requests if not u.startswith((link.partition("#")[0], "about:"))]
         check(not foreign, f"requests to other hosts: {foreign}")
         check(c.ebb("user", "list").stdout == "", "the link has made a user")
-        check("users" not in c.s5cmd("ls", "s3://ebb/.ebb/*").stdout, "the link has made a roster")
+        check(
+            "users" not in c.s5cmd("ls", "s3://ebb/.ebb/*").stdout, "the link has made a user table"
+        )
 
 
 @slow
@@ -293,11 +295,11 @@ def test_requests_without_a_valid_token_or_from_other_sites_are_refused():
         # More idle and slow connections than the port has room for.
         with contextlib.ExitStack() as stack:
             for i in range(600):
-                stranger = socket.create_connection((address.hostname, address.port))
-                stack.enter_context(stranger)
+                peer = socket.create_connection((address.hostname, address.port))
+                stack.enter_context(peer)
                 with contextlib.suppress(OSError):
-                    stranger.sendall([b"", b"GET / HTTP/1.1\r\nHost: loc", b"\xff" * 99][i % 3])
-            check(ask(link, "/api/top")[0] == 200, "strangers block the page")
+                    peer.sendall([b"", b"GET / HTTP/1.1\r\nHost: loc", b"\xff" * 99][i % 3])
+            check(ask(link, "/api/top")[0] == 200, "unauthenticated peers block the page")
 
 
 class Screen:
@@ -378,17 +380,17 @@ def test_watching_starts_no_node_and_sends_nothing_to_s3():
         b.open(link_of(c))
         shows_file(b, "f", "only in S3")
 
-        def has_looked():
+        def has_polled():
             b.js("0")
             c.ebb("top")
             return any("/api/files" in url for url in b.requests)
 
         def is_quiet():
-            """Whether S3 gets nothing while the page looks at its files twice."""
+            """Whether S3 gets nothing while the page polls its files twice."""
             c.s3.front.forget()
             for _ in range(2):
                 b.requests.clear()
-                wait_for("a look at the files", has_looked, pause=1)
+                wait_for("a poll of the files", has_polled, pause=1)
             return all(r.key.endswith(".ebb/owner") for r in list(c.s3.front.requests))
 
         # The leader goes on listing a directory for a minute after `put` has used it.
@@ -461,7 +463,7 @@ def test_the_page_says_when_the_leader_changes_or_the_cluster_is_away_and_comes_
 @slow
 def test_a_directory_of_a_million_files_is_shown_page_by_page():
     with cluster(s3="any", nodes=1) as c, browser() as b:
-        c.s3.front.make_up({f"large/{i:07}": 1 for i in range(1_000_000)})
+        c.s3.front.set_synthetic_objects({f"large/{i:07}": 1 for i in range(1_000_000)})
         c.s3.put("large/0000000")
         b.open(link_of(c))
         b.click("#entries a")

@@ -118,7 +118,7 @@ def run(page, before="", instead=None, s3=None, needs=(), compare=True):
         raise Skipped(f"{missing[0]} is not installed")
     with cluster(start=False) as c:
         home = c.dir.parent
-        c.dir, c.whole = home / ".ebb", False
+        c.dir, c.runs_final_fsck = home / ".ebb", False
         c.mounts += [home / "tide", home / "images", home / "server"]
         instead = dict(instead or {})
         if s3:

@@ -16,7 +16,7 @@ import cloud
 import harness
 from harness import Cluster, also_delegated, check, cluster, slow, wait_for
 from network import HERE, Impossible, network
-from replicas import GROUPS, read_back, whole, writers
+from replicas import GROUPS, has_all_copies, read_back, writers
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "2"))
 NODES = ["n1", "n2", "n3"]
@@ -33,7 +33,7 @@ class Machines(Cluster):
 
     def __init__(self, directory, net, **up):
         super().__init__(directory, **up)
-        self.net, self.nodes, self.run = net, {}, net.hand.run
+        self.net, self.nodes, self.run = net, {}, net.runner.run
 
     def up(self):
         super().up(
@@ -149,7 +149,7 @@ def overwrite(path, data):
     write(path, data, "r+b")
 
 
-class Onlooker(threading.Thread):
+class PollingReader(threading.Thread):
     """Reads the start of a file again and again, without its machine's caches, and records each
     read with its time."""
 
@@ -170,15 +170,15 @@ class Onlooker(threading.Thread):
             os.close(self.fd)
 
 
-def look_on(root, names):
-    found = {name: Onlooker(root / name) for name in names}
+def start_readers(root, names):
+    found = {name: PollingReader(root / name) for name in names}
     for o in found.values():
         o.start()
     wait_for("all files to be read", lambda: all(o.reads or o.error for o in found.values()))
     return found
 
 
-def look_away(found):
+def stop_readers(found):
     for o in found.values():
         o.stop_asked.set()
     for name, o in found.items():
@@ -188,7 +188,7 @@ def look_away(found):
     return sum(len(o.reads) for o in found.values())
 
 
-def nothing_stale(found, changed):
+def check_no_stale_read(found, changed):
     """Checks that no read returned old content after the file was overwritten."""
     for name, at in changed.items():
         stale = [r for r in found[name].reads if r[0] > at and r[2] != b"new "]
@@ -200,7 +200,7 @@ def nothing_stale(found, changed):
         )
 
 
-def served_no_longer_than_its_lease(found, names, cut, healed):
+def check_served_within_lease(found, names, cut, healed):
     """Checks how long the node that was cut off at `cut` served clients that knew no other
     primary."""
     # The node served a read after its begin. Its end also counts the time until the reader ran
@@ -212,7 +212,7 @@ def served_no_longer_than_its_lease(found, names, cut, healed):
     return last
 
 
-def go_on(what, found, more=3, seconds=60):
+def wait_for_writes(what, found, more=3, seconds=60):
     before = [w.writes for w in found]
     wait_for(
         what,
@@ -252,10 +252,10 @@ def writers_elsewhere(c, net, count, seed):
     return writers(root, count, seed)
 
 
-def at_home(c):
+def is_balanced(c):
     """Whether every group has its members, on the nodes that it should have, also on the node that
     joined last."""
-    return whole(c, len(NODES)) and c.status()["misplaced"] == 0
+    return has_all_copies(c, len(NODES)) and c.status()["misplaced"] == 0
 
 
 def seeded():
@@ -276,8 +276,8 @@ def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
         for name in names:
             write(m / name, b"old " + name.encode() * 1000)
         found = writers(m, 3, seed)
-        wait_for("all groups to have their two members on the right nodes", lambda: at_home(c))
-        lookers = look_on(c.mount("elsewhere", inside=net.inside("other")), names)
+        wait_for("all groups to have their two members on the right nodes", lambda: is_balanced(c))
+        readers = start_readers(c.mount("elsewhere", inside=net.inside("other")), names)
         groups, n1 = c.groups(), c.id_of("n1")
         its = [name for name in names if groups[group_of(m / name)][0] == n1]
         check(its, "the node has some of the files")
@@ -291,25 +291,25 @@ def test_a_node_cut_off_from_the_metadata_plane_is_replaced_and_caught_up():
         for name in names:
             overwrite(m / name, b"new " + name.encode() * 1000)
             changed[name] = time.monotonic()
-        go_on("everybody to write on without it", found)
+        wait_for_writes("everybody to write on without it", found)
         check(c.cut_off("n1"), "the node is still cut off")
         healed = time.monotonic()
         net.heal()
         wait_for(
             "the readers to see the new content",
-            lambda: all(o.error or o.reads[-1][2] == b"new " for o in lookers.values()),
+            lambda: all(o.error or o.reads[-1][2] == b"new " for o in readers.values()),
         )
         wait_for(
             "the node to be a member again, with all data",
-            lambda: whole(c, 3) and any(n1 in g for g in c.groups()),
+            lambda: has_all_copies(c, 3) and any(n1 in g for g in c.groups()),
         )
         back = time.monotonic() - healed
-        reads = look_away(lookers)
-        nothing_stale(lookers, changed)
-        last = served_no_longer_than_its_lease(lookers, its, cut, healed)
+        reads = stop_readers(readers)
+        check_no_stale_read(readers, changed)
+        last = check_served_within_lease(readers, its, cut, healed)
         return (
             f"taken over after {took:.1f} s, it served for {last:.1f} s, whole again {back:.1f} s after it was reached; "
-            f"{reads} reads of onlookers, {len(its)} of {len(names)} files were its own; {finish(c, net, found)}"
+            f"{reads} reads of the polling readers, {len(its)} of {len(names)} files were its own; {finish(c, net, found)}"
         )
 
 
@@ -323,14 +323,14 @@ def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
     with machines(replicas=2) as (c, net):
         m = c.mount()
         found = writers(m, 3, seed)
-        wait_for("all groups to have their two members on the right nodes", lambda: at_home(c))
+        wait_for("all groups to have their two members on the right nodes", lambda: is_balanced(c))
         pair = {c.id_of("n1"), c.id_of("n2")}
         said = []
         for back in [True, False]:
             check(any(set(g) == pair for g in c.groups()), "the two nodes share groups")
             cut = time.monotonic()
             net.cut("n1", "n2", back)
-            go_on("everybody to write on", found)
+            wait_for_writes("everybody to write on", found)
             apart = time.monotonic() - cut
             # This includes groups without writes at the moment. Otherwise each would notice the cut
             # only later.
@@ -338,7 +338,7 @@ def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
                 "each node to go on without the other",
                 lambda: not any(set(g) == pair for g in c.groups()),
             )
-            go_on("everybody to write on", found, 20)
+            wait_for_writes("everybody to write on", found, 20)
             check(
                 not c.cut_off("n1") and not c.cut_off("n2"),
                 "both are in contact with the metadata plane",
@@ -346,7 +346,8 @@ def test_members_that_do_not_reach_each_other_go_on_one_without_the_other():
             healed = time.monotonic()
             net.heal()
             wait_for(
-                "all groups to have their two members again, on the right nodes", lambda: at_home(c)
+                "all groups to have their two members again, on the right nodes",
+                lambda: is_balanced(c),
             )
             said.append(
                 f"writes went on after {apart:.1f} s, whole again after {time.monotonic() - healed:.1f} s"
@@ -364,11 +365,11 @@ def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
     with machines("other", replicas=2) as (c, net):
         m = c.mount()
         # At first, groups may move from their first primaries to the right nodes.
-        wait_for("all groups to have their two members on the right nodes", lambda: at_home(c))
+        wait_for("all groups to have their two members on the right nodes", lambda: is_balanced(c))
         epochs = [g["epoch"] for g in c.status()["map"]["pgs"]]
         found = writers(m, 3, seed)
         others = writers_elsewhere(c, net, 1, seed + 3)
-        go_on("everybody to write", found + others)
+        wait_for_writes("everybody to write", found + others)
         for far in ["n1", "meta"]:
             net.cut(HERE, far)
             wait_for(
@@ -378,9 +379,9 @@ def test_a_client_that_does_not_reach_a_node_waits_and_others_do_not():
                     or all(time.monotonic() - w.since > 1.5 for w in found)
                 ),
             )
-            go_on("the others to go on", others)
+            wait_for_writes("the others to go on", others)
             net.heal()
-            go_on(f"everybody to write on after {far} is reached again", found + others)
+            wait_for_writes(f"everybody to write on after {far} is reached again", found + others)
         check(epochs == [g["epoch"] for g in c.status()["map"]["pgs"]], "no group has moved")
         return finish(c, net, found, others)
 
@@ -396,9 +397,9 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
         for name in names:
             write(m / name, b"old " + name.encode() * 1000)
         c.ebb("flush", "/", "--wait")
-        lookers = look_on(c.mount("elsewhere", inside=net.inside("other")), names)
+        readers = start_readers(c.mount("elsewhere", inside=net.inside("other")), names)
         found = writers(m, 2, seed, 8)
-        go_on("everybody to write", found, 10)
+        wait_for_writes("everybody to write", found, 10)
         groups, n1 = c.groups(), c.id_of("n1")
         its = [name for name in names if groups[group_of(m / name)] == [n1]]
         # The readers first, so that they never learn of another primary.
@@ -406,11 +407,11 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
         net.cut("n1", "meta")
         cut = time.monotonic()
 
-        def stood_in():
+        def is_replaced():
             off = c.cut_off("n1")
             return off and sum(g == [n1] for g in c.groups()) == len(off[0]["waiting"])
 
-        wait_for("stand-ins for groups whose data S3 has", stood_in)
+        wait_for("replacements for groups whose data S3 has", is_replaced)
         groups = c.groups()
         waiting = [name for name in its if groups[group_of(m / name)] == [n1]]
         check(len(waiting) < len(its), "some of the node's groups have no data that only it has")
@@ -424,7 +425,7 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
         net.heal()
         wait_for(
             "the readers to see the new content",
-            lambda: all(lookers[n].error or lookers[n].reads[-1][2] == b"new " for n in changed),
+            lambda: all(readers[n].error or readers[n].reads[-1][2] == b"new " for n in changed),
         )
         for name in waiting:
             check(
@@ -433,21 +434,21 @@ def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
             )
             overwrite(m / name, b"new " + name.encode() * 1000)
             changed[name] = time.monotonic()
-        go_on("everybody to write on", found)
+        wait_for_writes("everybody to write on", found)
         wait_for(
             "the node to have its groups again",
             lambda: not c.cut_off("n1") and sum(g == [n1] for g in c.groups()) > GROUPS // 6,
         )
-        reads = look_away(lookers)
-        nothing_stale(lookers, changed)
-        last = served_no_longer_than_its_lease(lookers, its, cut, healed)
+        reads = stop_readers(readers)
+        check_no_stale_read(readers, changed)
+        last = check_served_within_lease(readers, its, cut, healed)
         said = finish(c, net, found)
         for name in names:
             check((c.mounts[-1] / name).read_bytes() == b"new " + name.encode() * 1000, name)
         c.ebb("flush", "/", "--wait")
         return (
             f"it served for {last:.1f} s, {len(its) - len(waiting)} of its {len(its)} files were overwritten elsewhere, "
-            f"{reads} reads of onlookers; {said}"
+            f"{reads} reads of the polling readers; {said}"
         )
 
 
@@ -462,7 +463,7 @@ def test_random_cuts_lose_nothing_acked():
     with machines("other", replicas=2) as (c, net):
         found = writers(c.mount(), 2, seed)
         others = writers_elsewhere(c, net, 1, seed + 2)
-        wait_for("all groups to have two members", lambda: whole(c, 3))
+        wait_for("all groups to have two members", lambda: has_all_copies(c, 3))
         links = list(itertools.combinations(net.names, 2))
         for turn in range(ROUNDS):
             cuts = [
@@ -474,9 +475,9 @@ def test_random_cuts_lose_nothing_acked():
             # The fault: the links stay cut for a random time.
             time.sleep(rng.uniform(1, 8))
             net.heal()
-            go_on(f"round {turn}, {cuts}: everybody to write on", [*found, *others])
+            wait_for_writes(f"round {turn}, {cuts}: everybody to write on", [*found, *others])
         began = time.monotonic()
-        wait_for("all groups to have two members again", lambda: whole(c, 3), 120)
+        wait_for("all groups to have two members again", lambda: has_all_copies(c, 3), 120)
         return f"{ROUNDS} rounds, whole again after {time.monotonic() - began:.1f} s; {finish(c, net, found, others)}"
 
 

@@ -346,7 +346,7 @@ def outside_changes(c, d):
 @also_delegated
 def test_changes_of_other_tools_are_seen_after_five_seconds():
     """One way at a time, because one LIST compares all keys, and a found name recalls all
-    delegations. The last round comes after more than a minute in which nothing was looked at."""
+    delegations. The last round comes after more than a minute in which no file was used."""
     with cluster(s3="any", nodes=1) as c:
         m, times = c.mount(), {}
         ways = list(outside_changes(c, m))

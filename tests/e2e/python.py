@@ -200,7 +200,7 @@ def test_calls_end_with_a_timeout_while_the_cluster_is_away_also_in_a_child():
     need("pytest", "fsspec")
     with cluster(nodes=1) as c:
         install(c)
-        c.whole = False
+        c.runs_final_fsck = False
         run(c, "-c", OUTAGE, *map(c.pid, c.servers()))
 
 
@@ -241,7 +241,7 @@ def test_a_checkpoint_is_read_back_after_its_node_died():
             c.kill9("node-1")
             shutil.rmtree(c.dir / "nodes/node-1")
         check("resumed at step 100" in example(c, "checkpoint.py"), "it begins anew")
-        c.whole = False
+        c.runs_final_fsck = False
 
 
 @slow

@@ -4,7 +4,7 @@
     cargo build --release -p ebb -p ebb-python -p ebbtide --lib --bins --example get_times
     PYTHON tests/e2e/python_times.py target/release/ebb [gets] [cold] [ranges] [loaders]
 
-PYTHON has torch, s3fs and boto3. The nodes are warm. Each figure is the median of turns that
+PYTHON has torch, s3fs and boto3. The nodes are warm. Each result is the median of turns that
 alternate between the sides.
 """
 

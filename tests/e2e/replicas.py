@@ -18,7 +18,7 @@ def id_of(c, name):
     return json.loads((c.dir / "nodes" / name / "registered.json").read_text())["node"]
 
 
-def whole(c, nodes, without=()):
+def has_all_copies(c, nodes, without=()):
     """Whether every group has all its members, on this many nodes, without a syncing one."""
     s = c.status()
     ids = [n["id"] for n in s["map"]["nodes"]]
@@ -81,7 +81,7 @@ def test_a_lost_device_takes_nothing_acked_along():
     with cluster(nodes=3, replicas=2) as c:
         m = c.mount()
         found = writers(m, 3, seed)
-        wait_for("all groups to have two members", lambda: whole(c, 3))
+        wait_for("all groups to have two members", lambda: has_all_copies(c, 3))
         # A paused node keeps its connections. Writers have to find out that other nodes have its
         # groups.
         before = [w.writes for w in found]
@@ -91,7 +91,7 @@ def test_a_lost_device_takes_nothing_acked_along():
                 lambda: all(w.writes > n + 40 for w, n in zip(found, before)),
                 28,
             )
-        wait_for("all groups to have two members again", lambda: whole(c, 3))
+        wait_for("all groups to have two members again", lambda: has_all_copies(c, 3))
         slowest = 0.0
         for turn in range(ROUNDS):
             before = [w.writes for w in found]
@@ -100,7 +100,7 @@ def test_a_lost_device_takes_nothing_acked_along():
             lose(c, name)
             wait_for(
                 f"round {turn}: the groups to have two members without node {lost}",
-                lambda: whole(c, 3, [lost]) or any(w.error for w in found),
+                lambda: has_all_copies(c, 3, [lost]) or any(w.error for w in found),
                 120,
             )
             slowest = max(slowest, time.monotonic() - began)
@@ -136,14 +136,14 @@ def test_scaling_with_copies_keeps_everything():
     flushes."""
     with cluster(nodes=2, replicas=2, min_in_sync=2) as c:
         m = c.mount()
-        wait_for("all groups to have two members", lambda: whole(c, 2))
+        wait_for("all groups to have two members", lambda: has_all_copies(c, 2))
         found = writers(m, 2, 7)
         c.ebb("scale", "3")
-        wait_for("a third node with its share", lambda: whole(c, 3), 120)
+        wait_for("a third node with its share", lambda: has_all_copies(c, 3), 120)
         c.kill9("node-1")
-        wait_for("node-1 to be back", lambda: whole(c, 3), 120)
+        wait_for("node-1 to be back", lambda: has_all_copies(c, 3), 120)
         c.ebb("scale", "2")
-        wait_for("two nodes to have everything", lambda: whole(c, 2), 120)
+        wait_for("two nodes to have everything", lambda: has_all_copies(c, 2), 120)
         check(c.bucket_sizes() == {}, "the move needed no flush")
         refused = c.ebb("scale", "1", ok=False)
         check(refused.returncode != 0 and "min_in_sync" in refused.stderr, refused.stderr)
@@ -153,7 +153,7 @@ def test_scaling_with_copies_keeps_everything():
         c.ebb("scale", "0", "--wait")
         check(len(c.bucket_sizes()) >= sum(len(w.acked) for w in found), "S3 has all of it")
         read_back(m, found)
-        wait_for("two members again", lambda: whole(c, 2), 120)
+        wait_for("two members again", lambda: has_all_copies(c, 2), 120)
         text = c.ebb("status").stdout
         check(f"{GROUPS} groups in-sync, 0 syncing, 0 degraded" in text, text)
         return f"{sum(w.writes for w in found)} fsynced writes"

@@ -1,15 +1,17 @@
 #!/usr/bin/env python3
-"""Runs the end-to-end tests: every function test_* of the modules below, each with clusters and a process of its own.
+"""Runs the end-to-end tests: every function test_* of the modules below, each with clusters and a
+process of its own.
 
-    tests/e2e/run.py --ebb target/debug/ebb [--form short|long] [--only SUBSTRING] [--soak N] [--jobs N]
+    tests/e2e/run.py --ebb target/debug/ebb [--form short|long] [--only PART] [--soak N] [--jobs N]
 
 The short form takes about ten minutes, with two tests at a time. Each change must pass it.
 It checks counts and orders, and no time that a slow machine can miss. The long form has the tests
 with the marker `slow`, and the second runs of those with `also_delegated` or `also_timed`.
 harness.py explains the markers.
 
-The output of a test is printed when it has ended. Tests mostly wait (for leases, elections, S3), so several can run at a time. A test that
-hangs fails: its output shows where each thread waits, and the next test runs.
+The output of a test is printed when it has ended. Tests mostly wait (for leases, elections, S3), so
+several can run at a time. A test that hangs fails: its output shows where each thread waits, and
+the next test runs.
 """
 
 import argparse
@@ -201,13 +203,13 @@ def stop(*_):
 def run(name, limit):
     """Runs a test in a process of its own, for at most `limit` seconds, and removes everything that
     it started. Returns the result and the output."""
-    mark = harness.Mark()
+    sandbox = harness.Sandbox()
     command = [sys.executable, __file__, "--ebb", harness.EBB, "--one", name]
     with tempfile.TemporaryFile("w+", errors="replace") as said:
         process = subprocess.Popen(
             command,
             # A later run of the test removes a cluster that a killed one has left.
-            env={"KUBE_TEST_DIR": f"/var/tmp/ebb-{name[:30]}", **os.environ, **mark.env},
+            env={"KUBE_TEST_DIR": f"/var/tmp/ebb-{name[:30]}", **os.environ, **sandbox.env},
             start_new_session=True,
             stdout=said,
             stderr=said,
@@ -217,15 +219,15 @@ def run(name, limit):
             ended = {0: "ok", SKIPPED: "skipped"}.get(process.wait(limit), "failed")
         except subprocess.TimeoutExpired:
             print(
-                f"FAIL {name}: it did not end within {limit} s. What stands where:",
+                f"FAIL {name}: it did not end within {limit} s. Where each thread waits:",
                 file=said,
                 flush=True,
             )
             process.send_signal(signal.SIGUSR1)
-            mark.describe(said)
+            sandbox.describe(said)
             ended = "hung"
         finally:
-            mark.sweep()
+            sandbox.sweep()
             process.wait()
             running.discard(process)
             network.sweep()
@@ -233,21 +235,21 @@ def run(name, limit):
         return ended, said.read()
 
 
-def run_all(names, limit, jobs, begun_within):
+def run_all(names, limit, jobs, start_within_seconds):
     """Runs the tests, a few at a time, and returns the result of each. Tests with the marker
     `alone` come last, one by one."""
-    ended, one, last = [], threading.Lock(), time.monotonic() + begun_within
+    ended, lock, deadline = [], threading.Lock(), time.monotonic() + start_within_seconds
 
-    def next_one(name):
-        with one:
+    def run_and_report(name):
+        with lock:
             if stopped.is_set() or ended.count("hung") >= MOST_HUNG:
                 return
-            if time.monotonic() > last:
+            if time.monotonic() > deadline:
                 print(f"not today: {name}", flush=True)
                 ended.append("left out")
                 return
         how, said = run(name, limit)
-        with one:
+        with lock:
             ended.append(how)
             if how == "skipped" and (notes := os.environ.get("EBB_NOT_RUN")):
                 with open(notes, "a") as file:
@@ -257,7 +259,7 @@ def run_all(names, limit, jobs, begun_within):
     alone = [n for n in names if hasattr(tests()[n], "alone")]
     for some, at_once in [([n for n in names if n not in alone], jobs), (alone, 1)]:
         with ThreadPoolExecutor(at_once) as pool:
-            list(pool.map(next_one, some))
+            list(pool.map(run_and_report, some))
     if ended.count("hung") >= MOST_HUNG:
         print(f"{MOST_HUNG} tests hung: the rest is not run")
     return ended

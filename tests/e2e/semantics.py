@@ -299,7 +299,7 @@ def test_files_without_names_by_handle_and_by_number():
         os.close(fd)
         check((b / "d/f").read_bytes() == b"whole", "another mount reads its content")
         os.close(os.open(a / "d", os.O_TMPFILE | os.O_WRONLY))
-        check(os.listdir(b / "d") == ["f"], "the other nameless file is gone")
+        check(os.listdir(b / "d") == ["f"], "the other tmpfile is gone")
 
         file, directory = handle_of(a / "d/f"), handle_of(a / "d")
         forget_unused_files()

@@ -20,7 +20,7 @@ import partitions
 import semantics
 from harness import check, cluster, digest, same, slow, wait_for
 from semantics import expect
-from voters import Loads, at_rest, complete, leader
+from voters import Loads, check_from_bucket, complete, leader
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
 
@@ -277,7 +277,7 @@ def test_leaders_die_while_files_go_from_shard_to_shard():
             mover.start()
         killed = 0
         for n in range(6 * ROUNDS):
-            loads.gets_on()
+            loads.wait_for_progress()
             before = [mover.moves for mover in movers]
             wait_for(
                 "files to move",
@@ -295,7 +295,7 @@ def test_leaders_die_while_files_go_from_shard_to_shard():
         finish(movers, m)
         loads.finish()
         said = loads.said()
-        at_rest(c, m, loads)
+        check_from_bucket(c, m, loads)
         for mover in movers:
             mover.verify(c.mounts[0])
         return (
@@ -311,11 +311,11 @@ class Passer(Renames):
         self.seed, self.files = seed, {}
 
     def work(self):
-        dice = random.Random(self.seed)
+        rng = random.Random(self.seed)
         while not self.stop_asked.is_set():
             name = f"f{self.seed}-{len(self.files)}"
-            made, left = dice.sample(self.dirs, 2)
-            data = dice.randbytes(dice.randrange(1, 200_000))
+            made, left = rng.sample(self.dirs, 2)
+            data = rng.randbytes(rng.randrange(1, 200_000))
             with open(self.m / made / name, "xb", buffering=0) as f:
                 f.write(data)
             os.rename(self.m / made / name, self.m / left / name)
@@ -376,10 +376,10 @@ def seats(c):
 
 
 def fair(c, servers):
-    """Whether each shard has three voters, and each server has its part of the votes and of the
-    leads."""
+    """Waits until each shard has three voters, and each server votes in and leads its share of the
+    shards."""
 
-    def look():
+    def is_fair():
         votes, leads = seats(c)
         check(
             all(len(v) == 3 and v <= servers for v in votes.values()),
@@ -391,7 +391,7 @@ def fair(c, servers):
         ]
         return len(leads) == len(votes) and all(max(n) - min(n) <= 1 for n in spread)
 
-    wait_for("each server to have its part of the votes", look, 60)
+    wait_for("each server to have its part of the votes", is_fair, 60)
 
 
 @slow
@@ -408,21 +408,21 @@ def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
         loads = Loads(m, threads=3)
         for mover in movers:
             mover.start()
-        loads.gets_on()
+        loads.wait_for_progress()
         c.ebb("meta", "add")
         fair(c, {1, 2, 3, 4, 5})
-        loads.gets_on()
+        loads.wait_for_progress()
         c.ebb("meta", "remove", 1)
         fair(c, {2, 3, 4, 5})
         wait_for("the first server to be stopped", lambda: not c.pid("meta"), 20)
-        loads.gets_on()
+        loads.wait_for_progress()
         # A new client has to find all shards with the remaining servers.
         late = c.mount("late")
         check(set(dirs) <= set(os.listdir(late)), "a new client finds all shards")
         old = c.kill9("meta-3")
-        loads.gets_on()
+        loads.wait_for_progress()
         wait_for("the server to be back", lambda: c.pid("meta-3") not in (None, old), 30)
-        loads.gets_on()
+        loads.wait_for_progress()
         finish(movers, late)
         loads.finish()
         said = loads.said()
@@ -433,7 +433,7 @@ def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
         )
         refused = c.up(meta_voters=1, ok=False)
         check("`ebb down` first" in refused.stderr, f"the number of voters stays: {refused.stderr}")
-        at_rest(c, m, loads)
+        check_from_bucket(c, m, loads)
         fair(c, {2, 3, 4, 5})
         return f"{sum(mover.moves for mover in movers)} renames between shards, {said}"
 

@@ -71,7 +71,7 @@ def test_the_controller_chooses_the_number_of_nodes_and_says_why():
             "people see that the controller chooses, and within which limits",
         )
         c.ebb("scale", "auto", "--dry-run")
-        wait_for("a wish for fewer nodes", lambda: "fits on 1 node" in (nodes()[1] or ""), 60)
+        wait_for("a proposal of fewer nodes", lambda: "fits on 1 node" in (nodes()[1] or ""), 60)
         check(nodes()[0] == 2, "a dry run changes nothing")
         c.ebb("scale", "auto")
         wait_for("one node", lambda: nodes()[0] == 1, 60)
@@ -147,8 +147,8 @@ def test_a_program_starts_nodes_on_other_machines():
 
 
 def blocks(found, versions):
-    """What each block of 4 KiB has: zeros, or the data of a version; 0 is the newest. As runs of
-    blocks."""
+    """What each block of 4 KiB has: zeros, or the data of a version; 0 is the newest. Neighbours
+    with the same are counted together."""
 
     def of(at):
         block = found[at : at + 4096]
@@ -159,13 +159,13 @@ def blocks(found, versions):
             "other data",
         )
 
-    runs = []
+    ranges = []
     for at in range(0, len(found), 4096):
-        if runs and runs[-1][1] == of(at):
-            runs[-1][0] += 1
+        if ranges and ranges[-1][1] == of(at):
+            ranges[-1][0] += 1
         else:
-            runs.append([1, of(at)])
-    return ", ".join(f"{n} of {what}" for n, what in runs)
+            ranges.append([1, of(at)])
+    return ", ".join(f"{n} of {what}" for n, what in ranges)
 
 
 class Load:

@@ -87,7 +87,7 @@ def test_slow_uploads_hold_back_no_small_file_delete_or_rename():
 @also_timed
 def test_slow_copies_hold_back_no_small_file_delete_or_rename():
     with cluster(start=False, s3="any", nodes=1, flush_after_ms=200, outside_ms=600_000) as c:
-        c.s3.front.make_up({f"set/{n}": 128 * MIB for n in range(FILES)})
+        c.s3.front.set_synthetic_objects({f"set/{n}": 128 * MIB for n in range(FILES)})
         c.up()
         m = c.mount()
         (m / "gone").write_bytes(b"x")

@@ -187,8 +187,8 @@ def main():
     for n, (job, _, _) in enumerate(jobs):
         cells = []
         for runs in found.values():
-            figures = zip(*(run[n] for run in runs if n < len(run)), strict=True)
-            seconds, *counts = [*map(statistics.median, figures)] or [None]
+            columns = zip(*(run[n] for run in runs if n < len(run)), strict=True)
+            seconds, *counts = [*map(statistics.median, columns)] or [None]
             each = ", ".join(f"{count / args.files:.2f}" for count in counts)
             is_of_tree = any(counts) and n < len(JOBS) - 1
             cells.append(f"{seconds:.2f}" + f" ({each})" * is_of_tree if seconds else "")

@@ -8,7 +8,7 @@ import shutil
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from harness import check, cluster, lives, slow, standing_still, wait_for
+from harness import check, cluster, is_running, slow, standing_still, wait_for
 from jobs import begin, spilled
 from lost_nodes import healed, id_of, lose, write
 
@@ -88,7 +88,7 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
             os.fsync(unlinked.fileno())
             nodes = [c.pid("node-1"), c.pid("node-2")]
             c.ebb("scale", 0, "--wait", "--deadline", 60)
-            wait_for("the nodes' processes to end", lambda: not any(map(lives, nodes)))
+            wait_for("the nodes' processes to end", lambda: not any(map(is_running, nodes)))
             os.posix_fadvise(unlinked.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             check(os.pread(unlinked.fileno(), 99, 0) == b"still open", "the file without a name")
         with open(job / "7", "ab") as f:

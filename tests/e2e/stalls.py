@@ -1,4 +1,4 @@
-"""Processes that stand still, or are killed halfway. Nobody else pays for that.
+"""Processes that are paused, or are killed halfway. No other process may suffer from that.
 
 The length of a stall is what these tests are about, so they sleep during it.
 """
@@ -141,7 +141,7 @@ def test_down_gives_machines_back_though_the_leader_is_silent_at_its_end():
             wait_for("the end of the flush", (c.dir / "run/down").exists)
             harness.stand_still(meta := c.pid("meta"))
         time.sleep(15)  # The fault: the controller gets no reply from the leader for this time.
-        if harness.lives(meta):
+        if harness.is_running(meta):
             os.kill(meta, signal.SIGCONT)
         said = down.communicate(timeout=120)[1]
         check(down.returncode == 0, said)

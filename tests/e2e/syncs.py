@@ -169,7 +169,7 @@ class Cell(threading.Thread):
         self.flags, *self.steps = WAYS[way]
         self.is_old, self.is_large = age == "old", size == "large"
         self.rounds, self.error, self.aio_context = 0, None, ctypes.c_ulong()
-        self.is_through, self.goal = "through" in prefix, 0
+        self.is_write_through, self.goal = "through" in prefix, 0
         self.repeats = self.is_dead = self.is_stored = False
         self.fd = self.path = self.source = None
         # By path: the parts of the file that are promised.
@@ -198,7 +198,7 @@ class Cell(threading.Thread):
         try:
             while not self.is_dead:
                 if self.rounds < self.goal or self.repeats:
-                    is_costly = self.is_through or not self.rounds
+                    is_costly = self.is_write_through or not self.rounds
                     with self.turns if is_costly else contextlib.nullcontext():
                         self.add_record()
                 time.sleep(0.1 if self.repeats else 0.5)  # The pace of the records.
@@ -270,7 +270,7 @@ def sync_until_death(c, machine, is_taken_over):
         )
         replace_server(m)
         wait_for_goals()
-    repeating = [cell for cell in cells if not cell.is_through]
+    repeating = [cell for cell in cells if not cell.is_write_through]
     for cell in repeating:
         cell.repeats = True
     ask_for_record(repeating)
@@ -285,7 +285,7 @@ def sync_until_death(c, machine, is_taken_over):
     bucket = c.dir.parent / "bucket"
     c.s5cmd("cp", f"s3://ebb/{prefixes[2]}*", f"{bucket}/{prefixes[2]}")
     for cell in cells:
-        cell.is_stored = cell.is_through and cell.is_kept(bucket)
+        cell.is_stored = cell.is_write_through and cell.is_kept(bucket)
     return cells
 
 
@@ -298,6 +298,6 @@ def test_each_way_to_sync_outlives_the_mounts_machine():
         reader = c.mount("reader")
         wait_for("the end of their sessions", lambda: len(c.status()["sessions"]) == 1, 120)
         lost = [cell.name for cell in cells if not cell.is_kept(reader)]
-        unstored = [cell.name for cell in cells if cell.is_through and not cell.is_stored]
+        unstored = [cell.name for cell in cells if cell.is_write_through and not cell.is_stored]
         check(not lost and not unstored, f"lost: {lost}; not in the bucket: {unstored}")
     return f"{sum(cell.rounds for cell in cells)} records in {len(cells)} cells"

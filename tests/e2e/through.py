@@ -168,7 +168,7 @@ def test_a_write_through_waits_for_no_other_file():
 
 @slow
 def test_an_unlink_that_is_sent_again_still_waits_for_its_delete():
-    """The leader holds a reply for 20 s. The look-up of the name fails for the second request."""
+    """The leader holds a reply for 20 s. The lookup of the name fails for the second request."""
     with cluster(start=False, s3="any", nodes=1) as c:
         c.s3.put("out/f")
         c.up()

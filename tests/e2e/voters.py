@@ -95,7 +95,7 @@ class Loads:
         for load in self.all:
             load.start()
 
-    def gets_on(self, seconds=60):
+    def wait_for_progress(self, seconds=60):
         """Waits until each load has made more calls, or has failed."""
         before = [load.made for load in self.all]
         wait_for(
@@ -146,9 +146,9 @@ def leader(c):
 
 
 def complete(c, n=3):
-    """Whether all voters vote, are in contact, and have the leader's log."""
+    """Waits until all voters vote, are in contact, and have the leader's log."""
 
-    def look():
+    def are_all_there():
         all_ = voters(c)
         return len(all_) == n and all(
             v["role"] != "learner"
@@ -159,10 +159,10 @@ def complete(c, n=3):
             for v in all_
         )
 
-    wait_for("all voters to be there", look, 60)
+    wait_for("all voters to be there", are_all_there, 60)
 
 
-def at_rest(c, m, loads):
+def check_from_bucket(c, m, loads):
     """Flushes everything to the bucket, and checks it after a start from the bucket alone."""
     c.ebb("flush", "/", "--wait")
     loads.verify()
@@ -183,23 +183,23 @@ def test_kill9_and_pauses_of_the_leader_fail_no_call():
         loads = Loads(m)
         kills = pauses = 0
         for n in range(6 * ROUNDS):
-            loads.gets_on()
+            loads.wait_for_progress()
             name = leader(c)
             old = c.pid(name)
             if n % 3 == 2:
                 pauses += 1
                 with standing_still(old):
-                    loads.gets_on()
+                    loads.wait_for_progress()
                     check(leader(c) != name, "another voter leads")
             else:
                 c.kill9(name)
                 kills += 1
                 wait_for(f"{name} to be back", lambda: c.pid(name) not in (None, old), 30)
             complete(c)
-        loads.gets_on()
+        loads.wait_for_progress()
         loads.finish()
         said = loads.said()
-        at_rest(c, m, loads)
+        check_from_bucket(c, m, loads)
         return f"{kills} kills and {pauses} pauses of leaders, {said}"
 
 
@@ -211,13 +211,13 @@ def test_a_rolling_restart_of_three_voters_fails_no_call():
         restarts = 0
         for _ in range(2 * ROUNDS):
             for name in ["meta", "meta-2", "meta-3"]:
-                loads.gets_on()
+                loads.wait_for_progress()
                 old = c.pid(name)
                 os.kill(old, signal.SIGTERM)
                 wait_for(f"{name} to be back", lambda: c.pid(name) not in (None, old), 30)
                 restarts += 1
                 complete(c)
-        loads.gets_on()
+        loads.wait_for_progress()
         loads.finish()
         return f"{restarts} restarts, {loads.said()}"
 
@@ -228,10 +228,10 @@ def test_a_voter_whose_disk_is_gone_is_replaced():
     of one more does no harm."""
     with cluster(meta=3, flush_after_ms=600000) as c:
         loads = Loads(c.mount())
-        loads.gets_on()
+        loads.wait_for_progress()
         lost = next(v for v in voters(c) if v["role"] == "follower")
         name = process(lost)
-        # The disk goes away under the process. Its open files are of no use to its successor.
+        # The disk goes away under the process. Its open files are of no use to the next process.
         shutil.rmtree(c.dir / name, ignore_errors=True)
         c.kill9(name)
         wait_for("the voter to be refused", lambda: (c.dir / "run" / f"{name}.failed").exists(), 30)
@@ -239,7 +239,7 @@ def test_a_voter_whose_disk_is_gone_is_replaced():
             f"ebb meta replace {lost['id']}" in (c.dir / "run" / f"{name}.failed").read_text(),
             "the log says what to do",
         )
-        loads.gets_on()
+        loads.wait_for_progress()
         c.ebb("meta", "replace", lost["id"])
         check(
             [v["id"] for v in voters(c)] == [i for i in (1, 2, 3) if i != lost["id"]] + [4],
@@ -252,16 +252,16 @@ def test_a_voter_whose_disk_is_gone_is_replaced():
         )
         wait_for("its directory to be deleted", lambda: not (c.dir / name).exists(), 10)
         # When the leader goes, only the new voter makes the majority.
-        loads.gets_on()
+        loads.wait_for_progress()
         gone = leader(c)
         c.kill9("controller")
         c.kill9(gone)
-        loads.gets_on()
+        loads.wait_for_progress()
         loads.finish()
         said = loads.said()
         c.up()
         complete(c)
-        at_rest(c, None, loads)
+        check_from_bucket(c, None, loads)
         return said
 
 
@@ -271,19 +271,19 @@ def test_one_voter_becomes_three_and_five_and_one():
     follows."""
     with cluster(flush_after_ms=1000, flush_after_max_ms=0) as c:
         loads = Loads(c.mount(), threads=2)
-        loads.gets_on()
+        loads.wait_for_progress()
         for n in range(2, 6):
             c.ebb("meta", "add")
             complete(c, n)
-            loads.gets_on()
+            loads.wait_for_progress()
         for n in range(4, 0, -1):
             c.ebb("meta", "remove", voters(c)[0]["id"])
             complete(c, n)
-            loads.gets_on()
+            loads.wait_for_progress()
         check(voters(c)[0]["id"] == 5, "only the last voter is left")
         loads.finish()
         said = loads.said()
-        at_rest(c, None, loads)
+        check_from_bucket(c, None, loads)
         return said
 
 
@@ -315,7 +315,7 @@ def voter_elsewhere(c, number, host, inside):
         yield server
         c.check_sound()
         # From here on no majority is left that could report this.
-        c.whole = False
+        c.runs_final_fsck = False
     finally:
         server.kill()
         server.wait()
@@ -332,7 +332,7 @@ def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
         voter_elsewhere(c, 3, net.address("v3"), net.inside("v3")),
     ):
         loads = Loads(c.mount())
-        loads.gets_on()
+        loads.wait_for_progress()
         took = []
         for back in [True, False]:
             first = leader(c)
@@ -343,10 +343,10 @@ def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
                 net.cut(at[first], other, back)
             wait_for("another voter to lead", lambda: leader(c) != first, 60)
             took.append(time.monotonic() - cut)
-            loads.gets_on()
+            loads.wait_for_progress()
             net.heal()
             complete(c)
-            loads.gets_on()
+            loads.wait_for_progress()
         loads.finish()
         c.ebb("flush", "/", "--wait")
         loads.verify()
@@ -404,7 +404,7 @@ def test_voters_behind_a_slow_link_take_small_files_and_keep_their_leader():
 
 @slow
 def test_a_follower_that_was_away_costs_the_leader_little_memory_and_disk():
-    def figure(file, name):
+    def proc_counter(file, name):
         return int(re.search(rf"{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text())[1])
 
     with cluster(meta=3, nodes=1) as c:
@@ -415,9 +415,9 @@ def test_a_follower_that_was_away_costs_the_leader_little_memory_and_disk():
             write_small_files(m / "scratch", 3000, 100)
             log = sum(file.stat().st_size for file in (c.dir / name / "log").glob("*.log"))
             check(log < 200 << 20, f"the log has {log >> 20} MiB")
-            before = figure("io", "rchar")
+            before = proc_counter("io", "rchar")
         complete(c)
-        read, peak = figure("io", "rchar") - before, figure("status", "VmHWM") << 10
+        read, peak = proc_counter("io", "rchar") - before, proc_counter("status", "VmHWM") << 10
         check(read < 400 << 20, f"the leader has read {read >> 20} MiB")
         check(peak < 600 << 20, f"the leader has had {peak >> 20} MiB of memory")
         return f"a log of {log >> 20} MiB, {read >> 20} MiB read, {peak >> 20} MiB of memory"

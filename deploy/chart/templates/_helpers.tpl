@@ -14,7 +14,7 @@ namespace: {{ $.Release.Namespace }}
 labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{- end }}
 
-{{/* A Service for each voter: its address outlives the pod's, so no cache of DNS gets old. */}}
+{{/* A Service for each voter: its address outlives the pod's, so no DNS cache gets stale. */}}
 {{- define "ebbtide.voters" -}}
 {{- $all := list }}
 {{- range until (int .Values.meta.voters) }}
@@ -35,7 +35,7 @@ labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{- sub (mul (div (mul (regexFind "[0-9]+" $size) $unit) 100) 85) 268435456 }}
 {{- end }}
 
-{{/* What Kubernetes lets no upgrade change in a StatefulSet. Takes the part's values. */}}
+{{/* The values of a StatefulSet that no upgrade may change. Takes the part's values. */}}
 {{- define "ebbtide.volume" -}}
 {{ .size }},{{ .storageClass }}
 {{- end }}
@@ -53,7 +53,7 @@ labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{- $copy := deepCopy . }}{{ include "ebbtide.integers" $copy }}{{ toToml $copy }}
 {{- end }}
 
-{{/* What all pods have. Takes (list $ VALUES). */}}
+{{/* The fields that all pods have. Takes (list $ VALUES). */}}
 {{- define "ebbtide.placement" -}}
 {{- $ := first . -}}
 enableServiceLinks: false
@@ -84,7 +84,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* With these, `kubectl exec POD -- ebb status` works. */}}
+{{/* With these variables, `kubectl exec POD -- ebb status` works. */}}
 {{- define "ebbtide.env" -}}
 - {name: EBB_CLUSTER, value: {{ include "ebbtide.voters" . | quote }}}
 - {name: EBB_KEY_FILE, value: /secret/key}
@@ -151,7 +151,7 @@ spec:
 {{- define "ebbtide.stateful" -}}
 {{- $ := first . }}{{ $values := get $.Values (last .) -}}
 serviceName: {{ $.Release.Name }}-metrics
-# Founders wait for each other, and nodes needn't wait at all.
+# Pods start together: the first voters wait for each other, and data nodes need no order.
 podManagementPolicy: Parallel
 minReadySeconds: 2
 selector:

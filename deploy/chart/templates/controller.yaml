@@ -58,7 +58,7 @@ spec:
         - --nodes={{ int .Values.data.nodes }}
         {{- end }}
 ---
-# If this fails, Helm removes nothing.
+# If this hook fails, Helm removes nothing.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -69,7 +69,7 @@ metadata:
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
-  # Also if its pod starts late.
+  # The deadline also counts the time in which the pod waits to be started.
   activeDeadlineSeconds: {{ add .Values.uninstall.deadlineSeconds 30 }}
   template:
     metadata:
@@ -80,5 +80,5 @@ spec:
         args:
         - uninstall
         - --selector=app.kubernetes.io/name=ebbtide,app.kubernetes.io/instance={{ .Release.Name }}
-        - --patience={{ int .Values.uninstall.patienceSeconds }}
+        - --patience={{ int .Values.uninstall.timeoutSeconds }}
         - --deadline={{ int .Values.uninstall.deadlineSeconds }}

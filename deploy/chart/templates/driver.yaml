@@ -8,11 +8,11 @@ metadata:
   labels: {{- include "ebbtide.labels" (list $ "driver") | nindent 4 }}
 spec:
   attachRequired: false
-  # The pod's service account is its user.
+  # The driver needs the pod's service account, which is the user of the mount.
   podInfoOnMount: true
   # A recursive chown would rewrite each object.
   fsGroupPolicy: None
-  # So a mount that was lost is made again.
+  # The kubelet repeats its call for each volume, so that a lost mount is made again.
   requiresRepublish: true
   volumeLifecycleModes: [Persistent, Ephemeral]
 {{- with $driver.storageClass }}
@@ -93,8 +93,8 @@ spec:
         volumeMounts: [{name: socket, mountPath: /csi}]
       {{- end }}
 ---
-# The plugin and the mounter each keep the mounts while the other one is replaced. One that is told
-# to stop waits for that, within its grace period.
+# The plugin and the mounter each keep the mounts while the other one is replaced. After SIGTERM
+# each waits until the other has the mounts, for at most its grace period.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {{- include "ebbtide.metadata" (list $ "mounter") | nindent 2 }}
@@ -175,7 +175,7 @@ spec:
         env:
         {{- include "ebbtide.env" . | nindent 8 }}
         - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        # No limit: it serves the mounts while the mounter is away.
+        # No limit: the plugin serves the mounts while the mounter is away.
         resources: {requests: {cpu: 10m, memory: 32Mi}}
         volumeMounts:
         - {name: secret, mountPath: /secret}
