@@ -200,13 +200,13 @@ def test_open_things_outlive_the_server_and_others_wait_for_nothing():
 os.chdir(sys.argv[1]); above = os.open("..", os.O_RDONLY)
 os.mkdir("many"); [open(f"many/{i:04}", "w").close() for i in range(300)]
 listing = os.scandir("many"); os.unlink(next(listing).path)
-open("read", "w").write("lent"); lent = open("read")
+open("read", "w").write("leased"); leased = open("read")
 gone = open("gone", "w+"); gone.write("gone"); gone.flush(); os.unlink("gone")
 os.mkdir("new"); new = [open(f"new/{i}", "w") for i in range(20)]
 [(file.write("new"), file.flush()) for file in new]
 wait()
 [os.unlink(entry.path) for entry in listing]; os.rmdir("many"); [file.close() for file in new]
-print(lent.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
+print(leased.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
 """,
             m / "users/ada",
         )
@@ -215,7 +215,7 @@ print(lent.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
         check(len(os.listdir(home / "new")) == 20, "another mount finds the new files")
         (home / "read").unlink()
         c.ebb("flush", "--wait")
-        check(finish(p) == "lent gone ada", "the open files and directories work")
+        check(finish(p) == "leased gone ada", "the open files and directories work")
         check((home / "new/19").read_text() == "new", "the unsynced bytes are there")
         check(
             f"pid {server_of(m)}" in str(c.status()["sessions"]), "the label names the new server"

@@ -81,7 +81,8 @@ def claim(name, size="10Gi", namespace="default", kind="ebbtide", **more):
 
 
 def pod(name, volumes, machine="node1", namespace="default", command=("sleep", "inf"), **more):
-    """A pod without root. `volumes` has the name of a claim or a volume's source, by mount point."""
+    """A pod without root. `volumes` maps each mount point to the name of a claim, or to a volume's
+    source."""
     source = lambda v: {"persistentVolumeClaim": {"claimName": v}} if isinstance(v, str) else v  # noqa: E731
     container = {"name": "main", "image": PYTHON, "command": command}
     container["volumeMounts"] = [{"name": at, "mountPath": f"/{at}"} for at in volumes]

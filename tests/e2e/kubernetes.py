@@ -479,7 +479,8 @@ def test_pods_get_their_volumes_and_no_others():
 
 
 def kill(part):
-    """Kills the mounter or the plugin (`node`) of node1, and waits until the next has the mounts."""
+    """Kills the mounter or the plugin (`node`) of node1, and waits until the next one has the
+    mounts."""
 
     def holder():
         for pid in kube.processes("node1", "ebb-csi", part):

@@ -218,7 +218,8 @@ def own_loopback():
 
 
 def limit_ports(ports, mbit):
-    """After `own_loopback`: each of these ports receives so many Mbit/s, and no other is limited."""
+    """After `own_loopback`: each of these ports receives so many Mbit/s. Other ports have no
+    limit."""
     subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], stderr=subprocess.DEVNULL)
     lines = ["qdisc add dev lo root handle 1: htb"]
     for n, port in enumerate(ports, 1):

@@ -16,7 +16,8 @@ FILES = 70
 
 @contextlib.contextmanager
 def holding(c, is_held):
-    """S3 doesn't answer these requests, and refuses them afterwards. Yields those that have come."""
+    """S3 doesn't answer these requests, and refuses them afterwards. Yields the keys of those that
+    have come."""
     held, over = [], threading.Event()
 
     def rule(r):

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Measures a tree of small files on ext4, on SeaweedFS's mount, and on Ebbtide with S3 far and near.
+"""Measures a tree of small files on ext4, on SeaweedFS's mount, and on Ebbtide with S3 far and
+near.
 
 tests/e2e/small_times.py EBB [OTHER-EBB …] [--files N] [--runs N] [--only WORD] [--pip]
 
