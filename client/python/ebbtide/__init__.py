@@ -10,6 +10,13 @@
 take URLs such as `ebb://results/table.parquet`.
 """
 
+# The way of one `get`: `_client.py` has the public call. `_session.py` resolves its path, and gives
+# it the connection. `_steps.py` has the call's steps as a generator, which yields calls of the
+# native module (`_native.pyi`, and ../src). `_steps.run` waits for each of these in the caller's
+# thread, and `_aio.py` does the same in an event loop. `_io.py` has open files on the same steps,
+# and `fs.py` is fsspec's interface to a client. `_exit.py` ends the sessions when the process
+# exits. `_types.py` has the results, the exceptions, and the types of arguments.
+
 from . import _exit
 from ._aio import AsyncClient, AsyncJob, AsyncReader, AsyncWriter
 from ._client import Client, Job

@@ -1,4 +1,5 @@
-"""The client for asyncio. The runtime's threads run the calls, and ring a bell of the event loop."""
+"""The client for asyncio. Threads of the native module run the calls. They wake the event loop
+through a descriptor, the `Notifier`."""
 
 import asyncio
 import builtins
@@ -11,12 +12,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable,
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
 from . import _native, _steps
-from ._client import PLAIN, Connected, JobPlace, hints, whole_files
-from ._io import Reading, Writing
+from ._client import DEFAULT_PUT, ClientBase, JobBase, job_hints, whole_files
+from ._io import ReadState, WriteState
 from ._native import Call
-from ._session import Place, Session, Settings, duration
+from ._session import PathScope, Session, Settings, duration
 from ._steps import Meter, Range, Steps
-from ._types import Buffer, Meta, Path, Progress
+from ._types import Buffer, Meta, Path, Progress, PutOptions
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -24,43 +25,43 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class _Waiting:
+class _PendingCalls:
     """The calls for which one event loop waits."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.bell, self.numbers = _native.Bell(), itertools.count()
+        self.notifier, self.numbers = _native.Notifier(), itertools.count()
         self.calls: dict[int, asyncio.Future[None]] = {}
-        loop.add_reader(self.bell.fileno(), self._wake)
+        loop.add_reader(self.notifier.fileno(), self._wake)
 
     def _wake(self) -> None:
-        for number in self.bell.take():
+        for number in self.notifier.take():
             if (ended := self.calls.get(number)) and not ended.done():
                 ended.set_result(None)
 
 
-# Each loop holds its own value, as the callback of its reader.
-_loops: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_Waiting]]
+# Both references are weak. A loop keeps its `_PendingCalls` alive, as the callback of its reader.
+_loops: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_PendingCalls]]
 _loops = weakref.WeakKeyDictionary()
 
 
 async def wait(call: Call, meter: Meter | None = None) -> Any:
     """The result of a call. A cancelled task cancels the call."""
     loop = asyncio.get_running_loop()
-    waiting = _loops[loop]() if loop in _loops else None
-    if waiting is None:
-        waiting = _Waiting(loop)
-        _loops[loop] = weakref.ref(waiting)
-    number = next(waiting.numbers)
-    ended = waiting.calls[number] = loop.create_future()
+    pending = _loops[loop]() if loop in _loops else None
+    if pending is None:
+        pending = _PendingCalls(loop)
+        _loops[loop] = weakref.ref(pending)
+    number = next(pending.numbers)
+    ended = pending.calls[number] = loop.create_future()
     try:
-        call.start(waiting.bell, number)
-        if meter and meter.total > _steps.PIECE and meter.progress is not False:
+        call.start(pending.notifier, number)
+        if meter and meter.total > _steps.PIECE_BYTES and meter.progress is not False:
             while not (await asyncio.wait([ended], timeout=_steps.TICK_S))[0]:
-                meter.tick(call.moved)
+                meter.tick(call.transferred)
         await ended
         return call.result()
     finally:
-        del waiting.calls[number]
+        del pending.calls[number]
         call.cancel()
 
 
@@ -76,7 +77,7 @@ async def run(steps: Steps[T], meter: Meter | None = None) -> T:
                 else:
                     result = await wait(step, meter)
                     if meter:
-                        meter.done += step.moved
+                        meter.done += step.transferred
                         meter.tick()
             except OSError as e:
                 step = steps.throw(e)
@@ -113,28 +114,28 @@ class Opening(Awaitable[T], Generic[T]):
 class AsyncReader:
     """A file that is open for reading: see `Reader`. One task at a time may use it."""
 
-    def __init__(self, reading: Reading) -> None:
-        self._reading, self.meta = reading, reading.meta
+    def __init__(self, state: ReadState) -> None:
+        self._state, self.meta = state, state.meta
 
     async def read(self, size: int = -1) -> bytes:
         """Reads `size` bytes, or fewer at the end of the file. Without `size`, reads the rest."""
-        return await run(self._reading.read(size))
+        return await run(self._state.read(size))
 
     async def readinto(self, buffer: Buffer) -> int:
         """Fills the buffer, or less of it at the end of the file. Returns the number of bytes."""
-        return await run(self._reading.read_into(buffer))
+        return await run(self._state.read_into(buffer))
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Moves the position, and returns it."""
-        return self._reading.seek(offset, whence)
+        return self._state.seek(offset, whence)
 
     def tell(self) -> int:
         """The position."""
-        return self._reading.at
+        return self._state.at
 
     async def close(self) -> None:
         """Closes the file."""
-        self._reading.close()
+        self._state.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -146,24 +147,24 @@ class AsyncReader:
 class AsyncWriter:
     """A new file that appears at the close: see `Writer`."""
 
-    def __init__(self, writing: Writing) -> None:
-        self._writing, self._is_closed = writing, False
+    def __init__(self, state: WriteState) -> None:
+        self._state, self._is_closed = state, False
         self.meta: Meta | None = None
         """The metadata, after the close."""
 
     async def write(self, data: Buffer) -> int:
         """Writes all of `data`, and returns its length."""
-        return await run(self._writing.write(data))
+        return await run(self._state.write(data))
 
     async def close(self) -> None:
         """Gives the file its name. It is durable in the cluster when this returns."""
         if not self._is_closed:
             self._is_closed = True
-            self.meta = await run(self._writing.finish())
+            self.meta = await run(self._state.finish())
 
     def discard(self) -> None:
         """Closes the file without giving it its name."""
-        self._writing.file, self._is_closed = None, True
+        self._state.file, self._is_closed = None, True
 
     async def __aenter__(self) -> Self:
         return self
@@ -172,10 +173,10 @@ class AsyncWriter:
         self.discard() if kind else await self.close()
 
     def __del__(self) -> None:
-        self._writing.warn_if_open()
+        self._state.warn_if_open()
 
 
-class AsyncFiles(Place):
+class AsyncFiles(PathScope):
     """The calls that a client and a job have in common."""
 
     async def put(
@@ -189,8 +190,8 @@ class AsyncFiles(Place):
         progress: Progress = None,
     ) -> Meta:
         """Creates or replaces a file in one step: see `Client.put`."""
-        meter, how = Meter(str(path), progress), (if_absent, if_version, sync)
-        return await run(_steps.put(*self._at(path), [data], how, meter), meter)
+        meter, options = Meter(str(path), progress), PutOptions(if_absent, if_version, sync)
+        return await run(_steps.put(*self._resolve(path), [data], options, meter), meter)
 
     async def put_many(self, files: Mapping[str, Buffer], *, progress: Progress = None) -> None:
         """Puts several files: see `Client.put_many`."""
@@ -207,11 +208,11 @@ class AsyncFiles(Place):
     ) -> bytes:
         """Reads a file, or the part `[start:end]`: see `Client.get`."""
         meter = Meter(str(path), progress)
-        return await run(_steps.get(*self._at(path), start, end, meter), meter)
+        return await run(_steps.get(*self._resolve(path), start, end, meter), meter)
 
     async def get_ranges(self, path: Path, ranges: Iterable[Range]) -> builtins.list[bytes]:
         """Reads several parts `(start, end)` of a file: see `Client.get_ranges`."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return await run(_steps.get_ranges(connection, path, ranges))
 
     async def get_many(self, paths: Iterable[Path]) -> builtins.list[bytes]:
@@ -229,12 +230,12 @@ class AsyncFiles(Place):
     ) -> int:
         """Reads into a buffer, and returns the number of bytes: see `Client.read_into`."""
         meter = Meter(str(path), progress)
-        return await run(_steps.read_into(*self._at(path), buffer, (start, end), meter), meter)
+        return await run(_steps.read_into(*self._resolve(path), buffer, start, end, meter), meter)
 
     async def get_and_delete(self, path: Path) -> bytes:
         """Takes a file: see `Client.get_and_delete`. If the task is cancelled, the file is back a
         moment later, unless a new file has its name by then."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         call = connection.get_and_delete(path)
         try:
             data: bytes = await wait(call)
@@ -246,25 +247,29 @@ class AsyncFiles(Place):
                 raise asyncio.CancelledError from None
             # This blocks the event loop, so that no second cancel can lose the data.
             with contextlib.suppress(FileExistsError):
-                connection.put(path, [data], (True, None, True)).wait()
+                connection.put(path, [data], PutOptions(if_absent=True)).wait()
             raise
         return data
 
     async def put_array(self, path: Path, array: "ArrayLike", *, progress: Progress = None) -> Meta:
         """Puts a numpy array as a .npy file."""
         meter = Meter(str(path), progress)
-        return await run(_steps.put(*self._at(path), _steps.npy(array), PLAIN, meter), meter)
+        return await run(
+            _steps.put(*self._resolve(path), _steps.npy(array), DEFAULT_PUT, meter), meter
+        )
 
     async def get_array(self, path: Path, *, progress: Progress = None) -> "NDArray[Any]":
         """Reads a .npy file into a new array."""
         meter = Meter(str(path), progress)
-        array: NDArray[Any] = await run(_steps.get_array(*self._at(path), meter), meter)
+        array: NDArray[Any] = await run(_steps.get_array(*self._resolve(path), meter), meter)
         return array
 
     async def put_object(self, path: Path, value: object, *, progress: Progress = None) -> Meta:
         """Puts the pickle of any value."""
         meter = Meter(str(path), progress)
-        return await run(_steps.put(*self._at(path), _steps.pickled(value), PLAIN, meter), meter)
+        return await run(
+            _steps.put(*self._resolve(path), _steps.pickled(value), DEFAULT_PUT, meter), meter
+        )
 
     async def get_object(self, path: Path, *, progress: Progress = None) -> Any:
         """Unpickles a file. That can run any code, so you must trust all who can write it."""
@@ -272,13 +277,13 @@ class AsyncFiles(Place):
 
     async def upload(self, local: Path, path: Path, *, progress: Progress = None) -> Meta:
         """Puts a file of the local disk, of any size."""
-        (connection, path), meter = self._at(path), Meter(str(path), progress)
-        return await run(_steps.upload(connection, local, path, PLAIN, meter), meter)
+        (connection, path), meter = self._resolve(path), Meter(str(path), progress)
+        return await run(_steps.upload(connection, local, path, DEFAULT_PUT, meter), meter)
 
     async def download(self, path: Path, local: Path, *, progress: Progress = None) -> Meta:
         """Copies a file to the local disk, where it appears when it is complete."""
         meter = Meter(str(path), progress)
-        return await run(_steps.download(*self._at(path), local, meter), meter)
+        return await run(_steps.download(*self._resolve(path), local, meter), meter)
 
     @overload
     def open(self, path: Path, mode: Literal["rb"] = "rb") -> Opening[AsyncReader]: ...
@@ -288,72 +293,72 @@ class AsyncFiles(Place):
     ) -> Opening[AsyncWriter]: ...
     def open(self, path: Path, mode: str = "rb", *, if_version: str | None = None) -> Opening[Any]:
         """Opens a file of bytes, with `await` or `async with`: see `Client.open`."""
-        connection, name = self._at(path)
+        connection, name = self._resolve(path)
         if mode not in ("rb", "wb", "xb", "ab"):
             raise ValueError(f"the mode is rb, wb, xb or ab, and not {mode!r}")
 
         async def begin() -> AsyncReader | AsyncWriter:
             if mode == "rb":
-                return AsyncReader(Reading(self._session, await wait(connection.reader(name))))
+                return AsyncReader(ReadState(self._session, await wait(connection.reader(name))))
             opened = await run(_steps.open_writer(connection, name, mode[0], if_version))
-            return AsyncWriter(Writing(self._session, name, *opened))
+            return AsyncWriter(WriteState(self._session, name, *opened))
 
         return Opening(begin)
 
     async def stat(self, path: Path) -> Meta:
         """The metadata of a file or directory. Follows symbolic links."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return Meta._make(await wait(connection.stat(path)))
 
     async def exists(self, path: Path) -> bool:
         """Whether there is a file or directory."""
-        return await run(_steps.exists(*self._at(path)))
+        return await run(_steps.exists(*self._resolve(path)))
 
     async def wait_for(self, path: Path, timeout: float | None = None) -> Meta:
         """Waits until a file exists. Raises `TimeoutError` after `timeout` seconds."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         limit = None if timeout is None else duration(timeout)
         return Meta._make(await wait(connection.wait_for(path, limit)))
 
     async def list(self, path: Path = "") -> builtins.list[Meta]:
         """The entries of a directory, in the order of their names."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return [*map(Meta._make, await wait(connection.list(path)))]
 
     async def walk(self, path: Path = "") -> builtins.list[Meta]:
         """Everything below a directory. Each directory comes before its entries."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return [*map(Meta._make, await wait(connection.walk(path)))]
 
     async def create_dir(self, path: Path) -> None:
         """Creates a directory, and those above it. Does nothing if it exists."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         await wait(connection.create_dir(path))
 
     async def delete(self, path: Path) -> None:
         """Removes a file, or an empty directory."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         await wait(connection.delete(path))
 
     async def delete_dir(self, path: Path) -> None:
         """Removes an empty directory, and never a file."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         await wait(connection.delete_dir(path))
 
     async def delete_all(self, path: Path) -> None:
         """Removes a file, or a directory with all below it. Does nothing if it is missing."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         await wait(connection.delete_all(path))
 
     async def rename(self, source: Path, target: Path, *, if_absent: bool = False) -> None:
         """Renames a file or directory in one step: see `Client.rename`."""
-        connection, source = self._at(source)
+        connection, source = self._resolve(source)
         await wait(connection.rename(source, self._path(target), if_absent))
 
     async def copy(self, source: Path, target: Path, *, if_absent: bool = False) -> Meta:
         """Puts a copy of a file. The bytes pass through this process."""
-        connection, source = self._at(source)
-        call = connection.copy(source, self._path(target), (if_absent, None, True))
+        connection, source = self._resolve(source)
+        call = connection.copy(source, self._path(target), PutOptions(if_absent))
         return Meta._make(await wait(call))
 
     async def sync(self) -> None:
@@ -361,13 +366,13 @@ class AsyncFiles(Place):
         await wait(self._session.connection().sync())
 
 
-class AsyncJob(JobPlace, AsyncFiles):
+class AsyncJob(JobBase, AsyncFiles):
     """A directory for the data between the steps of a computation: see `Job`."""
 
     async def keep(self, source: Path, target: Path) -> int:
         """Copies a file or directory out of the job: see `Job.keep`."""
-        connection, source = self._at(source)
-        copied: int = await wait(connection.keep(self.dir, source, Place()._path(target)))
+        connection, source = self._resolve(source)
+        copied: int = await wait(connection.keep(self.dir, source, PathScope()._path(target)))
         return copied
 
     async def end(self) -> None:
@@ -378,11 +383,11 @@ class AsyncJob(JobPlace, AsyncFiles):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._is_held():
+        if self._is_owner():
             await self.end()
 
 
-class AsyncClient(Connected, AsyncFiles):
+class AsyncClient(ClientBase, AsyncFiles):
     """A `Client` for asyncio, with the same arguments. Several event loops may use it.
 
     It connects in `async with`, or at its first call. A cancelled call stops at once, and doesn't
@@ -419,12 +424,12 @@ class AsyncClient(Connected, AsyncFiles):
         peak: float = 0,
     ) -> Opening[AsyncJob]:
         """Begins a job, with `await` or `async with`: see `Client.job`."""
-        given = hints(latency_sensitive, concurrency, capacity, peak)
+        hints = job_hints(latency_sensitive, concurrency, capacity, peak)
 
         async def begin() -> AsyncJob:
-            directory = await wait(self._session.connection().begin_job(label, given))
+            directory = await wait(self._session.connection().begin_job(label, hints))
             job = AsyncJob._at_dir(self._session, directory)
-            job._holder = os.getpid()
+            job._owner_pid = os.getpid()
             return job
 
         return Opening(begin)

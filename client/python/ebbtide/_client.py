@@ -8,18 +8,18 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from . import _steps
-from ._io import Reader, Reading, TextWriter, Writer, Writing
-from ._session import Place, Session, Settings, duration
+from ._io import Reader, ReadState, TextWriter, Writer, WriteState
+from ._session import PathScope, Session, Settings, duration
 from ._steps import Meter, Range, run
-from ._types import Buffer, ChangedError, Meta, Path, Progress
+from ._types import Buffer, ChangedError, JobHints, Meta, Path, Progress, PutOptions
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
-P = TypeVar("P", bound=Place)
+P = TypeVar("P", bound=PathScope)
 
 
-class Files(Place):
+class Files(PathScope):
     """The calls that a client and a job have in common."""
 
     def put(
@@ -43,7 +43,8 @@ class Files(Place):
         change of this client raises `OSError`.
         """
         meter = Meter(str(path), progress)
-        return run(_steps.put(*self._at(path), [data], (if_absent, if_version, sync), meter), meter)
+        options = PutOptions(if_absent, if_version, sync)
+        return run(_steps.put(*self._resolve(path), [data], options, meter), meter)
 
     def put_many(self, files: Mapping[str, Buffer], *, progress: Progress = None) -> None:
         """Puts several files, faster than one by one. After an error, some of them may exist."""
@@ -60,7 +61,7 @@ class Files(Place):
     ) -> bytes:
         """Reads a file, or the part `[start:end]`. As in a slice, negative offsets count from the
         end, and the result is shorter if the file ends first."""
-        (connection, at), got = self._at(path), None
+        (connection, at), got = self._resolve(path), None
         if progress is None or progress is False:
             # A small file needs no meter and no steps.
             try:
@@ -74,7 +75,7 @@ class Files(Place):
 
     def get_ranges(self, path: Path, ranges: Iterable[Range]) -> builtins.list[bytes]:
         """Reads several parts `(start, end)` of one version of a file, 64 at a time."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return run(_steps.get_ranges(connection, path, ranges))
 
     def get_many(self, paths: Iterable[Path]) -> builtins.list[bytes]:
@@ -96,29 +97,31 @@ class Files(Place):
         and contiguous. One that is too small raises `ValueError`, and stays as it was.
         """
         meter = Meter(str(path), progress)
-        return run(_steps.read_into(*self._at(path), buffer, (start, end), meter), meter)
+        return run(_steps.read_into(*self._resolve(path), buffer, start, end, meter), meter)
 
     def get_and_delete(self, path: Path) -> bytes:
         """Takes a file. Of several callers one gets it, and the others `FileNotFoundError`."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         data: bytes = connection.get_and_delete(path).wait()
         return data
 
     def put_array(self, path: Path, array: "ArrayLike", *, progress: Progress = None) -> Meta:
         """Puts a numpy array as a .npy file, which `numpy.load` reads, too."""
         meter = Meter(str(path), progress)
-        return run(_steps.put(*self._at(path), _steps.npy(array), PLAIN, meter), meter)
+        return run(_steps.put(*self._resolve(path), _steps.npy(array), DEFAULT_PUT, meter), meter)
 
     def get_array(self, path: Path, *, progress: Progress = None) -> "NDArray[Any]":
         """Reads a .npy file into a new, writable array. Another file raises `ValueError`."""
         meter = Meter(str(path), progress)
-        array: NDArray[Any] = run(_steps.get_array(*self._at(path), meter), meter)
+        array: NDArray[Any] = run(_steps.get_array(*self._resolve(path), meter), meter)
         return array
 
     def put_object(self, path: Path, value: object, *, progress: Progress = None) -> Meta:
         """Puts the pickle of any value, which `pickle.load` reads, too."""
         meter = Meter(str(path), progress)
-        return run(_steps.put(*self._at(path), _steps.pickled(value), PLAIN, meter), meter)
+        return run(
+            _steps.put(*self._resolve(path), _steps.pickled(value), DEFAULT_PUT, meter), meter
+        )
 
     def get_object(self, path: Path, *, progress: Progress = None) -> Any:
         """Unpickles a file. That can run any code, so you must trust all who can write it."""
@@ -126,13 +129,13 @@ class Files(Place):
 
     def upload(self, local: Path, path: Path, *, progress: Progress = None) -> Meta:
         """Puts a file of the local disk, of any size."""
-        (connection, path), meter = self._at(path), Meter(str(path), progress)
-        return run(_steps.upload(connection, local, path, PLAIN, meter), meter)
+        (connection, path), meter = self._resolve(path), Meter(str(path), progress)
+        return run(_steps.upload(connection, local, path, DEFAULT_PUT, meter), meter)
 
     def download(self, path: Path, local: Path, *, progress: Progress = None) -> Meta:
         """Copies a file to the local disk, where it appears when it is complete."""
         meter = Meter(str(path), progress)
-        return run(_steps.download(*self._at(path), local, meter), meter)
+        return run(_steps.download(*self._resolve(path), local, meter), meter)
 
     @overload
     def open(self, path: Path, mode: Literal["rb"] = "rb") -> Reader: ...
@@ -164,133 +167,133 @@ class Files(Place):
         A written file appears at the close, in one step. Mode `a` begins with a copy of the file,
         and its close raises `ChangedError` if another writer was faster. There is no mode `+`.
         """
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         kind, is_text = mode[:1], not mode.endswith("b")
         if kind not in ("r", "w", "x", "a") or mode[1:] not in ("", "b", "t"):
             raise ValueError(f"the mode is r, w, x or a, with or without b, and not {mode!r}")
         if kind == "r":
-            reader = Reader(Reading(self._session, connection.reader(path).wait()))
+            reader = Reader(ReadState(self._session, connection.reader(path).wait()))
             return io.TextIOWrapper(reader, encoding, newline=newline) if is_text else reader
         opened = run(_steps.open_writer(connection, path, kind, if_version))
-        writer = Writer(Writing(self._session, path, *opened))
+        writer = Writer(WriteState(self._session, path, *opened))
         return TextWriter(writer, encoding, newline) if is_text else writer
 
     def stat(self, path: Path) -> Meta:
         """The metadata of a file or directory. Follows symbolic links."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return Meta._make(connection.stat(path).wait())
 
     def exists(self, path: Path) -> bool:
         """Whether there is a file or directory."""
-        return run(_steps.exists(*self._at(path)))
+        return run(_steps.exists(*self._resolve(path)))
 
     def wait_for(self, path: Path, timeout: float | None = None) -> Meta:
         """Waits until a file exists. Raises `TimeoutError` after `timeout` seconds."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         limit = None if timeout is None else duration(timeout)
         return Meta._make(connection.wait_for(path, limit).wait())
 
     def list(self, path: Path = "") -> builtins.list[Meta]:
         """The entries of a directory, in the order of their names."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return [*map(Meta._make, connection.list(path).wait())]
 
     def walk(self, path: Path = "") -> builtins.list[Meta]:
         """Everything below a directory. Each directory comes before its entries."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         return [*map(Meta._make, connection.walk(path).wait())]
 
     def create_dir(self, path: Path) -> None:
         """Creates a directory, and those above it. Does nothing if it exists."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         connection.create_dir(path).wait()
 
     def delete(self, path: Path) -> None:
         """Removes a file, or an empty directory."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         connection.delete(path).wait()
 
     def delete_dir(self, path: Path) -> None:
         """Removes an empty directory, and never a file."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         connection.delete_dir(path).wait()
 
     def delete_all(self, path: Path) -> None:
         """Removes a file, or a directory with all below it. Does nothing if it is missing."""
-        connection, path = self._at(path)
+        connection, path = self._resolve(path)
         connection.delete_all(path).wait()
 
     def rename(self, source: Path, target: Path, *, if_absent: bool = False) -> None:
         """Renames a file or directory in one step, but not into a job or out of one. Replaces a
         file at `target`, or with `if_absent` raises `FileExistsError`."""
-        connection, source = self._at(source)
+        connection, source = self._resolve(source)
         connection.rename(source, self._path(target), if_absent).wait()
 
     def copy(self, source: Path, target: Path, *, if_absent: bool = False) -> Meta:
         """Puts a copy of a file. The bytes pass through this process."""
-        connection, source = self._at(source)
-        return Meta._make(
-            connection.copy(source, self._path(target), (if_absent, None, True)).wait()
-        )
+        connection, source = self._resolve(source)
+        return Meta._make(connection.copy(source, self._path(target), PutOptions(if_absent)).wait())
 
     def sync(self) -> None:
         """Waits until all puts with `sync=False` are durable in the cluster."""
         self._session.connection().sync().wait()
 
 
-PLAIN: _steps.How = (False, None, True)
+DEFAULT_PUT = PutOptions()
 
 
-def whole_files(place: Place, paths: Iterable[Path]) -> list[tuple[str, None, None]]:
+def whole_files(scope: PathScope, paths: Iterable[Path]) -> list[tuple[str, None, None]]:
     if isinstance(paths, str):
         raise TypeError("get_many takes a list of paths: for one path use get")
-    return [(place._path(path), None, None) for path in paths]
+    return [(scope._path(path), None, None) for path in paths]
 
 
-def hints(latency_sensitive: bool, *numbers: float) -> tuple[bool, int, int, int]:
+def job_hints(latency_sensitive: bool, *numbers: float) -> JobHints:
     concurrency, capacity, peak = map(int, numbers)
     if min(numbers) < 0 or concurrency >> 32 or max(numbers) >= 1 << 64:
         raise ValueError("a hint is out of range: leave it at 0 if you don't know it")
-    return bool(latency_sensitive), concurrency, capacity, peak
+    return JobHints(bool(latency_sensitive), concurrency, capacity, peak)
 
 
-def _made(kind: type[P], session: Session, prefix: str = "") -> P:
-    place = kind.__new__(kind)
-    place._session, place._prefix = session, prefix
-    return place
+def _from_session(kind: type[P], session: Session, prefix: str = "") -> P:
+    """Makes a client or job on an existing session, without its `__init__`."""
+    scope = kind.__new__(kind)
+    scope._session, scope._prefix = session, prefix
+    return scope
 
 
-class Connected(Place):
+class ClientBase(PathScope):
     """The part of a client that is the same with and without asyncio."""
 
     @property
     def storage_options(self) -> dict[str, Any]:
-        """For the argument `storage_options` of pandas, dask and others: this cluster and secret."""
+        """For the argument `storage_options` of pandas, dask and others: this cluster and its
+        secret."""
         return {"settings": self._session.settings}
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _made, (type(self), self._session)
+        return _from_session, (type(self), self._session)
 
     def __repr__(self) -> str:
         state = ", closed" if self._session.is_closed else ""
-        return f"<ebbtide.{type(self).__name__} of {self._session.settings.found[0]}{state}>"
+        return f"<ebbtide.{type(self).__name__} of {self._session.settings.access.servers}{state}>"
 
     def __dask_tokenize__(self) -> object:
         return type(self).__name__, repr(self._session.settings), self._prefix
 
 
-class JobPlace(Connected):
+class JobBase(ClientBase):
     """The part of a job that is the same with and without asyncio."""
 
-    # The process that has begun the job. A copy has none.
-    _holder: int | None = None
+    # The process that has begun the job, and ends it. None after unpickling, and for `job_at`.
+    _owner_pid: int | None = None
 
     @classmethod
     def _at_dir(cls, session: Session, directory: Path) -> Self:
         directory = os.fspath(directory).removeprefix("ebb:").strip("/")
         if not directory.startswith(".ebb/jobs/") or directory.count("/") != 2:
             raise ValueError(f"{directory} is no job: its path is .ebb/jobs/LABEL-NUMBER")
-        return _made(cls, session, f"{directory}/")
+        return _from_session(cls, session, f"{directory}/")
 
     @property
     def dir(self) -> str:
@@ -303,16 +306,16 @@ class JobPlace(Connected):
         return f"ebb://{self.dir}"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _made, (type(self), self._session, self._prefix)
+        return _from_session, (type(self), self._session, self._prefix)
 
     def __repr__(self) -> str:
         return f"<ebbtide.{type(self).__name__} {self.dir}>"
 
-    def _is_held(self) -> bool:
-        return self._holder == os.getpid() and not self._session.is_closed
+    def _is_owner(self) -> bool:
+        return self._owner_pid == os.getpid() and not self._session.is_closed
 
 
-class Job(JobPlace, Files):
+class Job(JobBase, Files):
     """A directory for the data between the steps of a computation. `Client.job` begins one.
 
     It has the calls of a client. Their paths begin in its directory, unless they begin with `/` or
@@ -326,8 +329,8 @@ class Job(JobPlace, Files):
     def keep(self, source: Path, target: Path) -> int:
         """Copies a file or directory of the job to `target`, which begins at the root. The copy
         appears in one step. Returns its bytes."""
-        connection, source = self._at(source)
-        copied: int = connection.keep(self.dir, source, Place()._path(target)).wait()
+        connection, source = self._resolve(source)
+        copied: int = connection.keep(self.dir, source, PathScope()._path(target)).wait()
         return copied
 
     def end(self) -> None:
@@ -338,11 +341,11 @@ class Job(JobPlace, Files):
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._is_held():
+        if self._is_owner():
             self.end()
 
 
-class Client(Connected, Files):
+class Client(ClientBase, Files):
     """A connection to a cluster. Threads and forked children may share it, and it can be pickled.
 
     Without arguments it finds the cluster as the command `ebb` does: by EBB_CLUSTER and EBB_TOKEN,
@@ -403,9 +406,9 @@ class Client(Connected, Files):
             capacity: the bytes of its files.
             peak: the most bytes per second that it reads and writes.
         """
-        given = hints(latency_sensitive, concurrency, capacity, peak)
-        job = Job._at_dir(self._session, self._session.connection().begin_job(label, given).wait())
-        job._holder = os.getpid()
+        hints = job_hints(latency_sensitive, concurrency, capacity, peak)
+        job = Job._at_dir(self._session, self._session.connection().begin_job(label, hints).wait())
+        job._owner_pid = os.getpid()
         return job
 
     def job_at(self, directory: Path) -> Job:

@@ -15,18 +15,19 @@ import threading
 from . import _native
 
 # The process that has ended its sessions.
-_ended_in = 0
+_disconnected_pid = 0
 
 
 def refuse_daemons() -> None:
-    """A late exit handler may connect again. A daemon thread may not: it would leave a session."""
-    if _ended_in and _ended_in == os.getpid() and threading.current_thread().daemon:
+    """Raises in a daemon thread after the process has ended its sessions. That thread would begin a
+    new session, and never end it. A late exit handler may still connect again."""
+    if _disconnected_pid and _disconnected_pid == os.getpid() and threading.current_thread().daemon:
         raise OSError(errno.ECANCELED, "the interpreter is exiting: end this thread before that")
 
 
 def _disconnect() -> None:
-    global _ended_in
-    _ended_in = os.getpid()
+    global _disconnected_pid
+    _disconnected_pid = os.getpid()
     if call := _native.disconnect_all():
         try:
             call.wait()
@@ -34,7 +35,7 @@ def _disconnect() -> None:
             print(f"ebbtide: puts with sync=False may be lost: {e}", file=sys.stderr)
 
 
-def _watch(_: object = None) -> None:
+def _register_exit_handlers(_: object = None) -> None:
     multiprocessing.util.Finalize(None, _disconnect, exitpriority=-100)
     # A spawned child has no parent yet while it imports the main module.
     is_starting = getattr(multiprocessing.current_process(), "_inheriting", False)
@@ -44,7 +45,8 @@ def _watch(_: object = None) -> None:
 
 
 def install() -> None:
-    """A finalizer is for one process, and `multiprocessing` clears them all in a new child."""
-    _watch()
-    os.register_at_fork(after_in_child=_watch)
-    multiprocessing.util.register_after_fork(_native, _watch)
+    """Registers the exit handlers, here and in each child. A finalizer runs only in the process
+    that has registered it, and `multiprocessing` clears all finalizers in a new child."""
+    _register_exit_handlers()
+    os.register_at_fork(after_in_child=_register_exit_handlers)
+    multiprocessing.util.register_after_fork(_native, _register_exit_handlers)

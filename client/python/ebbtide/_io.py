@@ -12,11 +12,11 @@ from . import _native, _steps
 from ._session import Session
 from ._types import Buffer, ChangedError, Meta
 
-# A shorter read fetches this much. Reads in order are read ahead much further.
-BUFFER = 64 << 10
+# A shorter read still fetches this much. Reads in order are read ahead much further.
+BUFFER_BYTES = 64 << 10
 
 
-class Reading:
+class ReadState:
     """An open file and its position. A forked child, or a worker that unpickles it, opens the file
     again."""
 
@@ -35,7 +35,7 @@ class Reading:
         if self.is_closed:
             raise ValueError("I/O operation on closed file")
         connection, file = self.session.connection(), self._file
-        if file is None or not file.is_ours:
+        if file is None or not file.is_of_this_process:
             again: _native.Reader = yield connection.reader(self.meta.path)
             if Meta._make(again.meta).version != self.meta.version:
                 why = "it has changed since another process opened it: open it again"
@@ -71,8 +71,8 @@ def _position(offset: int, whence: int, at: int, size: int) -> int:
 
 
 class _Raw(io.RawIOBase):
-    def __init__(self, reading: Reading) -> None:
-        self.reading, self.name, self.mode = reading, f"ebb://{reading.meta.path}", "rb"
+    def __init__(self, state: ReadState) -> None:
+        self.state, self.name, self.mode = state, f"ebb://{state.meta.path}", "rb"
 
     def readable(self) -> bool:
         return True
@@ -81,21 +81,21 @@ class _Raw(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Buffer) -> int:
-        return _steps.run(self.reading.read_into(buffer))
+        return _steps.run(self.state.read_into(buffer))
 
     def readall(self) -> bytes:
-        return _steps.run(self.reading.read(-1))
+        return _steps.run(self.state.read(-1))
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        return self.reading.seek(offset, whence)
+        return self.state.seek(offset, whence)
 
     def close(self) -> None:
-        self.reading.close()
+        self.state.close()
         super().close()
 
 
-def _reader_at(reading: Reading, at: int) -> "Reader":
-    reader = Reader(reading)
+def _reader_at(state: ReadState, at: int) -> "Reader":
+    reader = Reader(state)
     reader.seek(at)
     return reader
 
@@ -107,27 +107,27 @@ class Reader(io.BufferedReader):
     `ChangedError` if that is another version.
     """
 
-    def __init__(self, reading: Reading) -> None:
-        super().__init__(_Raw(reading), BUFFER)
-        self._reading = reading
-        self.meta = reading.meta
+    def __init__(self, state: ReadState) -> None:
+        super().__init__(_Raw(state), BUFFER_BYTES)
+        self._state = state
+        self.meta = state.meta
         """The metadata at the open."""
-        self.size, self.path = reading.meta.size, reading.meta.path
+        self.size, self.path = state.meta.size, state.meta.path
 
     def read(self, size: int | None = -1, /) -> bytes:
         """Reads `size` bytes, or fewer at the end of the file. Without `size`, reads the rest."""
-        if size is not None and size > BUFFER:
+        if size is not None and size > BUFFER_BYTES:
             # The base class would allocate `size` bytes, however short the file is.
             size = min(size, max(self.size - self.tell(), 0))
         return super().read(size)
 
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
-        copy = Reading.__new__(Reading)
-        copy.__dict__ = self._reading.__getstate__()
+        copy = ReadState.__new__(ReadState)
+        copy.__dict__ = self._state.__getstate__()
         return _reader_at, (copy, self.tell())
 
 
-class Writing:
+class WriteState:
     """A new file that has no name yet, and its position."""
 
     def __init__(self, session: Session, path: str, file: _native.Writer, at: int) -> None:
@@ -143,8 +143,8 @@ class Writing:
             raise ValueError("I/O operation on closed file")
         return self.file
 
-    def is_ours(self) -> bool:
-        return self.file is not None and self.file.is_ours
+    def is_of_this_process(self) -> bool:
+        return self.file is not None and self.file.is_of_this_process
 
     def write(self, data: Buffer) -> _steps.Steps[int]:
         source = _steps.source(data)
@@ -166,7 +166,7 @@ class Writing:
             self.file = None
 
     def warn_if_open(self) -> None:
-        if self.is_ours():
+        if self.is_of_this_process():
             why = f"{self.path} was never closed, so it is discarded: use `with`, or close()"
             warnings.warn(why, RuntimeWarning, stacklevel=1)
 
@@ -187,9 +187,9 @@ class Writer(_Binary):
 
     mode = "wb"
 
-    def __init__(self, writing: Writing) -> None:
-        self._writing, self._lock = writing, threading.Lock()
-        self.path = writing.path
+    def __init__(self, state: WriteState) -> None:
+        self._state, self._lock = state, threading.Lock()
+        self.path = state.path
         self.meta: Meta | None = None
         """The metadata, after the close."""
 
@@ -206,20 +206,21 @@ class Writer(_Binary):
     def write(self, data: Buffer, /) -> int:
         """Writes all of `data`. Returns when the client has taken it, so `close` may raise its
         error."""
-        if self.closed or not self._writing.is_ours():
-            # Both raise. In a forked child the lock may be held for ever.
+        if self.closed or not self._state.is_of_this_process():
+            # `tell` raises for a closed file, and `write` in a forked child. Neither takes the
+            # lock, which a child may have inherited locked.
             self.tell()
-            return _steps.run(self._writing.write(data))
+            return _steps.run(self._state.write(data))
         with self._lock:
-            return _steps.run(self._writing.write(data))
+            return _steps.run(self._state.write(data))
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         """Moves the position. Gaps read as zeros."""
         if self.closed:
             raise ValueError("I/O operation on closed file")
-        writing = self._writing
-        writing.at = _position(offset, whence, writing.at, writing.size)
-        return writing.at
+        state = self._state
+        state.at = _position(offset, whence, state.at, state.size)
+        return state.at
 
     def close(self) -> None:
         """Gives the file its name. It is durable in the cluster when this returns."""
@@ -229,13 +230,13 @@ class Writer(_Binary):
 
     def commit(self) -> None:
         """The second half of `close`, for a transaction of fsspec."""
-        # The parent's file is the parent's to finish.
-        if self._writing.file is None or self._writing.is_ours():
-            self.meta = _steps.run(self._writing.finish())
+        # A forked child doesn't finish a file that its parent has opened.
+        if self._state.file is None or self._state.is_of_this_process():
+            self.meta = _steps.run(self._state.finish())
 
     def discard(self) -> None:
         """Closes the file without giving it its name."""
-        self._writing.file = None
+        self._state.file = None
         super().close()
 
     def __enter__(self) -> Self:
@@ -250,7 +251,7 @@ class Writer(_Binary):
         self.discard() if kind else self.close()
 
     def __del__(self) -> None:
-        self._writing.warn_if_open()
+        self._state.warn_if_open()
         self.discard()
 
 

@@ -4,16 +4,15 @@ import dataclasses
 import datetime
 import hashlib
 import os
-import pathlib
 import re
 import warnings
 import weakref
 from typing import Any, Self
 
 from . import _exit, _native
-from ._types import Path
+from ._types import ClusterAccess, Path
 
-# Longer times are as good as none, and would overflow a clock.
+# Longer timeouts are shortened to this. They would overflow a clock, and never end anyway.
 SECONDS_MAX = 1e9
 _TOKEN = re.compile(r"ebb1\.[\w.-]{64,}")
 
@@ -28,7 +27,7 @@ def duration(seconds: float) -> datetime.timedelta:
 class Settings:
     """All that a worker needs to connect. Its pickle has the secret, and its `repr` doesn't."""
 
-    found: tuple[str, bool, str, pathlib.Path | None]
+    access: ClusterAccess
     timeout: datetime.timedelta
 
     @classmethod
@@ -46,7 +45,7 @@ class Settings:
             raise ValueError("give only one of token, token_file and key_file")
         if cluster is not None and ":" not in cluster:
             raise ValueError("a cluster is host:port[,…]; for a local one use directory=")
-        # The error of a missing file would show its name.
+        # A token in place of a path must not be opened: the error would show it as a file's name.
         if any(_TOKEN.fullmatch(str(p).strip()) for p in (directory, token_file, key_file)):
             raise ValueError("this is a token, and no path: pass it as token=")
         if not duration(timeout):
@@ -54,12 +53,13 @@ class Settings:
         paths = [
             p if p is None else os.path.expanduser(p) for p in (directory, token_file, key_file)
         ]
-        return cls(_native.find(cluster, paths[0], token, paths[1], paths[2]), duration(timeout))
+        access = ClusterAccess._make(_native.find(cluster, paths[0], token, paths[1], paths[2]))
+        return cls(access, duration(timeout))
 
     def __repr__(self) -> str:
-        # fsspec and dask tell arguments apart by their text, so other secrets need another text.
-        digest = hashlib.sha256(repr((self.found, self.timeout)).encode()).hexdigest()[:24]
-        return f"<ebbtide settings {digest} for {self.found[0]}>"
+        # fsspec and dask tell arguments apart by their text, so each secret needs its own text.
+        digest = hashlib.sha256(repr((self.access, self.timeout)).encode()).hexdigest()[:24]
+        return f"<ebbtide settings {digest} for {self.access.servers}>"
 
 
 # The connections of unpickled clients and of fsspec, one for each cluster and secret. They last
@@ -67,7 +67,7 @@ class Settings:
 _shared: dict[Settings, _native.Connection] = {}
 
 
-def _close_forgotten(connection: _native.Connection) -> None:
+def _close_unreferenced(connection: _native.Connection) -> None:
     if call := connection.close():
         try:
             call.wait()
@@ -81,11 +81,11 @@ class Session:
     def __init__(self, settings: Settings, is_shared: bool = True) -> None:
         self.settings, self.is_shared, self.is_closed = settings, is_shared, False
         connection = _shared.get(settings) if is_shared else None
-        self._connection = connection or _native.Connection(settings.found, settings.timeout)
+        self._connection = connection or _native.Connection(settings.access, settings.timeout)
         if is_shared:
             self._connection = _shared.setdefault(settings, self._connection)
         else:
-            weakref.finalize(self, _close_forgotten, self._connection).atexit = False
+            weakref.finalize(self, _close_unreferenced, self._connection).atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         self.connection()
@@ -104,13 +104,13 @@ class Session:
         return self._connection.sync() if self.is_shared else self._connection.close()
 
 
-class Place:
-    """A session, and the directory in which paths begin."""
+class PathScope:
+    """A session, and the directory in which relative paths begin: the root, or that of a job."""
 
     _session: Session
     _prefix = ""
 
-    def _at(self, path: Path) -> tuple[_native.Connection, str]:
+    def _resolve(self, path: Path) -> tuple[_native.Connection, str]:
         return self._session.connection(), self._path(path)
 
     def _path(self, path: Path) -> str:

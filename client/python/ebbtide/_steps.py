@@ -1,4 +1,4 @@
-"""Verbs of several steps, written once for both clients.
+"""Calls that take several steps, written once for the blocking and the asyncio client.
 
 Each is a generator that does no I/O itself. It yields a native call, or a function that touches
 the local disk, and gets the result or the exception. `run` drives it in a thread, and `_aio.run` in
@@ -20,16 +20,15 @@ from typing import Any, TypeAlias, TypeVar
 
 from . import _native
 from ._native import Call, Connection
-from ._types import Buffer, ChangedError, Meta, Path, Progress
+from ._types import Buffer, ChangedError, Meta, Path, Progress, PutOptions
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Call | Callable[[], object], Any, T]
-How: TypeAlias = tuple[bool, str | None, bool]
 Range: TypeAlias = tuple[int | None, int | None]
 
 # Bytes of one step of a copy.
-PIECE = 4 << 20
-# Shorter transfers show no bar.
+PIECE_BYTES = 4 << 20
+# A transfer shows no progress bar before this time.
 QUIET_S = 1.0
 TICK_S = 0.1
 
@@ -45,10 +44,10 @@ class Meter:
             raise TypeError("progress is True, False, None or a function (done, total)")
         self.next_at = time.monotonic() + (QUIET_S if progress is None else 0)
 
-    def tick(self, moved: int = 0) -> None:
+    def tick(self, transferred: int = 0) -> None:
         if self.progress is not False and self.total and time.monotonic() >= self.next_at:
             self.next_at = time.monotonic() + TICK_S / 2
-            self._show(min(self.done + moved, self.total))
+            self._show(min(self.done + transferred, self.total))
 
     def _show(self, done: int) -> None:
         if callable(self.progress):
@@ -56,9 +55,9 @@ class Meter:
         elif sys.stderr and (self.progress or sys.stderr.isatty()):
             self.has_bar = True
             bar = "#" * (24 * done // max(self.total, 1))
-            figures = f"{done / 1e6:,.0f} of {self.total / 1e6:,.0f} MB"
+            megabytes = f"{done / 1e6:,.0f} of {self.total / 1e6:,.0f} MB"
             print(
-                f"\r{self.name[-30:]} [{bar:.<24}] {figures}", end="", file=sys.stderr, flush=True
+                f"\r{self.name[-30:]} [{bar:.<24}] {megabytes}", end="", file=sys.stderr, flush=True
             )
 
     def end(self, is_done: bool) -> None:
@@ -79,7 +78,7 @@ def run(steps: Steps[T], meter: Meter | None = None) -> T:
                     result = step()
                 elif meter:
                     result = step.wait(meter.tick)
-                    meter.done += step.moved
+                    meter.done += step.transferred
                     meter.tick()
                 else:
                     result = step.wait()
@@ -104,7 +103,7 @@ def _view(buffer: Buffer) -> memoryview:
         hint = "encode it" if isinstance(buffer, str) else "see put_object and put_array"
         hint = "use its .numpy()" if hasattr(buffer, "numpy") else hint
         raise TypeError(f"a {type(buffer).__name__} is no buffer of bytes: {hint}") from None
-    # Names of fields stand between colons.
+    # "O" is the format of a Python object. An "O" between colons is part of a field's name.
     if "O" in view.format and "O" in re.sub(":.*?:", "", view.format):
         raise TypeError("the buffer holds Python objects, not their data: see put_object")
     return view
@@ -133,10 +132,12 @@ def _span(reader: _native.Reader, start: int | None, end: int | None) -> tuple[i
     return span.start, len(span)
 
 
-def put(c: Connection, path: str, parts: Iterable[Buffer], how: How, meter: Meter) -> Steps[Meta]:
+def put(
+    c: Connection, path: str, parts: Iterable[Buffer], options: PutOptions, meter: Meter
+) -> Steps[Meta]:
     sources = [source(part) for part in parts]
     meter.total = sum(map(len, sources))
-    return Meta._make((yield c.put(path, sources, how)))
+    return Meta._make((yield c.put(path, sources, options)))
 
 
 def put_many(c: Connection, files: Mapping[str, Buffer], meter: Meter) -> Steps[None]:
@@ -148,7 +149,8 @@ def put_many(c: Connection, files: Mapping[str, Buffer], meter: Meter) -> Steps[
 def get(
     c: Connection, path: str, start: int | None, end: int | None, meter: Meter, got: Any = None
 ) -> Steps[bytes]:
-    """`got`: the file, if it is open already."""
+    """Reads a range. If the file changes meanwhile, reads it once more. `got` is the native reader,
+    if the caller has opened the file already."""
     for is_last in False, True:
         try:
             if got is None or is_last:
@@ -160,7 +162,8 @@ def get(
             data: bytes = yield got.read(offset, meter.total)
             break
         except ChangedError:
-            # Another tool has replaced the object, or its node is lost. The path says which.
+            # Another tool has replaced the object, or the file's node is lost. A new open by the
+            # path gets the new version, or the real error.
             if is_last:
                 raise
     return data
@@ -170,9 +173,9 @@ def get_many(
     c: Connection, ranges: Sequence[tuple[str, int | None, int | None]]
 ) -> Steps[list[bytes]]:
     results: list[Any] = yield c.get_many(ranges)
-    for place, result in enumerate(results):
+    for index, result in enumerate(results):
         if isinstance(result, ChangedError):
-            results[place] = yield from get(c, *ranges[place], Meter())
+            results[index] = yield from get(c, *ranges[index], Meter())
         elif isinstance(result, Exception):
             raise result
     return results
@@ -190,10 +193,12 @@ def get_ranges(c: Connection, path: str, ranges: Iterable[Range]) -> Steps[list[
     return results
 
 
-def read_into(c: Connection, path: str, buffer: Buffer, span: Range, meter: Meter) -> Steps[int]:
+def read_into(
+    c: Connection, path: str, buffer: Buffer, start: int | None, end: int | None, meter: Meter
+) -> Steps[int]:
     memory = sink(buffer)
     reader = yield c.reader(path)
-    offset, meter.total = _span(reader, *span)
+    offset, meter.total = _span(reader, start, end)
     if meter.total > len(memory):
         raise ValueError(
             f"{path}: the buffer has {len(memory):,} bytes, and needs {meter.total:,}: use a larger"
@@ -231,7 +236,7 @@ def npy(value: Any) -> list[Buffer]:
     array, parts = numpy.asarray(value), _Parts()
     if array.dtype.hasobject:
         raise TypeError("the array holds Python objects: use put_object")
-    if array.nbytes > PIECE and array.flags.forc and array.dtype.names is None:
+    if array.nbytes > PIECE_BYTES and array.flags.forc and array.dtype.names is None:
         format.write_array_header_1_0(parts, format.header_data_from_array_1_0(array))
         return [*parts, _flat(array)]
     format.write_array(parts, array, allow_pickle=False)
@@ -263,11 +268,11 @@ def get_array(c: Connection, path: str, meter: Meter) -> Steps[Any]:
         raise ValueError(f"{path} is no .npy file of put_array or numpy.save: {e}") from None
 
 
-def upload(c: Connection, local: Path, path: str, how: How, meter: Meter) -> Steps[Meta]:
+def upload(c: Connection, local: Path, path: str, options: PutOptions, meter: Meter) -> Steps[Meta]:
     with open(local, "rb") as file:
         meter.total = os.fstat(file.fileno()).st_size
-        writer, offset = (yield c.writer(path, how)), 0
-        while piece := (yield functools.partial(file.read, PIECE)):
+        writer, offset = (yield c.writer(path, options)), 0
+        while piece := (yield functools.partial(file.read, PIECE_BYTES)):
             yield writer.write(offset, piece)
             offset += len(piece)
         return Meta._make((yield writer.finish()))
@@ -284,9 +289,9 @@ def download(c: Connection, path: str, local: Path, meter: Meter) -> Steps[Meta]
     partial = os.path.join(os.path.dirname(target), f".ebb-{secrets.token_hex(8)}")
     try:
         with open(target, "wb") if is_special else open(partial, "xb") as file:
-            for offset in range(0, meta.size, PIECE):
-                piece = yield reader.read(offset, PIECE)
-                if len(piece) < min(PIECE, meta.size - offset):
+            for offset in range(0, meta.size, PIECE_BYTES):
+                piece = yield reader.read(offset, PIECE_BYTES)
+                if len(piece) < min(PIECE_BYTES, meta.size - offset):
                     raise ChangedError(errno.ESTALE, f"{path}: it was cut short during the read")
                 yield functools.partial(file.write, piece)
         if not is_special:
@@ -312,16 +317,17 @@ def open_writer(c: Connection, path: str, mode: str, version: str | None) -> Ste
         old = Meta._make((yield c.stat(path)))
     except FileNotFoundError:
         old = None
-    # The close would fail, too, but only after all the work.
+    # These checks fail early. Without them the close would fail, after all the writes.
     if old and old.kind == "directory":
         raise IsADirectoryError(errno.EISDIR, f"{path}: it is a directory")
     if old and mode == "x":
         raise FileExistsError(errno.EEXIST, f"{path}: the file exists")
     if not old or mode != "a":
-        return (yield c.writer(path, (mode != "w", version, True))), 0
+        return (yield c.writer(path, PutOptions(mode != "w", version))), 0
     reader, offset = (yield c.reader(path)), 0
-    writer = yield c.writer(path, (False, version or Meta._make(reader.meta).version, True))
-    while piece := (yield reader.read(offset, PIECE)):
+    version = version or Meta._make(reader.meta).version
+    writer = yield c.writer(path, PutOptions(if_version=version))
+    while piece := (yield reader.read(offset, PIECE_BYTES)):
         yield writer.write(offset, piece)
         offset += len(piece)
     return writer, offset

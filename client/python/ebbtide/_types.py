@@ -1,6 +1,7 @@
 """Results, exceptions, and the types of arguments."""
 
 import os
+import pathlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
@@ -36,6 +37,33 @@ class Meta(NamedTuple):
     """Changes whenever the file changes, like an ETag. See `if_version` of `put`."""
     in_s3: bool
     """Whether the bucket has all of it. Always false in a job."""
+
+
+class ClusterAccess(NamedTuple):
+    """Where a cluster is, and the secret for it. Its `repr` shows the secret."""
+
+    servers: str
+    is_token: bool
+    """Whether the secret is a token. Otherwise it is the cluster's key."""
+    secret: str
+    token_file: pathlib.Path | None
+
+
+class PutOptions(NamedTuple):
+    """The arguments of `Client.put` with these names."""
+
+    if_absent: bool = False
+    if_version: str | None = None
+    sync: bool = True
+
+
+class JobHints(NamedTuple):
+    """The hints of `Client.job`. 0 means unknown."""
+
+    latency_sensitive: bool
+    concurrency: int
+    capacity_bytes: int
+    peak_bytes_per_s: int
 
 
 class ChangedError(OSError):

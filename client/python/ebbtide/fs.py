@@ -1,7 +1,7 @@
 """The file system `ebb://` for fsspec, and so for pandas, dask, zarr, pyarrow and others.
 
 It is a blocking file system on purpose: fsspec's asynchronous ones don't survive a fork, and share
-one thread. Calls on many files or ranges run at once all the same, in the native module.
+one thread. A call on many files or ranges still works on them concurrently, in the native module.
 """
 
 import datetime
@@ -18,23 +18,24 @@ from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import isfilelike, stringify_path, tokenize
 
 from . import _steps
-from ._client import Client, _made
-from ._io import Writer, Writing
+from ._client import Client, _from_session
+from ._io import Writer, WriteState
 from ._session import Session, Settings
-from ._types import Buffer, ChangedError, Meta, Path, Progress
+from ._types import Buffer, ChangedError, Meta, Path, Progress, PutOptions
 
 __all__ = ["EbbFileSystem"]
 
-# Callers pass these to any file system. This one has no cache of listings that could be old.
+# Callers pass these options to any file system. They are ignored, because no listing is cached.
 _IGNORED = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths"}
 _MAGIC = re.compile(r"[*?\[]")
 
 
 class _File(Writer):
-    """A writer with the habits of fsspec's: it is kept without a close, and joins transactions."""
+    """A writer that behaves like fsspec's own: its file is stored even without a close, and it can
+    be part of a transaction."""
 
-    def __init__(self, writing: Writing, autocommit: bool) -> None:
-        super().__init__(writing)
+    def __init__(self, state: WriteState, autocommit: bool) -> None:
+        super().__init__(state)
         self.autocommit = autocommit
 
     def close(self) -> None:
@@ -51,7 +52,7 @@ def _details(meta: Meta) -> dict[str, Any]:
         "type": meta.kind,
         "mtime": meta.modified,
         "version": meta.version,
-        # The name that s3fs has for it. Caches of files and of rows look for this one.
+        # The version again, under s3fs's name for it. Caches of files and of rows read this key.
         "ETag": f'"{meta.version}"',
     }
 
@@ -65,18 +66,19 @@ def _progress(callback: Any) -> Progress:
 
 
 def _skip_if_unreadable(error: OSError) -> None:
-    """The base class skips a directory after any error, also while the cluster is away."""
+    """Lets `walk` skip only a missing or forbidden directory. The base class skips a directory
+    after any error, also while the cluster is away."""
     if error.errno not in (errno.ENOENT, errno.EACCES):
         raise error
 
 
-def _above(path: str) -> Iterator[str]:
+def _ancestors(path: str) -> Iterator[str]:
     while path := posixpath.dirname(path):
         yield path
 
 
 def _check_target(source: str, target: str, sources: set[str]) -> None:
-    if source != target and not sources.isdisjoint([target, *_above(target)]):
+    if source != target and not sources.isdisjoint([target, *_ancestors(target)]):
         why = "the target is being moved, too: use another name first"
         raise OSError(errno.EINVAL, f"{source} to {target}: {why}")
 
@@ -98,7 +100,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if settings and options:
             raise TypeError(f"client.storage_options takes no other options: {sorted(options)}")
         self._session = Session(settings or Settings.find(**options))
-        self._client = _made(Client, self._session)
+        self._client = _from_session(Client, self._session)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._session.settings,)
@@ -114,7 +116,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return [cls._strip_protocol(one) for one in path]
         return stringify_path(path).removeprefix("ebb://").removeprefix("ebb::").strip("/")
 
-    def _followed(self, meta: Meta, into_links: bool = True) -> dict[str, Any]:
+    def _target_details(self, meta: Meta, into_links: bool = True) -> dict[str, Any]:
         """The details of an entry, and for a symbolic link those of its target. Without
         `into_links`, a link to a directory is no directory."""
         if meta.kind == "other":
@@ -135,7 +137,8 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 raise FileNotFoundError(errno.ENOENT, e.strerror) from None
             raise
 
-    # The base class answers False after any error, also while the cluster is away.
+    # The base class's `exists`, `isfile` and `isdir` return False after any error, also while the
+    # cluster is away. Here such an error is raised.
     def _kind(self, path: Path) -> str | None:
         try:
             return str(self.info(path)["type"])
@@ -154,7 +157,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def ls(self, path: Path, detail: bool = True, into_links: bool = True, **_: Any) -> list[Any]:
         try:
             entries = self._client.list(self._strip_protocol(path))
-            found = [self._followed(entry, into_links) for entry in entries]
+            found = [self._target_details(entry, into_links) for entry in entries]
         except NotADirectoryError:
             found = [self.info(path)]
         return found if detail else [entry["name"] for entry in found]
@@ -185,7 +188,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         try:
             found = [self.info(path)]
             if found[0]["type"] == "directory":
-                found = found[: bool(path)] + [*map(self._followed, self._client.walk(path))]
+                found = found[: bool(path)] + [*map(self._target_details, self._client.walk(path))]
         except FileNotFoundError:
             found = []
         found.sort(key=lambda entry: entry["name"])
@@ -201,8 +204,8 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return self._client.open(path)
         if mode not in ("wb", "xb", "ab"):
             raise ValueError(f"the mode is r, w, x or a, with or without b, and not {mode!r}")
-        opened = _steps.run(_steps.open_writer(*self._client._at(path), mode[0], None))
-        return _File(Writing(self._session, str(path), *opened), autocommit)
+        opened = _steps.run(_steps.open_writer(*self._client._resolve(path), mode[0], None))
+        return _File(WriteState(self._session, str(path), *opened), autocommit)
 
     def cat_file(
         self, path: Path, start: int | None = None, end: int | None = None, **_: Any
@@ -225,12 +228,12 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         starts, ends = (b if hasattr(b, "__len__") else [b] * len(paths) for b in (starts, ends))
         ranges = [*zip(self._strip_protocol(paths), starts, ends, strict=True)]
         results: list[bytes | Exception] = self._session.connection().get_many(ranges).wait()
-        for place, result in enumerate(results):
+        for index, result in enumerate(results):
             if isinstance(result, ChangedError):
                 try:
-                    result = results[place] = self.cat_file(*ranges[place])
+                    result = results[index] = self.cat_file(*ranges[index])
                 except OSError as e:
-                    result = results[place] = e
+                    result = results[index] = e
             if isinstance(result, Exception) and on_error != "return":
                 raise result
         return results
@@ -276,9 +279,10 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if os.path.isdir(lpath) or self._intrans:
             super().put_file(lpath, rpath, callback, mode=mode, **more)
             return
-        connection, rpath = self._client._at(self._strip_protocol(rpath))
-        meter, how = _steps.Meter(rpath, _progress(callback)), (mode == "create", None, True)
-        _steps.run(_steps.upload(connection, lpath, rpath, how, meter), meter)
+        connection, rpath = self._client._resolve(self._strip_protocol(rpath))
+        meter = _steps.Meter(rpath, _progress(callback))
+        options = PutOptions(if_absent=mode == "create")
+        _steps.run(_steps.upload(connection, lpath, rpath, options, meter), meter)
 
     def cp_file(self, path1: Path, path2: Path, **_: Any) -> None:
         if self.isdir(path1):
@@ -287,7 +291,8 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self._client.copy(self._strip_protocol(path1), self._strip_protocol(path2))
 
     def _is_pattern(self, name: str) -> bool:
-        """A name that exists means itself: to remove `a[1]` must not remove `a1`."""
+        """A name with wildcards is a pattern, unless a file has exactly that name. Otherwise the
+        removal of `a[1]` would remove `a1`."""
         return bool(_MAGIC.search(name)) and not self.exists(name)
 
     def _matches(self, pattern: str, maxdepth: int | None) -> list[str]:
@@ -297,8 +302,8 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise FileNotFoundError(errno.ENOENT, f"{pattern}: nothing matches")
         return found
 
-    # The base class copies, and then removes all that matches: also a file that it has left out,
-    # or has copied onto itself.
+    # The `mv` of the base class can lose files. It copies, and then removes each match: also a file
+    # that it has left out, or has copied onto itself.
     def mv(
         self,
         path1: Any,
@@ -341,7 +346,9 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 continue
             fixed = _MAGIC.split(name)[0].rfind("/") + 1
             for match in self._matches(name, maxdepth):
-                if (recursive or not self.isdir(match)) and moves.keys().isdisjoint(_above(match)):
+                if (recursive or not self.isdir(match)) and moves.keys().isdisjoint(
+                    _ancestors(match)
+                ):
                     target = posixpath.join(to, match[fixed:]).rstrip("/")
                     moves[match] = target, maxdepth and maxdepth - 1
         return [(source, *rest) for source, rest in moves.items()]
@@ -353,13 +360,13 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self.info(source)
             return
         _check_target(source, target, sources)
-        if depth is None or (kind := kind or self._own_kind(source)) != "directory":
+        if depth is None or (kind := kind or self._kind_without_following(source)) != "directory":
             try:
                 return self._client.rename(source, target)
             except OSError as e:
                 if e.errno not in (errno.EXDEV, errno.ENOTEMPTY):
                     raise
-        if (kind or self._own_kind(source)) != "directory":
+        if (kind or self._kind_without_following(source)) != "directory":
             version = self.ukey(source)
             self._client.copy(source, target)
             if self.ukey(source) != version:
@@ -374,7 +381,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if depth is None or not self._client.list(source):
                 self._client.delete_dir(source)
 
-    def _own_kind(self, path: str) -> str:
+    def _kind_without_following(self, path: str) -> str:
         """Whether this is a directory itself, and not a link to one. Only a listing tells."""
         if not self.isdir(path):
             return "other"
@@ -399,7 +406,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _rm(self, path: Path) -> None:
         self._client.delete(self._strip_protocol(path))
 
-    # The base class also removes the files to which a symbolic link leads.
+    # The `rm` of the base class would also remove the files to which a symbolic link leads.
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         names = self._strip_protocol(path)
         depths: dict[str, int | None] = {}

@@ -1,8 +1,9 @@
-//! A call that has not ended: a thread waits for it, or the runtime runs it for an event loop.
+//! One call of the library, as a Python object. A Python thread polls the call itself (`wait`), or
+//! the runtime runs it for an event loop (`start`).
 
 use crate::failure::{Failure, Result};
-use crate::process::{Ours, Process, lock, stop_if_terminating};
-use crate::raw::Lender;
+use crate::process::{Process, ProcessLocal, lock, stop_if_terminating};
+use crate::raw::HeldBuffers;
 use ebbtide::{Bytes, Kind, Meta};
 use futures::future::{BoxFuture, FutureExt};
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -17,10 +18,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-/// A waiting thread looks for signals, and shows progress, at this interval.
+/// A waiting thread checks for signals, and shows progress, at this interval.
 const TICK: Duration = Duration::from_millis(100);
 /// Larger results are copied without the GIL.
-const COPY_WITH_GIL_MAX: usize = 256 << 10;
+const COPY_WITH_GIL_BYTES_MAX: usize = 256 << 10;
 
 /// A result that becomes a Python object once a thread has the GIL.
 pub(crate) trait Output: Send + 'static {
@@ -46,11 +47,11 @@ impl Output for () {
 
 impl Output for Bytes {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        if self.len() <= COPY_WITH_GIL_MAX {
+        if self.len() <= COPY_WITH_GIL_BYTES_MAX {
             return PyBytes::new(py, &self).into_py_any(py);
         }
-        let mut lender = Lender::default();
-        let (bytes, mut sink) = lender.bytes(py, self.len() as u64)?;
+        let mut buffers = HeldBuffers::default();
+        let (bytes, mut sink) = buffers.bytes(py, self.len() as u64)?;
         py.detach(move || sink.push(&self));
         Ok(bytes.into_any())
     }
@@ -98,13 +99,14 @@ impl Output for Box<dyn Output> {
     }
 }
 
-enum State {
+enum CallState {
     Running(BoxFuture<'static, Result<Box<dyn Output>>>),
     Done(Result<Box<dyn Output>>),
-    Over,
+    /// The call was cancelled, or its result was taken.
+    Empty,
 }
 
-impl State {
+impl CallState {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Self::Running(future) = self {
             let polled = std::panic::catch_unwind(AssertUnwindSafe(|| future.poll_unpin(cx)));
@@ -123,20 +125,21 @@ impl Wake for Unpark {
     }
 }
 
-/// Bytes that a call has moved so far.
-pub(crate) type Moved = Arc<AtomicU64>;
+/// Counts the bytes that a call has read or written so far.
+pub(crate) type ByteCounter = Arc<AtomicU64>;
 
-/// A call. It does nothing until `wait` or `start`.
+/// A call of the library. It does nothing until `wait` or `start`.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Call {
     process: &'static Process,
-    /// Locked during each poll. So once `cancel` has the lock, the call touches no lent memory.
-    state: Ours<Arc<Mutex<State>>>,
-    task: Mutex<Option<Ours<tokio::task::AbortHandle>>>,
-    moved: Option<Moved>,
+    /// Locked during each poll. So once `cancel` has the lock, the call no longer touches Python's
+    /// memory.
+    state: ProcessLocal<Arc<Mutex<CallState>>>,
+    task: Mutex<Option<ProcessLocal<tokio::task::AbortHandle>>>,
+    transferred: Option<ByteCounter>,
     /// The `bytes` that the call fills, and then returns.
-    filling: Option<Py<PyBytes>>,
-    _lender: Lender,
+    result_bytes: Option<Py<PyBytes>>,
+    _buffers: HeldBuffers,
 }
 
 impl Call {
@@ -145,30 +148,32 @@ impl Call {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Self {
         let work = work.map(|result| result.map(|value| Box::new(value) as Box<dyn Output>));
-        let state = Ours::new(Arc::new(Mutex::new(State::Running(work.boxed()))));
-        let (task, lender) = (Mutex::default(), Lender::default());
-        Self { process, state, task, moved: None, filling: None, _lender: lender }
+        let state = ProcessLocal::new(Arc::new(Mutex::new(CallState::Running(work.boxed()))));
+        let (task, buffers) = (Mutex::default(), HeldBuffers::default());
+        Self { process, state, task, transferred: None, result_bytes: None, _buffers: buffers }
     }
 
-    /// The same call, whose work uses the memory of `lender`, and counts in `moved`.
-    pub(crate) fn transferring(mut self, lender: Lender, moved: Moved) -> Self {
-        (self._lender, self.moved) = (lender, Some(moved));
+    /// Keeps `buffers` alive for as long as the call, whose future uses their memory. The future
+    /// counts its bytes in `transferred`.
+    pub(crate) fn with_buffers(mut self, buffers: HeldBuffers, transferred: ByteCounter) -> Self {
+        (self._buffers, self.transferred) = (buffers, Some(transferred));
         self
     }
 
-    /// The same call, whose result is the part of `bytes` that it has moved.
-    pub(crate) fn filling(mut self, bytes: Py<PyBytes>) -> Self {
-        self.filling = Some(bytes);
+    /// Makes `bytes` the result of the call, shortened to the part that the future has filled.
+    pub(crate) fn with_result_bytes(mut self, bytes: Py<PyBytes>) -> Self {
+        self.result_bytes = Some(bytes);
         self
     }
 
-    fn state(&self) -> PyResult<&Arc<Mutex<State>>> {
+    fn state(&self) -> PyResult<&Arc<Mutex<CallState>>> {
         let forked = || PyRuntimeError::new_err("the call began before the fork: repeat it");
         self.state.get().ok_or_else(forked)
     }
 
-    /// Polls on this thread, for at most a tick. A timer of tokio would wake its thread.
-    fn poll_for_a_tick(&self, state: &Mutex<State>) -> bool {
+    /// Polls on this thread for at most a [`TICK`]. Returns whether the call has ended. The
+    /// thread parks with a timeout, because a tokio timer would also wake a thread of the runtime.
+    fn poll_for_a_tick(&self, state: &Mutex<CallState>) -> bool {
         let _runtime = self.process.runtime().enter();
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
         let begun = Instant::now();
@@ -182,8 +187,8 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Waits without the GIL, and returns the result. Calls `tick` with `moved` meanwhile. An
-    /// exception of `tick` or of a signal's handler cancels the call.
+    /// Waits without the GIL, and returns the result. Meanwhile calls `tick` with the bytes so
+    /// far. An exception of `tick` or of a signal's handler cancels the call.
     #[pyo3(signature = (tick=None))]
     fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
         stop_if_terminating(py);
@@ -193,7 +198,8 @@ impl Call {
                 return self.result(py);
             }
             let ticked = py.check_signals();
-            let ticked = ticked.and_then(|()| tick.map(|f| f.call1((self.moved(),))).transpose());
+            let ticked =
+                ticked.and_then(|()| tick.map(|f| f.call1((self.transferred(),))).transpose());
             if let Err(e) = ticked {
                 self.cancel();
                 return Err(e);
@@ -201,51 +207,51 @@ impl Call {
         }
     }
 
-    /// Lets the runtime run the call. At its end `bell` rings with `number`.
-    fn start(&self, py: Python<'_>, bell: &Bell, number: u64) -> PyResult<()> {
+    /// Lets the runtime run the call. At its end `notifier` gets `number`, and is readable.
+    fn start(&self, py: Python<'_>, notifier: &Notifier, number: u64) -> PyResult<()> {
         stop_if_terminating(py);
-        let (state, bell) = (Arc::clone(self.state()?), bell.get()?);
+        let (state, notifier) = (Arc::clone(self.state()?), notifier.get()?);
         let task = self.process.runtime().spawn(async move {
             std::future::poll_fn(|cx| lock(&state).poll(cx)).await;
-            lock(&bell.ended).push(number);
-            // It fails only when the counter is full, and then the bell has rung.
-            let _ = bell.fd.write(1);
+            lock(&notifier.ended).push(number);
+            // The write fails only if the eventfd's counter is full, and then it is readable.
+            let _ = notifier.fd.write(1);
         });
-        *lock(&self.task) = Some(Ours::new(task.abort_handle()));
+        *lock(&self.task) = Some(ProcessLocal::new(task.abort_handle()));
         Ok(())
     }
 
-    /// The result of a call that has ended, once.
+    /// Takes the result of a call that has ended. A second `result` fails.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         stop_if_terminating(py);
         let mut state = lock(self.state()?);
-        let result = match std::mem::replace(&mut *state, State::Over) {
-            State::Done(result) => result,
+        let result = match std::mem::replace(&mut *state, CallState::Empty) {
+            CallState::Done(result) => result,
             other => {
                 *state = other;
                 return Err(PyRuntimeError::new_err("the call has no result"));
             }
         };
         drop(state);
-        match (result?, &self.filling) {
+        match (result?, &self.result_bytes) {
             (_, Some(bytes)) => {
-                crate::raw::filled_part(bytes.bind(py).clone(), self.moved() as usize)
+                crate::raw::filled_part(bytes.bind(py).clone(), self.transferred() as usize)
                     .into_py_any(py)
             }
             (output, None) => output.object(py),
         }
     }
 
-    /// Ends the call. A change that it has sent may still happen. A call that has ended keeps its
-    /// result.
+    /// Stops a running call. A change that the call has sent may still happen. A call that has
+    /// ended keeps its result.
     fn cancel(&self) {
         let Some(state) = self.state.get() else { return };
         let mut state = lock(state);
-        if matches!(*state, State::Running(_)) {
+        if matches!(*state, CallState::Running(_)) {
             let _runtime = self.process.runtime().enter();
-            *state = State::Over;
+            *state = CallState::Empty;
             drop(state);
-            if let Some(task) = lock(&self.task).as_ref().and_then(Ours::get) {
+            if let Some(task) = lock(&self.task).as_ref().and_then(ProcessLocal::get) {
                 task.abort();
             }
         }
@@ -253,8 +259,8 @@ impl Call {
 
     /// Bytes that the call has read or written so far.
     #[getter]
-    fn moved(&self) -> u64 {
-        self.moved.as_ref().map_or(0, |moved| moved.load(Relaxed))
+    fn transferred(&self) -> u64 {
+        self.transferred.as_ref().map_or(0, |transferred| transferred.load(Relaxed))
     }
 }
 
@@ -264,29 +270,30 @@ impl Drop for Call {
     }
 }
 
-struct Ringing {
+struct NotifierState {
     fd: EventFd,
+    /// The numbers of the calls that have ended.
     ended: Mutex<Vec<u64>>,
 }
 
 /// A descriptor that is readable when calls have ended. An event loop watches it.
 #[pyclass(frozen, module = "ebbtide._native")]
-pub(crate) struct Bell(Ours<Arc<Ringing>>);
+pub(crate) struct Notifier(ProcessLocal<Arc<NotifierState>>);
 
-impl Bell {
-    fn get(&self) -> PyResult<Arc<Ringing>> {
+impl Notifier {
+    fn get(&self) -> PyResult<Arc<NotifierState>> {
         let forked = || PyRuntimeError::new_err("this event loop belongs to the parent process");
         self.0.get().cloned().ok_or_else(forked)
     }
 }
 
 #[pymethods]
-impl Bell {
+impl Notifier {
     #[new]
     fn new() -> PyResult<Self> {
         let fd = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let fd = fd.map_err(std::io::Error::from)?;
-        Ok(Self(Ours::new(Arc::new(Ringing { fd, ended: Mutex::default() }))))
+        Ok(Self(ProcessLocal::new(Arc::new(NotifierState { fd, ended: Mutex::default() }))))
     }
 
     fn fileno(&self) -> PyResult<i32> {
@@ -295,9 +302,9 @@ impl Bell {
 
     /// The numbers of the calls that have ended since the last `take`.
     fn take(&self) -> PyResult<Vec<u64>> {
-        let bell = self.get()?;
-        // EAGAIN: the last `take` has had these numbers.
-        let _ = bell.fd.read();
-        Ok(std::mem::take(&mut *lock(&bell.ended)))
+        let notifier = self.get()?;
+        // Resets the eventfd. EAGAIN is harmless: no call has signalled since the last `take`.
+        let _ = notifier.fd.read();
+        Ok(std::mem::take(&mut *lock(&notifier.ended)))
     }
 }

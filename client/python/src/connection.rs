@@ -1,10 +1,11 @@
-//! A connection that each process makes for itself, at its first call, and its verbs.
+//! A client's connection, with one method for each call of the library. Each process that uses a
+//! connection gets a session of its own, at its first call.
 
-use crate::call::{Call, Moved, Output};
+use crate::call::{ByteCounter, Call, Output};
 use crate::failure::{Failure, Result};
 use crate::file::{Reader, Span, Writer};
-use crate::process::{Ours, Process, lock};
-use crate::raw::{Lender, Source};
+use crate::process::{Process, ProcessLocal, lock};
+use crate::raw::{HeldBuffers, Source};
 use ebbtide::{Bytes, Client, Config, ErrorKind, JobHints, Put, Secret};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -20,17 +21,42 @@ use tokio::sync::{OnceCell, Semaphore};
 
 /// Files, and ranges, that one call reads or writes at a time.
 const AT_ONCE: usize = 64;
-/// `get` returns up to so many bytes in one step. For more it returns the open file.
-const ONE_STEP_MAX: u64 = 1 << 20;
-/// How long a connect waits for a cluster, unless the timeout is shorter.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a close waits for the end of the session. The session expires anyway.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+/// `get` returns a range up to this size as `bytes`. For a larger range it returns the open file.
+const ONE_STEP_BYTES_MAX: u64 = 1 << 20;
+/// How long a connect waits for a cluster, unless the client's timeout is shorter.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a close waits for the end of the session. After that the session just expires.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The servers, whether the secret is a token, the secret, and the token's file.
-type Found = (String, bool, String, Option<PathBuf>);
+/// Where a cluster is, and the secret for it: `ClusterAccess` of `_types.py`.
+#[derive(FromPyObject)]
+struct ClusterAccess {
+    servers: String,
+    /// Whether the secret is a token. Otherwise it is the cluster's key.
+    is_token: bool,
+    secret: String,
+    token_file: Option<PathBuf>,
+}
 
-/// Finds the cluster and the secret. The environment supplies the arguments that are `None`.
+/// `PutOptions` of `_types.py`.
+#[derive(FromPyObject)]
+struct PutOptions {
+    if_absent: bool,
+    if_version: Option<String>,
+    sync: bool,
+}
+
+/// `JobHints` of `_types.py`.
+#[derive(FromPyObject)]
+struct Hints {
+    latency_sensitive: bool,
+    concurrency: u32,
+    capacity_bytes: u64,
+    peak_bytes_per_s: u64,
+}
+
+/// Finds the cluster and the secret, and returns the fields of [`ClusterAccess`]. The environment
+/// supplies the arguments that are `None`.
 #[pyfunction]
 pub(crate) fn find(
     cluster: Option<String>,
@@ -38,7 +64,7 @@ pub(crate) fn find(
     token: Option<String>,
     token_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
-) -> PyResult<Found> {
+) -> PyResult<(String, bool, String, Option<PathBuf>)> {
     let lookup = ebbtide::Lookup { cluster, directory, token, token_file, key_file };
     let config = Config::find(lookup).map_err(Failure::from)?;
     Ok(match config.secret() {
@@ -48,27 +74,28 @@ pub(crate) fn find(
 }
 
 /// One session, in one process.
-pub(crate) struct Link {
+pub(crate) struct Session {
     config: Config,
-    patience: Duration,
+    timeout: Duration,
     client: OnceCell<Client>,
     /// Whether a put has returned before its name was durable.
     has_unsynced: AtomicBool,
+    /// The task that closes the session, once a close has begun.
     closing: OnceLock<Shared<BoxFuture<'static, Result<()>>>>,
 }
 
-impl Link {
+impl Session {
     async fn client(&self) -> Result<Client> {
         let connect = async || {
             if self.closing.get().is_some() {
                 return Err(Failure::Os(libc::ECANCELED, "the client was closed".into()));
             }
-            let patience = self.patience.min(CONNECT_PATIENCE);
+            let timeout = self.timeout.min(CONNECT_TIMEOUT);
             let connect = Client::connect(self.config.clone());
-            let Ok(connected) = tokio::time::timeout(patience, connect).await else {
+            let Ok(connected) = tokio::time::timeout(timeout, connect).await else {
                 let servers = self.config.servers();
                 let text = format!(
-                    "{servers}: no reply in {patience:?}; is the cluster running? (`ebb status`)"
+                    "{servers}: no reply in {timeout:?}; is the cluster running? (`ebb status`)"
                 );
                 return Err(Failure::Os(libc::ECONNREFUSED, text));
             };
@@ -77,19 +104,20 @@ impl Link {
         self.client.get_or_try_init(connect).await.cloned()
     }
 
-    /// Makes all puts durable, and ends the session. A task does that, and all callers wait for it:
-    /// SIGTERM may stop the thread of the first.
+    /// Makes all puts durable, and ends the session. One task of the runtime does that, and all
+    /// callers wait for the task. The first caller can't do it: SIGTERM may stop its thread.
     pub(crate) async fn close(self: &Arc<Self>) -> Result<()> {
-        let link = Arc::clone(self);
+        let session = Arc::clone(self);
         let close = async move {
             // This waits for a connect that another thread has begun.
-            let connected = link.client.get_or_try_init(async || Err(()));
-            let Ok(Ok(client)) = tokio::time::timeout(CLOSE_PATIENCE, connected).await else {
+            let connected = session.client.get_or_try_init(async || Err(()));
+            let Ok(Ok(client)) = tokio::time::timeout(CLOSE_TIMEOUT, connected).await else {
                 return Ok(());
             };
-            let synced = if link.has_unsynced.load(Relaxed) { client.sync().await } else { Ok(()) };
-            // No put depends on this any more.
-            let _ = tokio::time::timeout(CLOSE_PATIENCE, client.disconnect()).await;
+            let synced =
+                if session.has_unsynced.load(Relaxed) { client.sync().await } else { Ok(()) };
+            // The sync has decided about all puts. So a failed disconnect loses nothing.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.disconnect()).await;
             Ok(synced?)
         };
         let task = || tokio::spawn(close).map(|ended| ended.unwrap_or(Err(Failure::Panic)));
@@ -97,35 +125,34 @@ impl Link {
     }
 }
 
-/// The arguments `if_absent`, `if_version` and `sync`.
-type How = (bool, Option<String>, bool);
-
+/// The settings of a client, and its session in this process.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Connection {
     config: Config,
-    patience: Duration,
-    /// Locked only with the GIL, so never at a fork.
-    link: Mutex<Option<Ours<Arc<Link>>>>,
+    timeout: Duration,
+    /// Only a thread with the GIL locks this. A fork needs the GIL, so no child finds it locked.
+    session: Mutex<Option<ProcessLocal<Arc<Session>>>>,
 }
 
 impl Connection {
-    fn link(&self, py: Python<'_>) -> PyResult<(&'static Process, Arc<Link>)> {
+    /// The session of this process. Makes a new one at the first call, after a fork or a close.
+    fn session(&self, py: Python<'_>) -> PyResult<(&'static Process, Arc<Session>)> {
         let process = Process::get(py)?;
-        let mut slot = lock(&self.link);
-        let ours = slot.as_ref().and_then(Ours::get);
-        if let Some(link) = ours.filter(|link| link.closing.get().is_none()) {
-            return Ok((process, Arc::clone(link)));
+        let mut slot = lock(&self.session);
+        let current = slot.as_ref().and_then(ProcessLocal::get);
+        if let Some(session) = current.filter(|session| session.closing.get().is_none()) {
+            return Ok((process, Arc::clone(session)));
         }
-        let link = Arc::new(Link {
+        let session = Arc::new(Session {
             config: self.config.clone().label(format!("Python, pid {}", std::process::id())),
-            patience: self.patience,
+            timeout: self.timeout,
             client: OnceCell::new(),
             has_unsynced: AtomicBool::new(false),
             closing: OnceLock::new(),
         });
-        process.add(&link);
-        *slot = Some(Ours::new(Arc::clone(&link)));
-        Ok((process, link))
+        process.add(&session);
+        *slot = Some(ProcessLocal::new(Arc::clone(&session)));
+        Ok((process, session))
     }
 
     fn call<T: Output, F: Future<Output = Result<T>> + Send>(
@@ -133,22 +160,24 @@ impl Connection {
         py: Python<'_>,
         work: impl FnOnce(Client) -> F + Send + 'static,
     ) -> PyResult<Call> {
-        let (process, link) = self.link(py)?;
-        Ok(Call::new(process, async move { work(link.client().await?).await }))
+        let (process, session) = self.session(py)?;
+        Ok(Call::new(process, async move { work(session.client().await?).await }))
     }
 
-    fn how(&self, py: Python<'_>, (if_absent, version, sync): How) -> PyResult<Put> {
-        let if_version = version.map(|version| version.parse()).transpose();
+    /// Converts the options. For a put without a sync, notes that the close has to sync.
+    fn prepare_put(&self, py: Python<'_>, options: PutOptions) -> PyResult<Put> {
+        let PutOptions { if_absent, if_version, sync } = options;
+        let if_version = if_version.map(|version| version.parse()).transpose();
         let if_version =
             if_version.map_err(|e| PyValueError::new_err(format!("{e}: use Meta.version")))?;
         if !sync {
-            self.link(py)?.1.has_unsynced.store(true, Relaxed);
+            self.session(py)?.1.has_unsynced.store(true, Relaxed);
         }
         Ok(Put { if_absent, if_version, sync })
     }
 }
 
-/// A small range at once, else the open file.
+/// Returns the bytes of a small range. For a large range, returns the open file.
 async fn get(
     client: &Client,
     path: &str,
@@ -157,56 +186,59 @@ async fn get(
 ) -> Result<Box<dyn Output>> {
     let reader = client.reader(path).await?;
     let range = span.within(reader.meta().size);
-    if range.end - range.start > ONE_STEP_MAX {
+    if range.end - range.start > ONE_STEP_BYTES_MAX {
         return Ok(Box::new(Reader::new(process, reader)));
     }
     Ok(Box::new(reader.read_at(range).await?))
 }
 
-/// The ranges of one file, each with its place in the result.
+/// Reads ranges of one file. Each range comes with its index in the caller's list.
 async fn get_ranges(
     client: &Client,
-    (path, spans): (String, Vec<(usize, Span)>),
+    path: String,
+    spans: Vec<(usize, Span)>,
     reads: &Semaphore,
 ) -> Vec<(usize, Result<Bytes>)> {
     let reader = &client.reader(&path).await.map_err(Failure::from);
-    let read = async |(place, span): (usize, Span)| {
-        let _one = reads.acquire().await;
+    let read = async |(index, span): (usize, Span)| {
+        let _permit = reads.acquire().await;
         let bytes = match reader {
             Ok(reader) => reader.read_at(span.within(reader.meta().size)).await.map_err(Into::into),
             Err(e) => Err(e.clone()),
         };
-        (place, bytes)
+        (index, bytes)
     };
     let all: Vec<_> = spans.into_iter().map(read).collect();
     stream::iter(all).buffer_unordered(AT_ONCE).collect().await
 }
 
-/// `ebbtide.Client` documents the verbs.
+/// `ebbtide.Client` documents the calls.
 #[pymethods]
 impl Connection {
     #[new]
-    fn new(found: Found, timeout: Duration) -> PyResult<Self> {
-        let config = match found {
-            (servers, false, key, _) => Config::with_key(&servers, &key),
+    fn new(access: ClusterAccess, timeout: Duration) -> PyResult<Self> {
+        let ClusterAccess { servers, is_token, secret, token_file } = access;
+        let config = if is_token {
             // A worker on another machine may lack the file.
-            (servers, true, token, file) => file
+            token_file
                 .and_then(|file| Config::with_token_file(&servers, file).ok())
-                .map_or_else(|| Config::with_token(&servers, &token), Ok),
+                .map_or_else(|| Config::with_token(&servers, &secret), Ok)
+        } else {
+            Config::with_key(&servers, &secret)
         };
         let config = config.map_err(Failure::from)?.patience(timeout);
-        Ok(Self { config, patience: timeout, link: Mutex::default() })
+        Ok(Self { config, timeout, session: Mutex::default() })
     }
 
     fn connect(&self, py: Python<'_>) -> PyResult<Call> {
         self.call(py, async |_| Ok(()))
     }
 
-    /// `None` if this process has not used the connection.
+    /// Returns a call that closes the session, or `None` if this process has had no session.
     fn close(&self, py: Python<'_>) -> PyResult<Option<Call>> {
-        let link = lock(&self.link).as_ref().and_then(Ours::get).cloned();
-        let Some(link) = link else { return Ok(None) };
-        Ok(Some(Call::new(Process::get(py)?, async move { link.close().await })))
+        let session = lock(&self.session).as_ref().and_then(ProcessLocal::get).cloned();
+        let Some(session) = session else { return Ok(None) };
+        Ok(Some(Call::new(Process::get(py)?, async move { session.close().await })))
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<Call> {
@@ -218,31 +250,32 @@ impl Connection {
         py: Python<'_>,
         path: String,
         parts: Vec<PyBuffer<u8>>,
-        how: How,
+        options: PutOptions,
     ) -> PyResult<Call> {
-        let (how, mut lender, moved) = (self.how(py, how)?, Lender::default(), Moved::default());
-        let parts = parts.into_iter().map(|part| lender.source(part));
-        let (parts, counted) = (parts.collect::<PyResult<Vec<_>>>()?, Arc::clone(&moved));
+        let options = self.prepare_put(py, options)?;
+        let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
+        let parts = parts.into_iter().map(|part| buffers.source(part));
+        let (parts, counter) = (parts.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
         let call = self.call(py, async move |client| {
             let parts: Vec<_> = parts.iter().map(Source::bytes).collect();
-            Ok(client.put_parts(&path, &parts, how, |n| counted.store(n, Relaxed)).await?)
+            Ok(client.put_parts(&path, &parts, options, |n| counter.store(n, Relaxed)).await?)
         });
-        Ok(call?.transferring(lender, moved))
+        Ok(call?.with_buffers(buffers, transferred))
     }
 
     /// Puts several files, and then syncs once.
     fn put_many(&self, py: Python<'_>, files: Vec<(String, PyBuffer<u8>)>) -> PyResult<Call> {
-        let (mut lender, moved) = (Lender::default(), Moved::default());
-        let files = files.into_iter().map(|(path, data)| Ok((path, lender.source(data)?)));
-        let (files, counted) = (files.collect::<PyResult<Vec<_>>>()?, Arc::clone(&moved));
+        let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
+        let files = files.into_iter().map(|(path, data)| Ok((path, buffers.source(data)?)));
+        let (files, counter) = (files.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
         let call = self.call(py, async move |client| {
             let files: Vec<_> = files.iter().map(|(path, data)| (path, data.bytes())).collect();
-            let left = &Mutex::new(files.into_iter());
-            let next = || lock(left).next();
+            let remaining = &Mutex::new(files.into_iter());
+            let next = || lock(remaining).next();
             let putter = async || {
                 while let Some((path, data)) = next() {
                     client.put_parts(path, &[data], Put::default(), |_| ()).await?;
-                    counted.fetch_add(data.len() as u64, Relaxed);
+                    counter.fetch_add(data.len() as u64, Relaxed);
                 }
                 Ok(())
             };
@@ -250,7 +283,7 @@ impl Connection {
             let put: Result<()> = join_all(putters).await.into_iter().collect();
             put.and(client.sync().await.map_err(Failure::from))
         });
-        Ok(call?.transferring(lender, moved))
+        Ok(call?.with_buffers(buffers, transferred))
     }
 
     fn get(
@@ -272,13 +305,14 @@ impl Connection {
     ) -> PyResult<Call> {
         self.call(py, async move |client| {
             let mut files = BTreeMap::<_, Vec<_>>::new();
-            for (place, (path, start, end)) in ranges.into_iter().enumerate() {
-                files.entry(path).or_default().push((place, Span(start, end)));
+            for (index, (path, start, end)) in ranges.into_iter().enumerate() {
+                files.entry(path).or_default().push((index, Span(start, end)));
             }
             let reads = Semaphore::new(AT_ONCE);
-            let each = stream::iter(files).map(|file| get_ranges(&client, file, &reads));
+            let each =
+                stream::iter(files).map(|(path, spans)| get_ranges(&client, path, spans, &reads));
             let mut all = each.buffer_unordered(AT_ONCE).concat().await;
-            all.sort_unstable_by_key(|(place, _)| *place);
+            all.sort_unstable_by_key(|(index, _)| *index);
             Ok(all.into_iter().map(|(_, bytes)| bytes).collect::<Vec<_>>())
         })
     }
@@ -292,10 +326,10 @@ impl Connection {
         self.call(py, async move |client| Ok(Reader::new(process, client.reader(&path).await?)))
     }
 
-    fn writer(&self, py: Python<'_>, path: String, how: How) -> PyResult<Call> {
-        let (process, how) = (Process::get(py)?, self.how(py, how)?);
+    fn writer(&self, py: Python<'_>, path: String, options: PutOptions) -> PyResult<Call> {
+        let (process, options) = (Process::get(py)?, self.prepare_put(py, options)?);
         self.call(py, async move |client| {
-            Ok(Writer::new(process, client.writer_with(&path, how).await?))
+            Ok(Writer::new(process, client.writer_with(&path, options).await?))
         })
     }
 
@@ -349,19 +383,20 @@ impl Connection {
         })
     }
 
-    fn copy(&self, py: Python<'_>, source: String, target: String, how: How) -> PyResult<Call> {
-        let how = self.how(py, how)?;
-        self.call(py, async move |client| Ok(client.copy(&source, &target, how).await?))
+    fn copy(
+        &self,
+        py: Python<'_>,
+        source: String,
+        target: String,
+        options: PutOptions,
+    ) -> PyResult<Call> {
+        let options = self.prepare_put(py, options)?;
+        self.call(py, async move |client| Ok(client.copy(&source, &target, options).await?))
     }
 
     /// The result is the job's directory.
-    fn begin_job(
-        &self,
-        py: Python<'_>,
-        label: String,
-        hints: (bool, u32, u64, u64),
-    ) -> PyResult<Call> {
-        let (latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s) = hints;
+    fn begin_job(&self, py: Python<'_>, label: String, hints: Hints) -> PyResult<Call> {
+        let Hints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } = hints;
         let hints = JobHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s };
         self.call(py, async move |client| {
             Ok(client.begin_job(&label, hints).await?.dir().to_owned())

@@ -1,10 +1,21 @@
 //! The module `ebbtide._native`: the crate `ebbtide` for the Python package (docs/adr/0018).
 //!
-//! Each verb returns a [`call::Call`], for which Python waits or which it starts. Three rules hold:
+//! The way of one `get`:
 //!
-//! - Threads of the runtime never touch the interpreter. So it may end at any time.
-//! - A forked child never uses or drops a value of its parent ([`process::Ours`]).
-//! - A call uses Python's memory only until it is over or cancelled ([`raw`]).
+//! 1. Python calls a method of `Connection` (`connection.rs`). The method takes this process's
+//!    runtime from `process.rs`, and returns a `Call` (`call.rs`), which has not begun yet.
+//! 2. A thread waits for the call, without the GIL. An event loop starts the call on the runtime
+//!    instead, and a `Notifier` tells the loop when it has ended.
+//! 3. The call connects, if it is the first in this process, and opens the file. It returns a small
+//!    file as `bytes`, and a large one as a `Reader` (`file.rs`).
+//! 4. A further call of the `Reader` writes straight into Python's memory, through `raw.rs`.
+//! 5. `failure.rs` turns an error into Python's exception.
+//!
+//! Three rules hold:
+//!
+//! - Threads of the runtime never touch the interpreter. So the interpreter may exit at any time.
+//! - A forked child never uses or drops a value of its parent ([`process::ProcessLocal`]).
+//! - A call uses Python's memory only until the call has ended or is cancelled ([`raw`]).
 
 mod call;
 mod connection;
@@ -21,7 +32,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     raw::watch_forks()?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<call::Call>()?;
-    module.add_class::<call::Bell>()?;
+    module.add_class::<call::Notifier>()?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<file::Reader>()?;
     module.add_class::<file::Writer>()?;

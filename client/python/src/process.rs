@@ -1,7 +1,7 @@
-//! The state of one process: its runtime and its connections. A forked child begins anew.
+//! The state of one process: its runtime and its sessions. A forked child makes its own.
 
 use crate::call::Call;
-use crate::connection::Link;
+use crate::connection::Session;
 use crate::raw;
 use pyo3::prelude::*;
 use std::io::Read;
@@ -14,25 +14,26 @@ const THREADS_MAX: usize = 4;
 /// The longest time between SIGTERM and the end of the process.
 const TERM_GRACE: Duration = Duration::from_secs(5);
 
-/// A value that only the process that made it may use or drop. In a child its threads are missing,
-/// its locks may be held, and its sockets and epoll instance are still the parent's.
-pub(crate) struct Ours<T> {
+/// A value that only the process that made it may use or drop. In a forked child the value's
+/// threads are missing, its locks may be held, and its sockets and epoll instance are still the
+/// parent's. So a child leaks the value.
+pub(crate) struct ProcessLocal<T> {
     pid: u32,
     value: Option<T>,
 }
 
-impl<T> Ours<T> {
+impl<T> ProcessLocal<T> {
     pub(crate) fn new(value: T) -> Self {
         Self { pid: raw::pid(), value: Some(value) }
     }
 
-    /// `None` in a child.
+    /// `None` in a forked child.
     pub(crate) fn get(&self) -> Option<&T> {
         self.value.as_ref().filter(|_| self.pid == raw::pid())
     }
 }
 
-impl<T> Drop for Ours<T> {
+impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
         if self.get().is_none() {
             std::mem::forget(self.value.take());
@@ -44,21 +45,23 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The runtime of one process, and the sessions that it has to end at its exit.
 pub(crate) struct Process {
     runtime: Runtime,
-    links: Mutex<Vec<Weak<Link>>>,
+    sessions: Mutex<Vec<Weak<Session>>>,
 }
 
-struct State {
-    process: Option<Ours<&'static Process>>,
+struct ModuleState {
+    process: Option<ProcessLocal<&'static Process>>,
     /// Whether this process is a worker, which `Pool.terminate` may end.
     is_worker: bool,
 }
 
-/// Locked only with the GIL, so never at a fork.
-static STATE: Mutex<State> = Mutex::new(State { process: None, is_worker: false });
+/// Only a thread with the GIL locks this. A fork needs the GIL, so no child finds it locked.
+static MODULE_STATE: Mutex<ModuleState> =
+    Mutex::new(ModuleState { process: None, is_worker: false });
 
-impl State {
+impl ModuleState {
     fn process(&self) -> Option<&'static Process> {
         self.process.as_ref()?.get().copied()
     }
@@ -67,7 +70,7 @@ impl State {
 impl Process {
     /// The state of this process. The first call starts its threads.
     pub(crate) fn get(_gil: Python<'_>) -> PyResult<&'static Self> {
-        let mut state = lock(&STATE);
+        let mut state = lock(&MODULE_STATE);
         if let Some(process) = state.process() {
             return Ok(process);
         }
@@ -77,10 +80,10 @@ impl Process {
             .thread_name("ebbtide")
             .enable_all()
             .build()?;
-        let process = &*Box::leak(Box::new(Self { runtime, links: Mutex::default() }));
-        state.process = Some(Ours::new(process));
+        let process = &*Box::leak(Box::new(Self { runtime, sessions: Mutex::default() }));
+        state.process = Some(ProcessLocal::new(process));
         if state.is_worker {
-            process.await_sigterm()?;
+            process.start_sigterm_thread()?;
         }
         Ok(process)
     }
@@ -89,20 +92,22 @@ impl Process {
         self.runtime.handle()
     }
 
-    pub(crate) fn add(&self, link: &Arc<Link>) {
-        let mut links = lock(&self.links);
-        links.retain(|link| link.strong_count() > 0);
-        links.push(Arc::downgrade(link));
+    pub(crate) fn add(&self, session: &Arc<Session>) {
+        let mut sessions = lock(&self.sessions);
+        sessions.retain(|session| session.strong_count() > 0);
+        sessions.push(Arc::downgrade(session));
     }
 
     /// Ends all sessions. Returns the first error.
     async fn disconnect(&self) -> crate::failure::Result<()> {
-        let links: Vec<_> = lock(&self.links).iter().filter_map(Weak::upgrade).collect();
-        let closed = futures::future::join_all(links.iter().map(|link| link.close())).await;
+        let sessions: Vec<_> = lock(&self.sessions).iter().filter_map(Weak::upgrade).collect();
+        let closed =
+            futures::future::join_all(sessions.iter().map(|session| session.close())).await;
         closed.into_iter().collect()
     }
 
-    fn await_sigterm(&'static self) -> std::io::Result<()> {
+    /// Starts a thread that waits for SIGTERM, and then ends the sessions and the process.
+    fn start_sigterm_thread(&'static self) -> std::io::Result<()> {
         let (mut signals, pipe) = std::io::pipe()?;
         std::thread::Builder::new().name("ebb-sigterm".into()).spawn(move || {
             if signals.read_exact(&mut [0]).is_ok() {
@@ -112,12 +117,13 @@ impl Process {
                 raw::terminate();
             }
         })?;
-        raw::announce_sigterm(pipe.into());
+        raw::forward_sigterm(pipe.into());
         Ok(())
     }
 }
 
-/// Never returns after SIGTERM, so that no call begins a session, or fails for a closed one.
+/// After SIGTERM, parks the calling thread until the process ends. Otherwise its call could begin a
+/// new session, or fail because its session was closed.
 pub(crate) fn stop_if_terminating(py: Python<'_>) {
     while raw::is_terminating() {
         py.detach(std::thread::park);
@@ -128,17 +134,17 @@ pub(crate) fn stop_if_terminating(py: Python<'_>) {
 /// client connects again.
 #[pyfunction]
 pub(crate) fn disconnect_all() -> Option<Call> {
-    let process = lock(&STATE).process()?;
+    let process = lock(&MODULE_STATE).process()?;
     Some(Call::new(process, process.disconnect()))
 }
 
 /// From now on, SIGTERM ends the sessions before it ends this process.
 #[pyfunction]
 pub(crate) fn disconnect_at_sigterm() -> PyResult<()> {
-    let mut state = lock(&STATE);
+    let mut state = lock(&MODULE_STATE);
     let is_new = !std::mem::replace(&mut state.is_worker, true);
     match state.process() {
-        Some(process) if is_new => Ok(process.await_sigterm()?),
+        Some(process) if is_new => Ok(process.start_sigterm_thread()?),
         _ => Ok(()),
     }
 }

@@ -10,27 +10,28 @@ use std::any::Any;
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering::SeqCst};
 
-/// The Python objects whose memory a call uses. A [`Source`] or [`Sink`] goes only into the future
-/// of the call that gets this: the call drops its future first.
+/// Keeps alive the Python objects whose memory a call uses. Each [`Source`] and [`Sink`] of these
+/// objects may go only into the future of the call that owns this value. The call drops its future
+/// first, so no pointer outlives its memory.
 #[derive(Default)]
-pub(crate) struct Lender(Vec<Box<dyn Any + Send + Sync>>);
+pub(crate) struct HeldBuffers(Vec<Box<dyn Any + Send + Sync>>);
 
 /// Memory that a call reads.
 pub(crate) struct Source(*const u8, usize);
-// SAFETY: the memory stays where it is while its `Lender` lives, for all threads.
+// SAFETY: the memory stays where it is while its `HeldBuffers` lives, for all threads.
 unsafe impl Send for Source {}
 
 /// Memory that a call fills from its beginning. It may be uninitialised.
 pub(crate) struct Sink {
     start: *mut u8,
-    room: usize,
+    capacity: usize,
     filled: usize,
 }
 // SAFETY: as for `Source`.
 unsafe impl Send for Sink {}
 
-impl Lender {
-    fn keep(&mut self, buffer: PyBuffer<u8>) -> PyResult<(*mut u8, usize)> {
+impl HeldBuffers {
+    fn hold(&mut self, buffer: PyBuffer<u8>) -> PyResult<(*mut u8, usize)> {
         if !buffer.is_c_contiguous() {
             return Err(PyValueError::new_err("the buffer isn't contiguous"));
         }
@@ -40,14 +41,14 @@ impl Lender {
     }
 
     pub(crate) fn source(&mut self, buffer: PyBuffer<u8>) -> PyResult<Source> {
-        self.keep(buffer).map(|(start, len)| Source(start, len))
+        self.hold(buffer).map(|(start, len)| Source(start, len))
     }
 
     pub(crate) fn sink(&mut self, buffer: PyBuffer<u8>) -> PyResult<Sink> {
         if buffer.readonly() {
             return Err(PyTypeError::new_err("the buffer is read-only"));
         }
-        self.keep(buffer).map(|(start, room)| Sink { start, room, filled: 0 })
+        self.hold(buffer).map(|(start, capacity)| Sink { start, capacity, filled: 0 })
     }
 
     /// A new `bytes` of `len` bytes. Python may see only the part that the sink has filled.
@@ -66,11 +67,11 @@ impl Lender {
             (bytes.cast_into_unchecked::<PyBytes>(), pyo3::ffi::PyBytes_AsString(made).cast())
         };
         self.0.push(Box::new(bytes.clone().unbind()));
-        Ok((bytes.unbind(), Sink { start, room: size.unsigned_abs(), filled: 0 }))
+        Ok((bytes.unbind(), Sink { start, capacity: size.unsigned_abs(), filled: 0 }))
     }
 }
 
-/// The first `filled` bytes of a result of [`Lender::bytes`].
+/// The first `filled` bytes of a result of [`HeldBuffers::bytes`].
 pub(crate) fn filled_part(bytes: Bound<'_, PyBytes>, filled: usize) -> Bound<'_, PyBytes> {
     if bytes.len().is_ok_and(|len| len == filled) {
         return bytes;
@@ -94,8 +95,8 @@ impl Source {
 }
 
 impl Sink {
-    pub(crate) fn room(&self) -> usize {
-        self.room
+    pub(crate) fn capacity(&self) -> usize {
+        self.capacity
     }
 
     pub(crate) fn filled(&self) -> usize {
@@ -104,9 +105,9 @@ impl Sink {
 
     /// Appends as much of `piece` as fits.
     pub(crate) fn push(&mut self, piece: &[u8]) {
-        let len = piece.len().min(self.room - self.filled);
+        let len = piece.len().min(self.capacity - self.filled);
         if len > 0 {
-            // SAFETY: the range is inside the lent memory, and `piece` is memory of Rust.
+            // SAFETY: the range is inside the sink's memory, and `piece` is memory of Rust.
             unsafe { self.start.add(self.filled).copy_from_nonoverlapping(piece.as_ptr(), len) };
         }
         self.filled += len;
@@ -115,7 +116,7 @@ impl Sink {
 
 static PID: AtomicU32 = AtomicU32::new(0);
 
-/// The ID of this process. A call needs it ten times, so this makes no system call.
+/// The ID of this process. Each call needs it ten times, so it is cached.
 pub(crate) fn pid() -> u32 {
     PID.load(SeqCst)
 }
@@ -156,7 +157,8 @@ pub(crate) fn terminate() {
 
 extern "C" fn on_sigterm(_: libc::c_int) {
     let pid = std::process::id();
-    // A forked child inherits the handler, but not the thread. A second signal waits for nothing.
+    // A forked child inherits the handler, but not the thread, so it ends at once. A second signal
+    // also ends the process at once.
     if HANDLER_OF.load(SeqCst) != pid || TERMINATING.swap(pid, SeqCst) == pid {
         return terminate();
     }
@@ -167,7 +169,7 @@ extern "C" fn on_sigterm(_: libc::c_int) {
 
 /// From now on SIGTERM writes a byte to `pipe`, whose reader must end the process. Does nothing if
 /// the program handles or ignores the signal.
-pub(crate) fn announce_sigterm(pipe: OwnedFd) {
+pub(crate) fn forward_sigterm(pipe: OwnedFd) {
     let ours = on_sigterm as extern "C" fn(libc::c_int) as libc::sighandler_t;
     // SAFETY: zeros are a valid `sigaction`, and the handler is async-signal-safe.
     unsafe {

@@ -290,7 +290,7 @@ def test_a_closed_client_says_so_and_its_jobs_have_ended(client, top):
 
 
 def test_no_text_has_the_secret(client, top):
-    secret = client._session.settings.found[2]
+    secret = client._session.settings.access.secret
     client.put(top, b"")
     fs = fsspec.filesystem("ebb", **client.storage_options)
     with client.job() as job:
