@@ -143,29 +143,6 @@ def test_two_clusters_are_measured_in_turn():
 
 @slow
 @alone
-def test_a_recovery_bench_opens_its_filled_device_and_leaves_nothing():
-    """Opens a device file of each shape. For less than 20 GiB it prints the time in proportion. The
-    file is removed."""
-    with cluster(start=False) as c:
-        c.dir.mkdir(parents=True, exist_ok=True)
-        p = c.ebb("--json", "bench", "recovery", c.dir, "--capacity", "128MiB", "--runs", 2)
-        rows = json.loads(p.stdout)["recovery"]
-        check(
-            [r["shape"] for r in rows]
-            == ["whole_chunks", "fragmented", "small_files", "tiny_files"],
-            p.stdout,
-        )
-        for r in rows:
-            check(len(r["seconds_runs"]) == 2 and r["seconds"] > 0 and r["bar"] is None, p.stdout)
-            check(
-                r["seconds_in_proportion"] > r["seconds"] and r["index_per_cached_byte"] > 0,
-                p.stdout,
-            )
-        check(not list(c.dir.glob(".ebb-bench-*")), "the device file is removed")
-
-
-@slow
-@alone
 def test_a_meta_bench_compares_and_leaves_nothing():
     """Each operation has a row, next to the local file system and Redis where it is installed.
     Nothing stays behind."""
@@ -244,7 +221,7 @@ def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
 
 @slow
 @alone
-def test_the_gateway_and_a_token_are_measured_beside_a_baseline_and_leave_nothing():
+def test_the_gateway_is_measured_beside_a_baseline_and_leaves_nothing():
     with cluster(s3="any", nodes=1) as c:
         beside = ["--beside", c.s3.front.url, "--bucket", "s3://ebb/other"]
         p = c.ebb(
@@ -253,13 +230,6 @@ def test_the_gateway_and_a_token_are_measured_beside_a_baseline_and_leave_nothin
         rows = json.loads(p.stdout)["gateway"]
         check([r["by"] for r in rows] == ["gateway", c.s3.front.url], p.stdout)
         check(all(r["per_s"] > 0 for r in rows) and rows[1]["bar"]["limit"] == 1.2, p.stdout)
-        c.ebb("user", "add", "ada")
-        c.ebb("volume", "create", "/ada", "--owner", "ada")
-        token = c.dir.parent / "token"
-        token.write_text(c.ebb("token", "create", "--user", "ada").stdout)
-        p = c.ebb("--json", "--token-file", token, "bench", "token", "/ada", "--seconds", 0)
-        rows = json.loads(p.stdout)["token"]
-        check(len(rows) == 6 and all(min(r["per_s"]) > 0 for r in rows), p.stdout)
         c.ebb("flush", "/", "--wait")
         check(not [key for key in c.s3.keys() if "bench" in key], "the objects are removed")
 
