@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import harness
-from harness import check, cluster, free_port, standing_still
+from harness import HANG_SECONDS, check, cluster, free_port, slow, standing_still
 
 
 def refused(p, code, *words):
@@ -50,6 +50,7 @@ def test_up_explains_each_bad_input():
         refused(c.ebb("umount", c.dir.parent, ok=False), 2, "nothing is mounted")
 
 
+@slow
 def test_wrong_s3_is_told_in_words():
     """No S3 server, no such bucket, wrong keys."""
     with cluster(start=False) as c:
@@ -107,7 +108,7 @@ def test_strangers_change_nothing():
                 b"EBB1" + b"\0" * 60,
                 os.urandom(3000),
             ):
-                with socket.create_connection(("127.0.0.1", port), timeout=10) as sock:
+                with socket.create_connection(("127.0.0.1", port), HANG_SECONDS) as sock:
                     sock.sendall(junk)
                     try:
                         sock.shutdown(socket.SHUT_WR)
@@ -159,9 +160,10 @@ def test_a_full_device_makes_writers_wait_not_fail():
                     )
 
 
+@slow
 def test_a_node_takes_more_files_than_its_index_has_entries():
-    """A file leaves a floor in each group that it reached, so 2,400 sparse files count like 150,000
-    small ones (R96)."""
+    """A file leaves its minimum generation in each group that it reached, so 2,400 sparse files
+    count like 150,000 small ones (R96)."""
     with cluster(nodes=1, size="256MiB", flush_after_ms=3_600_000) as c:
         m = c.mount()
         with open(m / "log", "wb", buffering=0) as log:

@@ -1,13 +1,15 @@
-"""`ebb bench`: all figures and ratios are there, or a message says what is missing. No file stays
+"""`ebb bench`: all results and ratios are there, or a message says what is missing. No file stays
 behind."""
 
 import json
 import shutil
 
-from harness import check, cluster, wait_for
+from harness import alone, check, cluster, slow, wait_for
 from python import LARGE, need
 
 
+@slow
+@alone
 def test_engines_are_compared_or_the_build_command_is_printed():
     """Our data node and the minimal servers reply to the same reads. A program without the other
     engines says so."""
@@ -40,6 +42,8 @@ def test_engines_are_compared_or_the_build_command_is_printed():
         return "with all engines"
 
 
+@slow
+@alone
 def test_a_chunk_bench_tells_how_writes_were_grouped():
     """Ratios of writes come with the writes per journal batch, next to fio where it is installed.
     No file stays behind."""
@@ -94,6 +98,8 @@ def test_a_chunk_bench_tells_how_writes_were_grouped():
         return f"with {' and '.join(tools) or 'neither fio nor iperf3'}"
 
 
+@slow
+@alone
 def test_two_clusters_are_measured_in_turn():
     """Compares two copies with one: a ratio for each run, and a limit. Refuses clusters that can't
     be compared."""
@@ -135,6 +141,8 @@ def test_two_clusters_are_measured_in_turn():
         return f"two copies of one: {ratios}, depth 1 and 16"
 
 
+@slow
+@alone
 def test_a_meta_bench_compares_and_leaves_nothing():
     """Each operation has a row, next to the local file system and Redis where it is installed.
     Nothing stays behind."""
@@ -182,6 +190,8 @@ def test_a_meta_bench_compares_and_leaves_nothing():
         return f"{alone['per_s']:.0f} creates/s by one client"
 
 
+@slow
+@alone
 def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
     """The same workers sort through a job, through S3, and through Redis where it is installed."""
     with cluster(nodes=1) as c:
@@ -209,6 +219,8 @@ def test_a_sort_bench_checks_its_numbers_and_leaves_nothing():
         )
 
 
+@slow
+@alone
 def test_the_gateway_is_measured_beside_a_baseline_and_leaves_nothing():
     with cluster(s3="any", nodes=1) as c:
         beside = ["--beside", c.s3.front.url, "--bucket", "s3://ebb/other"]
@@ -222,6 +234,8 @@ def test_the_gateway_is_measured_beside_a_baseline_and_leaves_nothing():
         check(not [key for key in c.s3.keys() if "bench" in key], "the objects are removed")
 
 
+@slow
+@alone
 def test_a_model_answers_the_same_through_a_mount_and_after_a_copy():
     """The model has random weights, in two shards."""
     need("transformers", python=LARGE)

@@ -6,10 +6,21 @@ import os
 import random
 import re
 import subprocess
+import threading
 import time
 
 from front import refuse
-from harness import also_delegated, check, cluster, directory, wait_for
+from harness import (
+    HANG_SECONDS,
+    also_delegated,
+    also_timed,
+    check,
+    cluster,
+    directory,
+    slow,
+    time_limit,
+    wait_for,
+)
 from pages import ROOT
 
 MIB = 1 << 20
@@ -55,6 +66,7 @@ def test_a_file_that_is_written_once_is_sent_once_when_it_is_closed():
             check(c.s3.get("open") == b"so far", "`ebb flush` left an open file out")
 
 
+@slow
 @also_delegated
 def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
     with cluster(s3="any", nodes=1, flush_after_ms=250, flush_after_max_ms=4000) as c:
@@ -77,10 +89,11 @@ def test_a_log_is_stored_less_and_less_often_and_within_the_limit():
             wait_for("the last line in the bucket", lambda: c.s3.get(key) == whole)
 
 
+@slow
 def test_epochs_over_a_data_set_larger_than_the_cache_hit_most_of_the_cache():
     with cluster(s3="any", nodes=1, size="256MiB") as c:
         keys = [f"set/{n:03}.tar" for n in range(192)]
-        c.s3.front.make_up(dict.fromkeys(keys, 2 * MIB))
+        c.s3.front.set_synthetic_objects(dict.fromkeys(keys, 2 * MIB))
         mnt, fetched = c.mount(), []
         for epoch in range(4):
             c.s3.front.forget()
@@ -106,13 +119,21 @@ def test_a_listing_of_names_sends_no_head():
         # The directory `part` is listed after all files, but its name comes first.
         files = [f"part-{n:05}.txt" for n in range(4500)]
         sizes = {f"set/{name}": 10 + 5000 * (n % 2) for n, name in enumerate(files)}
-        c.s3.front.make_up(sizes | {"set/part/x": 1})
+        c.s3.front.set_synthetic_objects(sizes | {"set/part/x": 1})
         mnt = c.mount()
         (mnt / "set").stat()
         c.s3.front.forget()
+        has_first_name = threading.Event()
+
+        def hold_fourth_list(request):
+            if request.op == "LIST" and len(c.s3.front.seen("LIST")) >= 3:
+                has_first_name.wait(HANG_SECONDS)
+
+        c.s3.front.rule = hold_fourth_list
         with os.scandir(mnt / "set") as entries:
             check(next(entries).name == "part", "the first name")
             check(len(c.s3.front.seen("LIST")) <= 3, "the first name waited for the whole listing")
+            has_first_name.set()
             check([e.name for e in entries if e.is_file()] == files, "the names differ")
         check(c.ebb("ls", "/set").stdout.split() == ["part", *files], "`ebb ls` differs")
         heads, lists = counts(c)
@@ -123,11 +144,11 @@ def test_a_listing_of_names_sends_no_head():
         check(counts(c)[0] == 22, "a `stat` here and there is one HEAD")
         for name in files[1000:1500]:
             check((mnt / "set" / name).stat().st_size == sizes[f"set/{name}"], f"{name}'s size")
-        times = sorted(r.at for r in c.s3.front.seen("HEAD"))
-        check(497 <= len(times) <= 628, f"{len(times)} HEADs for 500 files in order")
-        check(len(set(r.key for r in c.s3.front.seen("HEAD"))) == len(times), "HEADs were repeated")
-        # One after another they would be 25 ms apart.
-        check(sum(b - a < 0.02 for a, b in zip(times, times[1:])) > 100, "HEADs went one by one")
+        heads = sorted(c.s3.front.seen("HEAD"), key=lambda r: r.at)
+        check(497 <= len(heads) <= 628, f"{len(heads)} HEADs for 500 files in order")
+        check(len({r.key for r in heads}) == len(heads), "HEADs were repeated")
+        overlaps = sum(later.at < earlier.ended for earlier, later in zip(heads, heads[1:]))
+        check(overlaps > 100, f"only {overlaps} HEADs came before the reply to the one before")
 
 
 def test_kinds_and_modes_are_right_after_a_listing_of_names():
@@ -151,6 +172,7 @@ def test_kinds_and_modes_are_right_after_a_listing_of_names():
             check((folder / "file").stat().st_mode == 0o100751, "the mode is lost")
 
 
+@also_timed
 def test_where_the_listing_is_enough_a_first_read_is_one_get():
     for by_cluster in False, True:
         with cluster(s3="any", nodes=1, listing_is_enough=by_cluster, outside_ms=1000) as c:
@@ -172,7 +194,7 @@ def test_where_the_listing_is_enough_a_first_read_is_one_get():
                     return (mnt / "set/0/02").read_bytes() == b"longer text"
 
             c.s3.put("set/0/02", b"longer text")
-            wait_for("the outside change", is_replaced, 20)
+            wait_for("the outside change", is_replaced, time_limit(20))
             # A change keeps the attributes that the listing doesn't show.
             (mnt / "set/1/03").rename(mnt / "set/moved")
             with open(mnt / "set/0/04", "ab") as file:
@@ -205,6 +227,7 @@ def test_one_forbidden_object_fails_only_its_own_file():
         check((mnt / "set/secret").read_bytes() == b"text", "the file stays forbidden")
 
 
+@slow
 def test_each_action_sends_the_requests_that_the_page_counts():
     page = (ROOT / "docs/run/COSTS.md").read_text()
     rows = re.findall(r"^\| (.*?) \| ([\d,]+) \| ([\d,]+) \|", page, re.M)
@@ -227,7 +250,7 @@ def test_each_action_sends_the_requests_that_the_page_counts():
         "`ls -l` of them after that": ("ls -l ../set", False),
     }
     with cluster(s3="minio", nodes=1, outside_ms=3_600_000) as c:
-        c.s3.front.make_up({f"set/{n:03}": 5000 for n in range(1000)})
+        c.s3.front.set_synthetic_objects({f"set/{n:03}": 5000 for n in range(1000)})
         mnt, sent = c.mount(), {}
         os.listdir(mnt)
         (mnt / "d").mkdir()
@@ -250,6 +273,7 @@ def test_each_action_sends_the_requests_that_the_page_counts():
     check(sent == on_page, f"on the page, and sent: {differ}")
 
 
+@slow
 def test_listings_end_a_minute_after_the_last_use_and_begin_again_with_the_next():
     with cluster(s3="any", nodes=1, outside_ms=1000) as c:
         for key in "fixed/f", "watched/f":

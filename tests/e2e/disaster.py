@@ -6,7 +6,7 @@ import shutil
 import subprocess
 
 import harness
-from harness import check, cluster, digest, wait_for
+from harness import check, cluster, digest, slow, wait_for
 
 
 def attributes(root):
@@ -51,6 +51,7 @@ def refused(c, words, *args):
     )
 
 
+@slow
 def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
     """Names, attributes and links come back as dumped. Content comes from the bucket, or the file
     is marked as lost. Later changes in the bucket are noticed."""
@@ -85,7 +86,7 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         # bucket.
         (m / "later").write_bytes(b"later")
         c.ebb("flush", "/later", "--wait")
-        c.s5cmd("pipe", "s3://ebb/replaced", data="by a stranger")
+        c.s5cmd("pipe", "s3://ebb/replaced", data="by another writer")
         c.s5cmd("rm", "s3://ebb/removed")
         refused(c, "names already", "meta", "load", dump, "--give-up-unstored")
         only_the_bucket_is_left(c)
@@ -119,7 +120,7 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         except OSError as e:
             check(e.errno == 5, f"{e}")
         check(
-            (m / "replaced").read_bytes() == b"by a stranger",
+            (m / "replaced").read_bytes() == b"by another writer",
             "the bucket has another object by now",
         )
         wait_for("a name that is not in the dump", lambda: "later" in os.listdir(m), 30)
@@ -194,7 +195,7 @@ def test_a_load_that_is_killed_goes_on():
             "dirty": True,
             "listed": False,
         }
-        lines = [{"ebb_dump": 1, "cluster": "made up", "taken_ns": 0, "records": names}, root]
+        lines = [{"ebb_dump": 1, "cluster": "synthetic", "taken_ns": 0, "records": names}, root]
         lines += [{**link, "path": f"l{n}"} for n in range(names)]
         text = "".join(json.dumps(line) + "\n" for line in lines).encode()
         end = {"end": names + 1, "unstored": 0, "crc32c": crc32c(text)}
@@ -219,11 +220,9 @@ def test_a_load_that_is_killed_goes_on():
         load.kill()
         load.wait()
         old = c.kill9("meta")
-        wait_for("the metadata server to be back", lambda: c.pid("meta") not in (None, old), 30)
+        wait_for("the metadata server to be back", lambda: c.pid("meta") not in (None, old))
         wait_for(
-            "the metadata server to lead again",
-            lambda: c.ebb("status", ok=False).returncode == 0,
-            30,
+            "the metadata server to lead again", lambda: c.ebb("status", ok=False).returncode == 0
         )
         had = inodes()
         check(1 < had <= names, f"the load was interrupted in the middle: {had}")

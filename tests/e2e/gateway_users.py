@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gateway import MIB, Upload, another_gateway, client, code_of, get, keys, put, variables
 from gateway_input import CHUNKED, Signer, code_in, peak_mib
-from harness import check, cluster, wait_for
+from harness import also_timed, check, check_time, cluster, slow, time_limit, wait_for
 from users import User, team, volumes
 
 
@@ -85,7 +85,7 @@ def test_a_token_reaches_only_its_volumes():
                 check(code_of(call, **arguments) == "AccessDenied", f"{call.__name__} {arguments}")
         check(
             not c.s3.front.seen(under="private"),
-            f"a token causes no look-up elsewhere: {c.s3.front.seen(under='private')}",
+            f"a token causes no lookup elsewhere: {c.s3.front.seen(under='private')}",
         )
         for call, arguments in [
             (his.put_object, {"Key": "data/set/a"}),
@@ -136,6 +136,7 @@ def test_a_token_reaches_only_its_volumes():
         )
 
 
+@slow
 def test_a_quota_holds_also_for_unfinished_uploads():
     with cluster(nodes=1) as c:
         his = client(c, key=key_of(c, team(c)[1]))
@@ -156,12 +157,15 @@ def test_a_quota_holds_also_for_unfinished_uploads():
         )
 
 
+@also_timed
 def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request():
     with cluster(nodes=1) as c:
         ada, bob = team(c)
         hers, signer = client(c, key=key_of(c, ada)), Signer(c, key_of(c, ada))
-        brief = client(c, key=key_of(c, User(c, "bob", "--for", "5s")))
-        put(brief, "users/bob/f")
+        short_lived = client(c, key=key_of(c, User(c, "bob", "--for", "5s")))
+        code = code_of(short_lived.put_object, Key="users/bob/f")
+        check(code in (None, "ExpiredToken"), code)
+        check_time(code is None, "the token works before its end")
         put(hers, "users/ada/large", bytes(48 * MIB))
         with signer.connect() as putting, signer.connect() as getting:
             putting.sendall(
@@ -173,7 +177,7 @@ def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request(
             wait_for(
                 "the token to die",
                 lambda: code_of(hers.get_object, Key="users/ada/none") == "AccessDenied",
-                5,
+                time_limit(5),
             )
             putting.sendall(b"no")
             check(
@@ -182,8 +186,8 @@ def test_a_token_that_is_revoked_or_has_ended_is_dead_also_in_a_running_request(
             )
         wait_for(
             "the other token to end",
-            lambda: code_of(brief.get_object, Key="users/bob/f") == "ExpiredToken",
-            10,
+            lambda: code_of(short_lived.get_object, Key="users/bob/f") == "ExpiredToken",
+            time_limit(10),
         )
         check("users/ada/late" not in keys(client(c)), "the PUT has changed nothing")
 
@@ -225,6 +229,7 @@ def hold_in_the_bucket(c, m, held):
     return over
 
 
+@slow
 def test_one_user_never_has_all_connections():
     with two_signers() as (c, hers, his, held):
         address, _ = held.enter_context(another_gateway(c))
@@ -249,6 +254,7 @@ def test_one_user_never_has_all_connections():
         )
 
 
+@slow
 def test_a_new_connection_has_time_for_its_first_request():
     with two_signers() as (_, hers, his, held):
         for n in range(1_600):
@@ -259,6 +265,7 @@ def test_a_new_connection_has_time_for_its_first_request():
         check(code_in(waiting) == 200, "she is served")
 
 
+@slow
 def test_connections_that_are_slow_to_make_room_lock_no_client_out():
     with two_signers() as (_, hers, his, held):
         # The second one has no seat: the signature for STS is checked after the body.
@@ -271,6 +278,7 @@ def test_connections_that_are_slow_to_make_room_lock_no_client_out():
         is_served(hers)
 
 
+@slow
 def test_one_user_whose_calls_wait_at_the_leader_holds_up_no_other():
     with two_signers(s3="any") as (c, hers, his, held):
         m = c.mount()
@@ -283,6 +291,7 @@ def test_one_user_whose_calls_wait_at_the_leader_holds_up_no_other():
         check(len(os.listdir(m / "users/bob")) == 128, "his other PUTs wait in the gateway")
 
 
+@slow
 def test_a_request_whose_client_leaves_still_counts_for_its_user_and_is_audited():
     with two_signers(s3="any") as (c, hers, his, held):
         m = c.mount()
@@ -305,6 +314,7 @@ def test_a_request_whose_client_leaves_still_counts_for_its_user_and_is_audited(
         wait_for("their lines", lambda: sum("DeleteObject" in line for line in audit(c)) >= 128)
 
 
+@slow
 def test_a_request_that_waits_or_trickles_ends_with_its_right():
     with two_signers(s3="any") as (c, hers, his, held):
         c.ebb("volume", "share", "/users/ada", "bob", "--write")
@@ -351,6 +361,7 @@ def test_a_request_that_waits_or_trickles_ends_with_its_right():
         check(codes == ["AccessDenied"] * 4 + [200], f"only that in his volume goes on: {codes}")
 
 
+@also_timed
 def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
     with two_signers() as (c, _, his, held):
         chunked = CHUNKED | {"x-amz-decoded-content-length": str(MIB), "expect": "100-continue"}
@@ -364,11 +375,12 @@ def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
         for connection in connections:
             # s3s hands out nothing before the end of the chunk, or of the XML.
             connection.sendall(b"10000\r\nx")
-            connection.settimeout(30)
+            connection.settimeout(time_limit(30))
         codes = [code_in(connection) for connection in connections]
         check(codes == ["AccessDenied"] * 2, f"both are refused: {codes}")
 
 
+@slow
 def test_an_unfinished_upload_ends_with_its_users_right():
     with cluster(nodes=1) as c:
         ada, bob = team(c)
@@ -383,6 +395,7 @@ def test_an_unfinished_upload_ends_with_its_users_right():
         own.complete()
 
 
+@slow
 def test_writes_that_wait_for_one_quota_hold_up_no_other_user():
     with cluster(nodes=1) as c:
         ada, bob = team(c)
@@ -395,6 +408,7 @@ def test_writes_that_wait_for_one_quota_hold_up_no_other_user():
         is_served(hers, 5)
 
 
+@slow
 def test_many_listings_at_once_need_less_than_512_mib():
     with two_signers() as (c, _, his, held):
         folder = c.mount().joinpath("users/bob", *["d" * 250] * 3)
@@ -410,6 +424,7 @@ def test_many_listings_at_once_need_less_than_512_mib():
         return f"{peak} MiB"
 
 
+@also_timed
 def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
     import boto3
     import botocore.config
@@ -421,7 +436,7 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
         data = data.to_bytes((data.bit_length() + 7) // 8, "big") if isinstance(data, int) else data
         return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
-    rs, es, stranger = (
+    rs, es, unknown_key = (
         rsa.generate_private_key(65537, 2048),
         *(ec.generate_private_key(ec.SECP256R1()) for _ in "12"),
     )
@@ -486,7 +501,7 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
                 "the token ends with the JWT",
             )
             for what, bad in {
-                "another key": jwt(stranger),
+                "another key": jwt(unknown_key),
                 "no signature": jwt(alg="none").rpartition(".")[0] + ".",
                 "another algorithm": jwt(alg="HS256"),
                 "another audience": jwt(aud="other"),
@@ -531,12 +546,13 @@ def test_the_jwt_of_a_configured_issuer_gets_the_token_of_its_user():
             wait_for(
                 "a key that was taken out to end",
                 lambda: log_in(jwt()) == "InvalidIdentityToken",
-                5,
+                time_limit(5),
             )
             c.ebb("user", "revoke", "ada")
             check(log_in(jwt(rs)) == "AccessDenied", "a revoke ends the login")
 
 
+@slow
 def test_one_users_large_xml_bodies_hold_up_no_other():
     with cluster(nodes=1) as c, ThreadPoolExecutor(24) as pool:
         hers, his = (Signer(c, key_of(c, user)) for user in team(c))

@@ -10,7 +10,17 @@ import threading
 import time
 
 from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
-from harness import also_delegated, check, cluster, directory, wait_for
+from harness import (
+    also_delegated,
+    also_timed,
+    check,
+    check_time,
+    cluster,
+    directory,
+    slow,
+    time_limit,
+    wait_for,
+)
 
 MIB = 1 << 20
 ALL_RIGHTS = {"Effect": "Allow", "Action": ["s3:*"], "Resource": ["arn:aws:s3:::*"]}
@@ -44,6 +54,7 @@ def overdue(c, name):
     return [w for w in c.warnings() if "overdue" in w and name in w]
 
 
+@also_timed
 def test_nothing_of_another_writer_is_changed():
     """I13, over a cluster's whole life. Only the upload of a killed leader is aborted."""
     with cluster(start=False, s3="any", nodes=1) as c:
@@ -75,12 +86,13 @@ def test_nothing_of_another_writer_is_changed():
         check({r.query["uploadId"] for r in c.s3.front.seen("ABORT")} < ours, "only ours")
         left = s3.list_multipart_uploads(Bucket="ebb", Prefix="large").get("Uploads", [])
         check(len(left) == 1, f"uploads of that key: {left}")
-        c.down("--patience", 20)
+        c.down("--patience", time_limit(20))
         for upload, etag in uploads:
             parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
             s3.complete_multipart_upload(**upload, MultipartUpload=parts)
 
 
+@also_timed
 def test_a_lost_put_delays_nothing():
     """MinIO lacks the conditions of COPY and DELETE, but has those of PUT."""
     with cluster(s3="any", nodes=1) as c:
@@ -91,10 +103,11 @@ def test_a_lost_put_delays_nothing():
             c.ebb("flush")
             wait_for("the PUT", came.is_set)
             (m / "f").write_text(f"new {n}")
-            c.ebb("flush", "--wait", timeout=40)
+            c.ebb("flush", "--wait", timeout=time_limit(40))
             check(c.s3.get("f") == b"new %d" % n, "the new content is in the bucket")
 
 
+@slow
 def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
     """Without conditions, only the signature ends them. It lasts for seconds, not 15 minutes."""
     with cluster(s3="minio", nodes=1, flush_after_ms=200) as c:
@@ -127,6 +140,7 @@ def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
         c.down("--patience", 20)
 
 
+@slow
 def test_lost_copies_are_settled_although_no_leader_lasts_until_they_expire():
     """The wait of 25 s is shared among the leaders. In the end S3 refuses the late requests."""
     with cluster(s3="minio", nodes=1, flush_after_ms=200) as c:
@@ -159,6 +173,7 @@ def test_lost_copies_are_settled_although_no_leader_lasts_until_they_expire():
         return f"{kills} kills"
 
 
+@slow
 def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused():
     with cluster(s3="any", nodes=1) as c:
         m, held = c.mount(), []
@@ -188,18 +203,20 @@ def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused(
         c.down("--patience", 20)
 
 
+@also_timed
 def test_a_flush_that_cannot_go_on_ends_with_the_reason():
     with cluster(s3="any", nodes=1) as c:
         m = c.mount()
         (m / "f").write_text("data")
         over = threading.Event()
         c.s3.front.rule = lambda r: over.wait(60) and None if r.key == "f" else None
-        p = c.ebb("flush", "--wait", "--patience", 2, ok=False, timeout=30)
+        p = c.ebb("flush", "--wait", "--patience", 2, ok=False, timeout=time_limit(30))
         check(p.returncode == 4 and "taken nothing for 2 s" in p.stderr, p.stderr)
         over.set()
         c.ebb("flush", "--wait")
 
 
+@slow
 def test_a_silent_s3_is_named_by_commands_and_by_the_status():
     with cluster(start=False, s3="any", nodes=1, flush_after_ms=200) as c:
         c.s3.put("cold/f")
@@ -218,6 +235,7 @@ def test_a_silent_s3_is_named_by_commands_and_by_the_status():
         c.ebb("flush", "--wait")
 
 
+@slow
 @also_delegated
 def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
     with cluster(s3="any", nodes=1, size="256MiB") as c:
@@ -245,6 +263,7 @@ def test_a_cluster_starts_on_a_server_that_refuses_markers():
         c.up()
 
 
+@slow
 def test_a_down_without_s3_names_the_alternatives():
     with cluster(s3="any", nodes=1) as c:
         c.s3.front.rule = lambda r: refuse(400, "ExpiredToken")
@@ -253,6 +272,7 @@ def test_a_down_without_s3_names_the_alternatives():
         c.ebb("down", "--keep")
 
 
+@also_timed
 def test_calls_wait_while_s3_asks_to_slow_down():
     """No call fails, and the requests of all threads together become few."""
     with cluster(start=False, s3="any", nodes=1) as c:
@@ -276,7 +296,7 @@ def test_calls_wait_while_s3_asks_to_slow_down():
             thread.join()
         check(results == [(["f"], b"text")] * 16, f"{len(results)} of 16 threads had no error")
         late = [r for r in c.s3.front.requests if until - 2 < r.at < until]
-        check(len(late) <= 25, f"{len(late)} requests in the last 2 s")
+        check_time(len(late) <= 25, f"{len(late)} requests in the last 2 s")
         return f"{len(late)} requests in the last 2 s of SlowDown"
 
 
@@ -344,6 +364,7 @@ def test_a_rename_whose_object_was_replaced_is_reported_as_lost():
         check(p.returncode == 4 and "/taken is lost" in p.stdout, p.stdout + p.stderr)
 
 
+@slow
 def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
     with cluster(start=False, s3="minio", nodes=1, flush_after_ms=200) as c:
         for key in ("old/cold", "old/warm", "kept/f", "back", "mode"):
@@ -356,7 +377,9 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         )
         c.up()
         m = c.mount()
-        check((m / "mode").read_text() == "mode", "a file that was read stays lent to the mount")
+        check(
+            (m / "mode").read_text() == "mode", "a file that was read keeps its cached open lease"
+        )
         (m / "old").rename(m / "new")
         (m / "back").rename(m / "shut-out")
         (m / "kept/f").unlink()
@@ -405,6 +428,7 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         c.down("--patience", 20)
 
 
+@also_timed
 def test_a_file_at_the_key_of_an_unreadable_object_can_be_moved_away():
     with cluster(start=False, s3="minio", nodes=1) as c:
         c.extra_env |= c.s3.key_with([ALL_RIGHTS, deny("s3:GetObject", "d/secret")])
@@ -413,13 +437,14 @@ def test_a_file_at_the_key_of_an_unreadable_object_can_be_moved_away():
         (m / "d").mkdir()
         (m / "d/secret").write_text("ours")
         c.s3.put("d/secret", b"theirs")
-        p = c.ebb("flush", "--wait", ok=False, timeout=30)
+        p = c.ebb("flush", "--wait", ok=False, timeout=time_limit(30))
         check(p.returncode == 4 and "move the file" in p.stdout, p.stdout)
         (m / "d/secret").rename(m / "d/mine")
-        c.ebb("flush", "--wait", timeout=30)
+        c.ebb("flush", "--wait", timeout=time_limit(30))
         check((c.s3.get("d/secret"), c.s3.get("d/mine")) == (b"theirs", b"ours"), "both objects")
 
 
+@slow
 def test_uploads_on_a_slow_link_are_sent_once():
     """8 Mbit/s for two nodes. The parts of this file together take longer than any fixed
     timeout."""
@@ -437,13 +462,14 @@ def test_uploads_on_a_slow_link_are_sent_once():
             check(all(c.s3.get(name) == body for name, body in files.items()), "the objects")
 
 
+@slow
 def test_an_object_of_5_tib_is_read_renamed_and_written():
     """No disk here has 5 TiB, so the front plays S3 for this object. It checks the parts."""
     size = 5 << 40
     with cluster(start=False, s3="any", nodes=1) as c:
         front, parts, ids = c.s3.front, collections.defaultdict(dict), itertools.count()
         front.ms = 0
-        front.make_up({"d/huge": size})
+        front.set_synthetic_objects({"d/huge": size})
 
         def xml(name, text):
             return reply(200, f"<{name}Result>{text}</{name}Result>".encode())
@@ -482,10 +508,10 @@ def test_an_object_of_5_tib_is_read_renamed_and_written():
         # A copy of a whole object has no range.
         check(made[len(made)] == (stage, range(0)), made[len(made)])
         check(len(staged) * 16 * MIB == size - at, f"{len(staged)} staged parts for the rest")
-        check(staged.pop(len(staged)) == (True, 16 * MIB), "only the last run is uploaded")
+        check(staged.pop(len(staged)) == (True, 16 * MIB), "only the last stripe is uploaded")
         for number, what in staged.items():
             start = at + (number - 1) * 16 * MIB
             check(what == ("d/huge", range(start, start + 16 * MIB)), what)
         check(front.seen("DELETE", under=stage), "the staged object is deleted")
-        c.whole = False
+        c.runs_final_fsck = False
         return f"{len(made)} parts, 16 MiB sent"

@@ -1,7 +1,13 @@
 """Shared by the end-to-end tests: clusters of real processes, trees of real files, foreign tools.
 
-Nothing is simulated: `ebb up` starts the servers, the mount is a kernel mount, and s5cmd and moto are
-programs of other projects.
+Nothing is simulated: `ebb up` starts the servers, the mount is a kernel mount, and s5cmd and moto
+are programs of other projects.
+
+A test's way: run.py starts it in a process of its own, in a `Sandbox`. The test gets a `cluster`,
+whose S3 server may be one of buckets.py, behind the faults of front.py. It mounts (`Cluster.mount`)
+and works with plain system calls. Before it reads a counter or a warning it calls `Cluster.settle`.
+For an effect of background work it calls `wait_for`. `check` states the property. At the end
+`cluster` runs `ebb fsck`, and kills all processes.
 """
 
 import contextlib
@@ -21,6 +27,8 @@ import time
 from pathlib import Path
 
 EBB = "ebb"  # set by run.py
+# A wait that is not about time ends after this. Only a hang takes so long, also on a slow machine.
+HANG_SECONDS = 60
 
 
 class Failure(AssertionError):
@@ -36,9 +44,10 @@ def check(condition, message):
         raise Failure(message)
 
 
-def wait_for(what, condition, seconds=60.0, pause=0.05):
-    """Waits until a condition is true, with a time limit. Tests never sleep for a fixed time
-    instead."""
+def wait_for(what, condition, seconds=HANG_SECONDS, pause=0.05):
+    """Waits until a condition is true, and returns its value. The condition should be the effect
+    itself, not a sign of it. A limit below `HANG_SECONDS` must come from `time_limit`."""
+    check(seconds >= HANG_SECONDS or not IS_SHORT_FORM, f"{what}: {seconds} s need `time_limit`")
     end = time.monotonic() + seconds
     while True:
         value = condition()
@@ -57,9 +66,9 @@ def state(stat):
         return ""
 
 
-def lives(pid):
-    """Whether a thread of a process runs. A zombie doesn't count. The first thread may be one
-    while another still holds the process's files, and takes a request from /dev/fuse."""
+def is_running(pid):
+    """Whether a thread of a process runs. A zombie doesn't count. The first thread may be a
+    zombie while another still holds the process's files, and takes a request from /dev/fuse."""
     return any(state(t) not in ("Z", "X", "") for t in glob.glob(f"/proc/{pid}/task/*/stat"))
 
 
@@ -84,7 +93,7 @@ def standing_still(pid):
 
 
 def mount_processes(mount):
-    """The living keepers and servers of a mount, by their names."""
+    """The running supervisors and servers of a mount, by their names."""
     found = {"ebb-keeper": [], "ebb": []}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, KeyError):
@@ -99,8 +108,8 @@ def server_of(mount):
     return wait_for("a server", lambda: mount_processes(mount)["ebb"], pause=0.002)[0]
 
 
-def keeper_of(mount):
-    return wait_for("a keeper", lambda: mount_processes(mount)["ebb-keeper"])[0]
+def supervisor_of(mount):
+    return wait_for("a supervisor", lambda: mount_processes(mount)["ebb-keeper"])[0]
 
 
 def device_holders(mount):
@@ -114,12 +123,22 @@ def device_holders(mount):
 
 
 def kill_mount(mount):
-    """Kills a mount's keeper and its server, so that neither replaces the other."""
-    both = keeper_of(mount), server_of(mount)
+    """Kills a mount's supervisor and its server, so that neither replaces the other."""
+    both = supervisor_of(mount), server_of(mount)
     stand_still(both[0])
     for pid in reversed(both):
         os.kill(pid, signal.SIGKILL)
-    wait_for("the mount to die", lambda: not any(map(lives, both)), pause=0.001)
+    wait_for("the mount to die", lambda: not any(map(is_running, both)), pause=0.001)
+
+
+def mount_stats(path):
+    """What `ebb stats --json` shows for the mount of a path. This starts no process."""
+    return json.loads(os.getxattr(path, "system.ebb.stats"))
+
+
+def calls_begun(path, name):
+    """How many FUSE calls of a kind the mount of a path has begun."""
+    return mount_stats(path)["calls"].get(name, {}).get("count", 0)
 
 
 def waits_for_mount(process):
@@ -128,11 +147,56 @@ def waits_for_mount(process):
     return "request_wait" in place or "fuse_" in place
 
 
+# -- markers of tests, which run.py reads ----------------------------------
+
+
+def slow(test):
+    """Puts a test into the long form. It is for tests that take more than about 15 s, that repeat
+    another test in another way, or that work only if the machine keeps up with a clock."""
+    test.slow = True
+    return test
+
+
+def alone(test):
+    """No other test runs beside this one, because it measures, or uses all processors."""
+    test.alone = True
+    return test
+
+
+# -- checks of time, which only the long form makes -------------------------
+
+IS_SHORT_FORM = False  # set by run.py
+# Whether the running test has called `check_time` or `time_limit`.
+has_timed_checks = False
+
+
+def also_timed(test):
+    """Has run.py run a test of the short form a second time, in the long form. Only that run
+    enforces the test's `check_time` and `time_limit`."""
+    test.also_timed = True
+    return test
+
+
+def check_time(condition, message):
+    """A `check` that a slow machine can fail. The short form leaves it out: see `also_timed`."""
+    global has_timed_checks
+    has_timed_checks = True
+    check(condition or IS_SHORT_FORM, message)
+
+
+def time_limit(seconds):
+    """The limit of a wait, if that limit is part of what the test checks. In the short form the
+    wait may take `HANG_SECONDS`: see `also_timed`."""
+    global has_timed_checks
+    has_timed_checks = True
+    return max(seconds, HANG_SECONDS) if IS_SHORT_FORM else seconds
+
+
 # -- second runs, in delegated directories ---------------------------------
 
 IS_DELEGATED_RUN = False  # set by run.py
-# The subdirectory in which a `Holder` works. Its key comes last: a LIST that begins there shows
-# no neighbour.
+# The subdirectory in which a `DelegationHolder` works. Its key comes last: a LIST that begins there
+# shows no neighbour.
 BUSY = "~busy"
 holders = []
 
@@ -148,7 +212,7 @@ def directory(path):
     path.mkdir(parents=True)
     if IS_DELEGATED_RUN:
         (path / BUSY).mkdir()
-        holders.append(Holder(path))
+        holders.append(DelegationHolder(path))
         expect_delegated(path)
     return path
 
@@ -165,13 +229,13 @@ def expect_delegated(path):
 
 
 def names_in(path):
-    """The names in a `directory`, without those of its `Holder`."""
+    """The names in a `directory`, without those of its `DelegationHolder`."""
     return sorted(name for name in os.listdir(path) if not name.startswith(BUSY))
 
 
-class Holder(threading.Thread):
-    """Keeps a directory delegated by changes below it. It gets a lost delegation again by changes
-    in the directory itself."""
+class DelegationHolder(threading.Thread):
+    """Keeps a directory delegated by changes below it. If the mount has lost the delegation,
+    changes in the directory itself bring it back."""
 
     def __init__(self, path):
         super().__init__(daemon=True)
@@ -204,7 +268,7 @@ class Cluster:
         self.up_options = up
         self.mounts = []
         self.extra_env = {}
-        self.whole = True
+        self.runs_final_fsck = True
         self.s3 = None
 
     # -- commands ----------------------------------------------------------
@@ -300,13 +364,45 @@ class Cluster:
         controller = self.pid("controller")
         said = self.ebb("down", *args, **kw)
         check(
-            said.returncode != 0 or not lives(controller),
+            said.returncode != 0 or not is_running(controller),
             "`ebb down` returned before the controller has ended",
         )
         return said
 
     def status(self):
         return json.loads(self.ebb("status", "--json").stdout)
+
+    def settle(self, *mounts):
+        """Returns a status that includes each call that has returned so far.
+
+        1. Each mount sends its queue, and the leader applies it. Name the mounts if some of the
+           cluster's are paused or dead.
+        2. The leader gets two more heartbeats from each data node that is not cut off. The first
+           may have been under way, and so have old counters.
+
+        It doesn't wait for work in the background, such as flushes, deletes in S3, and moves of
+        groups. Use `ebb flush --wait` for these, or `wait_for` with the effect.
+        """
+        for mount in mounts or self.mounts:
+            fd = os.open(mount, os.O_RDONLY)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+        self.status_after_a_heartbeat()
+        return self.status_after_a_heartbeat()
+
+    def status_after_a_heartbeat(self):
+        """The first status for which each node's last heartbeat has arrived during this call."""
+        begun = time.monotonic()
+
+        def new_status():
+            waited_ms, status = (time.monotonic() - begun) * 1000, self.status()
+            cut_off = {node["node"] for node in status["cut_off"]}
+            ages = [n["heartbeat_age_ms"] for n in status["nodes"] if n["node"] not in cut_off]
+            return all(age is not None and age + 1 <= waited_ms for age in ages) and status
+
+        return wait_for("a heartbeat of each node", new_status, pause=0.1)
 
     def warnings(self):
         """The warnings of `ebb status`, except the lasting ones about the S3 server and about a
@@ -349,7 +445,7 @@ class Cluster:
         pid = self.pid(name)
         check(pid, f"{name} has no pid")
         os.kill(pid, signal.SIGKILL)
-        wait_for(f"{name} to die", lambda: not lives(pid), pause=0.001)
+        wait_for(f"{name} to die", lambda: not is_running(pid), pause=0.001)
         return pid
 
     def logs(self, lines=8):
@@ -397,7 +493,7 @@ class Cluster:
     def check_sound(self):
         """After each test, the namespace of a cluster that still serves must be sound, and nodes
         must have no data that it doesn't know."""
-        if self.whole and lives(self.pid("controller")):
+        if self.runs_final_fsck and is_running(self.pid("controller")):
             p = self.ebb("--json", "fsck", ok=False)
             said = json.loads(p.stdout) if p.stdout.startswith("{") else {"error": p.stderr}
             sound = p.returncode == 0 or "no metadata server" in p.stderr
@@ -469,12 +565,12 @@ def kill_all(name, value):
         for pid in left:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(0.02)
+        time.sleep(0.02)  # The pause between two polls.
 
 
-class Mark:
-    """Marks everything that a test starts by a word in its environment, so that it can be found and
-    ended."""
+class Sandbox:
+    """The directory of one test. Each process that the test starts has its path in the environment,
+    so that the process can be found and ended."""
 
     def __init__(self):
         self.base = tempfile.mkdtemp(

@@ -1,11 +1,12 @@
-"""Histories of concurrent clients, recorded while leaders die, are paused or cut off. A check looks for an order that explains them.
+"""Histories of concurrent clients, recorded while leaders die, are paused or cut off. A checker
+searches for an order that explains them.
 
-`ebb bench history` records and checks. It has clients of the library, hasty clients that send an unanswered request to the next voter, and
-readers that stay with one voter while another one leads. These readers would notice old data.
+`ebb bench history` records and checks. It has clients of the library, hedging clients that send an
+unanswered request to the next voter, and readers that stay with one voter while another one leads.
+These readers would notice old data.
 """
 
 import contextlib
-import functools
 import json
 import os
 import random
@@ -13,7 +14,7 @@ import subprocess
 import time
 
 import harness
-from harness import check, cluster, standing_still, wait_for
+from harness import alone, check, cluster, slow, standing_still, wait_for
 from partitions import in_namespaces, machines
 from voters import complete, leader, voter_elsewhere, voters
 
@@ -105,6 +106,8 @@ def told(said, changes):
     )
 
 
+@slow
+@alone
 def test_histories_have_an_order_while_leaders_are_killed():
     """kill -9 of the leader, again and again."""
     with cluster(meta=3, flush_after_ms=1000, flush_after_max_ms=0) as c:
@@ -121,6 +124,8 @@ def test_histories_have_an_order_while_leaders_are_killed():
         return told(said, len(leaders))
 
 
+@slow
+@alone
 def test_histories_have_an_order_while_leaders_of_shards_are_killed():
     """Each tree is in two metadata shards. A name that moves between them is never seen in both, in
     none, or at its old place."""
@@ -141,6 +146,8 @@ def test_histories_have_an_order_while_leaders_of_shards_are_killed():
         return f"{renames} renames between shards, {told(said, killed)}"
 
 
+@slow
+@alone
 def test_histories_have_an_order_while_leaders_stand_still():
     """SIGSTOP of the leader until another one leads. When it continues, its sockets have reads that
     were sent meanwhile."""
@@ -181,8 +188,7 @@ def voters_apart():
         complete(c, 4)
         addresses = ",".join(v["address"] for v in voters(c) if v["id"] in ids)
         c.ebb("--cluster", addresses, "meta", "remove", 1)
-        look = functools.partial(listed, c, addresses)
-        wait_for("all voters to be there", lambda: in_step(look()), 60)
+        wait_for("all voters to be there", lambda: in_step(listed(c, addresses)), 60)
         yield c, net, servers, addresses
 
 
@@ -200,6 +206,8 @@ def in_step(voters, n=3):
     )
 
 
+@slow
+@alone
 @in_namespaces
 def test_histories_have_an_order_while_leaders_are_cut_off():
     """The leader and the other voters are cut off from each other, in both directions or in one, or
@@ -225,6 +233,7 @@ def test_histories_have_an_order_while_leaders_are_cut_off():
                     # Give other clients time to write, and wake the leader before it has noticed
                     # anything.
                     time.sleep(0.1)
+                # The old leader runs, and stays cut off for this time, while clients read from it.
                 time.sleep(1)
                 changes += 1
                 net.heal()

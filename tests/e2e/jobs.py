@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import harness
-from harness import check, cluster, server_of, standing_still, wait_for
+from harness import check, cluster, server_of, slow, standing_still, wait_for
 
 # Eight workers write in parallel, each in a directory of its own; then one reads everything.
 WORK = """
@@ -50,7 +50,7 @@ def test_a_jobs_files_go_with_its_command():
     with cluster(nodes=2, flush_after_ms=200) as c:
         m = c.mount()
         work = {**c.env(), "TARGET": str(m / "sum")}
-        before, took = dirty(c), []
+        before = dirty(c)
         for _ in range(3):
             done = subprocess.run(
                 [harness.EBB, "job", "run", "--label", "work", "--", "sh", "-c", WORK + "exit 7"],
@@ -58,13 +58,13 @@ def test_a_jobs_files_go_with_its_command():
                 capture_output=True,
                 text=True,
             )
-            ended = time.monotonic()
             check(
                 done.returncode == 7,
                 f"the exit code is that of the command: {done.returncode} {done.stderr}",
             )
-            wait_for("the space to be free again", lambda: dirty(c) <= before, pause=0.02)
-            took.append(time.monotonic() - ended)
+            # An older status might not have the job's bytes yet.
+            c.settle()
+            wait_for("the space to be free again", lambda: dirty(c) <= before)
         check(len((m / "sum").read_text()) == 65, "a result that was copied out stays")
         wait_for("no job", lambda: not jobs(c))
         check(sorted(os.listdir(m)) == ["sum"], f"the root shows no job: {os.listdir(m)}")
@@ -123,11 +123,10 @@ def test_a_jobs_files_go_with_its_command():
             if ".ebb" in str(p) and "jobs" in str(p)
         ]
         check(not found, f"the bucket has nothing of a job: {found}")
-        return f"space free after {min(took) * 1000:.0f} ms"
 
 
 def test_a_mount_that_hangs_does_not_hide_the_jobs_directory():
-    """The process of another mount stands still. The look for the right one asks both."""
+    """The server of another mount is paused. `ebb job run` asks both mounts for their cluster."""
     with cluster(nodes=1) as c:
         hanging = server_of(c.mount("hangs"))
         m = c.mount()
@@ -158,6 +157,7 @@ def test_the_librarys_example_sorts_with_worker_processes():
         return done.stdout.strip()
 
 
+@slow
 def test_a_job_ends_with_its_holder_and_not_with_a_worker():
     """SIGTERM ends the command, and with it the job. After SIGKILL of the holder the job lives
     until its session has ended."""
@@ -244,6 +244,7 @@ def test_every_command_takes_the_jobs_directory():
         check(c.ebb("rm", "-r", m / "out", ok=False).returncode == 1, "other paths aren't local")
 
 
+@slow
 def test_a_job_outlives_ctrl_z():
     """The command stays stopped until the session of `ebb job run` has ended."""
     with cluster(nodes=1) as c:

@@ -6,7 +6,6 @@ import ctypes
 import errno
 import fcntl
 import itertools
-import json
 import os
 import random
 import resource
@@ -23,16 +22,21 @@ import harness
 import keeper_work
 from bad_input import refused
 from harness import (
+    HANG_SECONDS,
     Skipped,
     also_delegated,
+    also_timed,
+    calls_begun,
     check,
     cluster,
     directory,
-    keeper_of,
-    lives,
+    is_running,
     server_of,
+    slow,
     standing_still,
     stop_holders,
+    supervisor_of,
+    time_limit,
     wait_for,
 )
 from locks import HOLD, holder, is_free
@@ -44,7 +48,7 @@ def replace_server(m):
     """Kills a mount's server. Returns the seconds until the mount has answered a call again."""
     pid, began = server_of(m), time.monotonic()
     os.kill(pid, signal.SIGKILL)
-    wait_for("the server to die", lambda: not lives(pid), pause=0.001)
+    wait_for("the server to die", lambda: not is_running(pid), pause=0.001)
     os.statvfs(m)
     return time.monotonic() - began
 
@@ -99,9 +103,10 @@ def work_under_kills(c, kills, more=()):
     ]
     locker, stalls = holder(a / "locked"), []
     for n in range(kills):
+        # The programs work for a random time between two kills.
         time.sleep(rng.uniform(0, 0.6))
         if n % 5 == 4:
-            # Its successor dies during the takeover.
+            # The next server dies, too, at a random point of its takeover.
             os.kill(server_of(a), signal.SIGKILL)
             time.sleep(rng.uniform(0.01, 0.08))
         stalls.append(replace_server(a))
@@ -137,12 +142,12 @@ def work_under_kills(c, kills, more=()):
     check(said == ["ok", 0, rounds["database"]], f"the database says {said}")
     check(not is_free(b / "locked"), "a lock that was held all the time is still there")
     locker.kill()
-    wait_for("the lock to end with its program", lambda: is_free(b / "locked"), 20)
+    wait_for("the lock to end with its program", lambda: is_free(b / "locked"))
     check(sum(f"mount on {a}," in s for s in c.status()["sessions"]) == 1, "it is one session")
     # A handle that a dead server has left would keep its file.
     before = len([*(b / "w").rglob("*")])
     shutil.rmtree(b / "w")
-    wait_for("the removed files to go", lambda: c.status()["inodes"] <= 2, 30)
+    wait_for("the removed files to go", lambda: c.status()["inodes"] <= 2)
     stalls.sort()
     return (
         f"{kills + kills // 5} kills, the next reply after {stalls[len(stalls) // 2]:.2f} s (at most "
@@ -167,7 +172,7 @@ def test_a_mount_whose_servers_die_young_lets_others_append():
         second = subprocess.Popen(["sh", "-c", f"echo second >> {b}/log"])
         kills = 0
         while second.poll() is None and kills < 30:
-            time.sleep(0.1)
+            time.sleep(0.1)  # The life of each server.
             replace_server(a)
             kills += 1
         stop.touch()
@@ -175,6 +180,7 @@ def test_a_mount_whose_servers_die_young_lets_others_append():
         check(first.wait(60) == second.wait(60) == 0, "no call has failed")
 
 
+@slow
 def test_programs_notice_none_of_200_kills():
     """Also fio and cargo, with two metadata shards and S3 far away."""
     if not shutil.which("fio") or not shutil.which("cargo"):
@@ -194,13 +200,13 @@ def test_open_things_outlive_the_server_and_others_wait_for_nothing():
 os.chdir(sys.argv[1]); above = os.open("..", os.O_RDONLY)
 os.mkdir("many"); [open(f"many/{i:04}", "w").close() for i in range(300)]
 listing = os.scandir("many"); os.unlink(next(listing).path)
-open("read", "w").write("lent"); lent = open("read")
+open("read", "w").write("leased"); leased = open("read")
 gone = open("gone", "w+"); gone.write("gone"); gone.flush(); os.unlink("gone")
 os.mkdir("new"); new = [open(f"new/{i}", "w") for i in range(20)]
 [(file.write("new"), file.flush()) for file in new]
 wait()
 [os.unlink(entry.path) for entry in listing]; os.rmdir("many"); [file.close() for file in new]
-print(lent.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
+print(leased.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
 """,
             m / "users/ada",
         )
@@ -209,15 +215,15 @@ print(lent.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
         check(len(os.listdir(home / "new")) == 20, "another mount finds the new files")
         (home / "read").unlink()
         c.ebb("flush", "--wait")
-        check(finish(p) == "lent gone ada", "the open files and directories work")
+        check(finish(p) == "leased gone ada", "the open files and directories work")
         check((home / "new/19").read_text() == "new", "the unsynced bytes are there")
         check(
             f"pid {server_of(m)}" in str(c.status()["sessions"]), "the label names the new server"
         )
-        status = Path(f"/proc/{keeper_of(m)}/status").read_text()
+        status = Path(f"/proc/{supervisor_of(m)}/status").read_text()
         own, shared = (int(status.split(n)[1].split()[0]) for n in ("RssAnon:", "RssFile:"))
-        check(own < 5 << 10, f"the keeper has {own} KiB of its own")
-        return f"the keeper has {own} KiB, and {shared} KiB of the program's file"
+        check(own < 5 << 10, f"the supervisor has {own} KiB of its own")
+        return f"the supervisor has {own} KiB, and {shared} KiB of the program's file"
 
 
 def test_a_successor_knows_directories_that_are_removed_or_moved():
@@ -250,12 +256,12 @@ print(flush=True); print(ctypes.CDLL(None).flock(fd, 2))
 """,
             a / "locked",
         )
-        wait_for("it to wait for the lock", lambda: calls(c, a, "setlk") == 1)
+        wait_for("it to wait for the lock", lambda: calls_begun(a, "setlk") == 1)
         harness.stand_still(server_of(a))
-        before = calls(c, b, "release")
+        before = calls_begun(b, "release")
         first.kill()
         p.send_signal(signal.SIGALRM)
-        wait_for("the first lock to end", lambda: calls(c, b, "release") > before)
+        wait_for("the first lock to end", lambda: calls_begun(b, "release") > before)
         replace_server(a)
         check(finish(p) == "0", "the call has its lock")
 
@@ -263,14 +269,14 @@ print(flush=True); print(ctypes.CDLL(None).flock(fd, 2))
 def test_a_detached_mount_leaves_the_next_one_at_its_place_alone():
     with cluster(nodes=1) as c:
         m = c.mount()
-        old, p = (keeper_of(m), server_of(m)), python(UNSYNCED, m / "f")
+        old, p = (supervisor_of(m), server_of(m)), python(UNSYNCED, m / "f")
         c.ebb("umount", "--lazy", m)
         c.ebb("mount", m)
         os.kill(old[1], signal.SIGKILL)
         children = Path(f"/proc/{old[0]}/task/{old[0]}/children")
-        wait_for("a successor", lambda: {*children.read_text().split()} - {str(old[1])})
+        wait_for("the next server", lambda: {*children.read_text().split()} - {str(old[1])})
         os.kill(old[0], signal.SIGTERM)
-        wait_for("it to end", lambda: not lives(old[0]))
+        wait_for("it to end", lambda: not is_running(old[0]))
         p.kill()
         check(os.path.ismount(m), "the new mount is still there")
 
@@ -278,25 +284,26 @@ def test_a_detached_mount_leaves_the_next_one_at_its_place_alone():
 def test_a_dead_keeper_is_replaced_and_the_death_of_both_ends_the_mount():
     with cluster(nodes=1) as c:
         m = c.mount()
-        first, p = keeper_of(m), python(UNSYNCED, m / "f")
+        first, p = supervisor_of(m), python(UNSYNCED, m / "f")
         os.kill(first, signal.SIGKILL)
-        wait_for("a new keeper", lambda: keeper_of(m) != first)
+        wait_for("a new supervisor", lambda: supervisor_of(m) != first)
         wait_for("it to have the device", lambda: len(harness.device_holders(m)) == 2)
         replace_server(m)
-        check(finish(p) == "synced and not", "the new keeper hands the mount over")
+        check(finish(p) == "synced and not", "the new supervisor hands the mount over")
         harness.kill_mount(m)
         expect(
             (errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call after both died"
         )
         c.ebb("mount", m)
         check((m / "f").read_text() == "synced and not", "the dead mount is replaced")
-        both = keeper_of(m), server_of(m)
+        both = supervisor_of(m), server_of(m)
         os.kill(both[0], signal.SIGTERM)
-        wait_for("both to end at SIGTERM", lambda: not any(map(lives, both)))
+        wait_for("both to end at SIGTERM", lambda: not any(map(is_running, both)))
         check(not os.path.ismount(m), "it is unmounted")
         c.mounts.clear()
 
 
+@also_timed
 def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
     with cluster(nodes=1) as c:
         m = c.mount()
@@ -304,43 +311,45 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
         with standing_still(c.pid("meta")):
             first = server_of(m)
             os.kill(first, signal.SIGKILL)
-            wait_for("a successor", lambda: server_of(m) != first)
+            wait_for("the next server", lambda: server_of(m) != first)
             waiting, killed = (subprocess.Popen(["mkdir", m / name]) for name in ("d", "never"))
             wait_for("both to wait", lambda: all(map(harness.waits_for_mount, (waiting, killed))))
             killed.kill()
-            killed.wait(10)
+            killed.wait(time_limit(10))
         check(waiting.wait(60) == 0 and finish(p) == "synced and not", "the calls go on")
         check(sorted(os.listdir(m)) == ["d", "f"], "the killed program's call has had no effect")
 
 
+@slow
 def test_a_keeper_gives_up_if_no_server_stays_alive():
     with cluster(nodes=1) as c:
         m = c.mount()
-        log = Path(os.readlink(f"/proc/{keeper_of(m)}/fd/2"))
-        # The keeper has its stack already. Each program that it starts dies at once.
-        resource.prlimit(keeper_of(m), resource.RLIMIT_STACK, (32 << 10, 32 << 10))
+        log = Path(os.readlink(f"/proc/{supervisor_of(m)}/fd/2"))
+        # The supervisor has its stack already. Each program that it starts dies at once.
+        resource.prlimit(supervisor_of(m), resource.RLIMIT_STACK, (32 << 10, 32 << 10))
         os.kill(server_of(m), signal.SIGKILL)
         expect((errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call that waited")
         wait_for("the reason in the log", lambda: "giving up" in log.read_text())
 
 
+@slow
 def test_a_successor_needs_no_token_file_and_waits_for_a_new_token():
     with cluster(nodes=1) as c:
         ada, _ = team(c)
         m = ada.mount()
-        log = Path(os.readlink(f"/proc/{keeper_of(m)}/fd/2"))
+        log = Path(os.readlink(f"/proc/{supervisor_of(m)}/fd/2"))
         p = python(UNSYNCED, m / "users/ada/f")
         ada.file.unlink()
         replace_server(m)
         check(finish(p) == "synced and not", "the mount goes on without the file")
 
         p = python(UNSYNCED, m / "users/ada/g")
-        with standing_still(keeper_of(m)):
+        with standing_still(supervisor_of(m)):
             os.kill(server_of(m), signal.SIGKILL)
             short = User(c, "ada", "--for", "1s")
             ada.file.write_text(short.token)
             wait_for("the token to end", lambda: short.ebb("ls", "/", ok=False).returncode == 6)
-        # A keeper gives up after 10 s, and a successor logs this line every 10 s.
+        # A supervisor gives up after 10 s, and the next server logs this line every 10 s.
         wait_for("two refusals", lambda: log.read_text().count("take the session over yet") > 1)
         ada.file.write_text(ada.token)
         check(finish(p) == "synced and not", "the mount goes on with the new token")
@@ -363,18 +372,16 @@ def test_calls_under_way_fail_on_a_kernel_without_resend():
         waiting = subprocess.Popen(
             [sys.executable, "-c", HOLD, m / "locked"], stderr=subprocess.PIPE
         )
-        wait_for("it to wait for the lock", lambda: calls(c, m, "setlk") == 2)
+        wait_for("it to wait for the lock", lambda: calls_begun(m, "setlk") == 2)
         # Many later requests: the wait is far behind the last one.
         for _ in range(15_000):
             os.close(os.open(m, os.O_RDONLY))
         replace_server(m)
-        check(b"Input/output error" in waiting.communicate(timeout=30)[1], "the call fails")
+        check(
+            b"Input/output error" in waiting.communicate(timeout=HANG_SECONDS)[1], "the call fails"
+        )
         check(finish(p) == "synced and not" and not is_free(m / "locked"), "all else goes on")
         first.kill()
-
-
-def calls(c, m, name):
-    return json.loads(c.ebb("stats", m, "--json").stdout)["calls"].get(name, {}).get("count", 0)
 
 
 def copy_of_ebb(c, name, old=b"", new=b""):
@@ -441,12 +448,14 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
         new.unlink()
         replace_server(m)
         check(
-            os.readlink(f"/proc/{server_of(m)}/exe").startswith(str(new)), "successors are new, too"
+            os.readlink(f"/proc/{server_of(m)}/exe").startswith(str(new)),
+            "later servers are new, too",
         )
         check(finish(p) == "synced and not", "the open file goes on")
         wait_for("the metrics' port", lambda: socket.socket().connect_ex(("127.0.0.1", port)) == 0)
 
 
+@also_timed
 def test_another_user_cannot_stand_in_for_a_keeper():
     with cluster(nodes=1) as c:
         m = c.mount()
@@ -457,8 +466,8 @@ sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in names]
 [(s.bind(name), s.listen()) for s, name in zip(sockets, names)]; wait()
 """
         first, p = server_of(m), python(pretend, os.minor(m.stat().st_dev))
-        c.ebb("mount", "--upgrade", m, timeout=30)
-        check(server_of(m) != first and finish(p) == "", "the real keeper has made the upgrade")
+        c.ebb("mount", "--upgrade", m, timeout=time_limit(30))
+        check(server_of(m) != first and finish(p) == "", "the real supervisor has made the upgrade")
 
 
 def test_a_passed_descriptor_is_served_by_one_command_after_another():
@@ -489,7 +498,7 @@ def test_a_passed_descriptor_is_served_by_one_command_after_another():
         for end in (signal.SIGKILL, signal.SIGTERM):
             first, p = holder(m / "locked"), python(UNSYNCED, m / f"f{end}")
             command.send_signal(end)
-            command.wait(30)
+            command.wait(HANG_SECONDS)
             command = start(device, journal)
             check(
                 finish(p) == "synced and not" and not is_free(m / "locked"), "the next one goes on"
@@ -501,7 +510,7 @@ def test_a_passed_descriptor_is_served_by_one_command_after_another():
         command = start(device)
         check(finish(p) == f"{errno.EIO} synced", "without the journal, fsync says EIO")
         c.umount(m)
-        check(command.wait(30) == 0, "it ends with the mount")
+        check(command.wait(HANG_SECONDS) == 0, "it ends with the mount")
 
 
 def test_descriptors_come_back_from_the_store_of_systemd():
@@ -544,7 +553,9 @@ def test_descriptors_come_back_from_the_store_of_systemd():
         check(finish(p) == "synced and not", "the restarted service goes on")
         service.terminate()
         take_until(lambda _: not store)
-        check(service.wait(30) == 0 and not os.path.ismount(m), "a stopped service unmounts")
+        check(
+            service.wait(HANG_SECONDS) == 0 and not os.path.ismount(m), "a stopped service unmounts"
+        )
         c.mounts.clear()
 
 
@@ -568,4 +579,4 @@ def test_a_user_other_than_root_has_a_keeper_too():
         os.kill(server_of(m), signal.SIGKILL)
         check(subprocess.check_output([*nobody, "ls", m / "users"]) == b"ada\n", "it goes on")
         mount.terminate()
-        check(mount.wait(30) == 0, "it unmounts at SIGTERM")
+        check(mount.wait(HANG_SECONDS) == 0, "it unmounts at SIGTERM")

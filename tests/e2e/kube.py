@@ -27,7 +27,7 @@ PYTHON = "python:3-slim"
 ENDPOINT = "http://10.200.0.1:9000"
 KEY = {"AWS_ACCESS_KEY_ID": "test-user", "AWS_SECRET_ACCESS_KEY": "test-password"}
 # For one small machine.
-SMALL = {"s3.endpoint": ENDPOINT, "data.size": "1Gi", "uninstall.patienceSeconds": 10}
+SMALL = {"s3.endpoint": ENDPOINT, "data.size": "1Gi", "uninstall.timeoutSeconds": 10}
 
 
 def run(*command, ok=True, stdin=None, timeout=400, **more):
@@ -81,7 +81,8 @@ def claim(name, size="10Gi", namespace="default", kind="ebbtide", **more):
 
 
 def pod(name, volumes, machine="node1", namespace="default", command=("sleep", "inf"), **more):
-    """A pod without root. `volumes` has the name of a claim or a volume's source, by mount point."""
+    """A pod without root. `volumes` maps each mount point to the name of a claim, or to a volume's
+    source."""
     source = lambda v: {"persistentVolumeClaim": {"claimName": v}} if isinstance(v, str) else v  # noqa: E731
     container = {"name": "main", "image": PYTHON, "command": command}
     container["volumeMounts"] = [{"name": at, "mountPath": f"/{at}"} for at in volumes]
@@ -144,7 +145,7 @@ def nodes():
         return json.loads(ebb("--json", "node", "list"))
 
 
-def settled(count, seconds=120):
+def wait_for_nodes(count, seconds=120):
     """Waits until just so many nodes serve, with the lowest ordinals, and no other has a volume."""
     wanted = [f"ebb-data-{n}" for n in range(count)]
 

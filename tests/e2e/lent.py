@@ -1,4 +1,4 @@
-"""Files that are open in a mount without a handle in the log (docs/PROTOCOL.md, R59)."""
+"""Files that are open under a lease, without a handle in the log (docs/PROTOCOL.md, R59)."""
 
 import contextlib
 import os
@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 
-from harness import check, cluster, kill_mount, server_of, stand_still, wait_for
+from harness import check, cluster, kill_mount, server_of, slow, stand_still, wait_for
 from leases import counters
 from voters import leader
 
@@ -24,6 +24,7 @@ def read_all(fd):
     return b"".join(pieces)
 
 
+@slow
 def test_open_files_stay_readable_through_new_leaders_and_unlinks():
     """A mount has files open, while the leader is killed, the mount is paused, or nothing happens.
     Another mount unlinks or replaces all of them."""
@@ -31,7 +32,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
     with cluster(meta=3) as c:
         a, b = c.mount("a"), c.mount("b")
         (b / "d").mkdir()
-        pid, first = server_of(a), c.status()["inodes"]
+        pid, first = server_of(a), c.settle()["inodes"]
         killed, entries = 0, 0
         for n in range(9):
             content = [rng.randbytes(rng.choice([10, 5_000, 300_000])) for _ in range(FILES)]
@@ -57,7 +58,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
                     (b / "d/new").write_bytes(b"another")
                     os.rename(b / "d/new", b / f"d/f{i}")
             if n % 3 == 2:
-                # Its lease has ended, but not its session.
+                # The pause is so long that the mount loses its lease, but not its session.
                 time.sleep(1.5)
                 os.kill(pid, signal.SIGCONT)
             for _ in range(2):
@@ -66,7 +67,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
                         read_all(fd) == content[i],
                         f"round {n}: file {i} has the content that it had when it was opened",
                     )
-                time.sleep(0.4)
+                c.settle()
             for fd in fds:
                 os.close(fd)
             if n % 3 == 1:
@@ -90,6 +91,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
         return f"{9 * FILES} opens, {entries} entries, {killed} leaders killed"
 
 
+@slow
 def test_an_unlinked_file_does_not_come_back_though_a_dead_mount_had_it_open():
     """A mount dies or is paused, with files open that another mount unlinks. `ebb down` doesn't
     wait for it, and the files are not in the bucket."""

@@ -14,7 +14,7 @@ import urllib.parse
 from pathlib import Path
 
 import harness
-from harness import check, cluster, free_port, standing_still, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, slow, standing_still, wait_for
 
 ROOT = Path(__file__).parents[2]
 MIB = 1 << 20
@@ -22,7 +22,9 @@ MIB = 1 << 20
 
 def fetch(address, path, method="GET"):
     """The status and the text of a reply."""
-    with contextlib.closing(http.client.HTTPConnection(address, timeout=30)) as connection:
+    with contextlib.closing(
+        http.client.HTTPConnection(address, timeout=HANG_SECONDS)
+    ) as connection:
         connection.request(method, path)
         reply = connection.getresponse()
         return reply.status, reply.read().decode()
@@ -120,11 +122,10 @@ def test_the_counters_are_those_of_s3_and_outlast_their_nodes():
 
         before = next(i for i, r in enumerate(c.s3.front.requests) if r.op == "LIST")
         with contextlib.suppress(harness.Failure):
-            wait_for("the counters", lambda: not differences(), 20)
+            wait_for("the counters", lambda: not differences())
         check(not differences(), f"counted, and seen by S3: {differences()}")
-        # A core's counts reach the leader later than those of S3.
-        wait_for("all reads", lambda: c.status()["totals"]["read_bytes"] == 20 * MIB)
-        totals = c.status()["totals"]
+        totals = c.settle()["totals"]
+        check(totals["read_bytes"] == 20 * MIB, totals)
         check(not totals["s3"]["errors"], f"the probe and missing keys are no errors: {totals}")
         check(totals["misses"] and totals["write_bytes"] == 20 * MIB, totals)
         c.ebb("scale", 0, "--wait")
@@ -139,6 +140,7 @@ def test_the_counters_are_those_of_s3_and_outlast_their_nodes():
         check(status["desired_nodes"] == 0 and not status["wake_wanted"], "a scrape wakes a node")
 
 
+@slow
 def test_a_server_is_ready_only_while_the_next_one_may_go():
     with cluster(meta=3, replicas=2) as c:
         own, m = address_of(c), c.mount()
@@ -162,13 +164,14 @@ def test_a_server_is_ready_only_while_the_next_one_may_go():
             for name in ("meta", "node-1", "gateway", "controller"):
                 wait_for(f"{name} to miss the leader", lambda n=name: not is_ready(ports[n]))
                 check(fetch(ports[name], "/livez")[0] == 200, f"{name} is live")
-                check("ebb_dirty_files" not in scrape(ports[name]), f"{name} shows old figures")
+                check("ebb_dirty_files" not in scrape(ports[name]), f"{name} shows old metrics")
         wait_for("all to be ready again", all_are_ready)
         # The paused voters may still elect another leader.
-        wait_for("the figures to come back", lambda: "ebb_dirty_files" in scrape(own))
+        wait_for("the metrics to come back", lambda: "ebb_dirty_files" in scrape(own))
         check(address_of(c) == own, "the address stays")
 
 
+@slow
 def test_silent_connections_and_taken_ports_stop_no_server():
     with cluster(nodes=1) as c:
         own = address_of(c)
@@ -214,8 +217,8 @@ def test_stats_counts_the_calls_of_a_command_and_none_of_its_own():
         with standing_still(c.pid("meta")):
             first = stats(c, m)
             check(not stats(c, m, "true")["calls"], "a command that uses no file makes no call")
-            check(stats(c, m)["calls"] == first["calls"], "a look at the figures changes none")
-        check("system.ebb.stats" not in os.listxattr(m), "`cp -a` would copy the figures")
+            check(stats(c, m)["calls"] == first["calls"], "reading the stats changes none")
+        check("system.ebb.stats" not in os.listxattr(m), "`cp -a` would copy the stats")
 
         p = c.ebb("stats", m / "d1", "--", "sh", "-c", f"umask; rmdir {m}/d2; exit 7", ok=False)
         umask = subprocess.check_output("umask", shell=True, text=True)
@@ -238,4 +241,4 @@ def test_stats_counts_the_calls_of_a_command_and_none_of_its_own():
         (m / "d3").rmdir()
         wait_for("the next picture", lambda: shows(rb"\nrmdir +2 "))
         live.send_signal(signal.SIGINT)
-        live.wait(30)
+        live.wait(HANG_SECONDS)

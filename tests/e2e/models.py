@@ -11,7 +11,16 @@ import threading
 import zlib
 from pathlib import Path
 
-from harness import Skipped, check, cluster, keeper_of, server_of, wait_for
+from harness import (
+    Skipped,
+    also_timed,
+    check,
+    cluster,
+    server_of,
+    supervisor_of,
+    time_limit,
+    wait_for,
+)
 from keeper import replace_server
 
 MIB = 1 << 20
@@ -102,6 +111,7 @@ print(zlib.crc32(pages))
         check(sent == len(data), f"S3 has sent {sent} bytes of {len(data)}")
 
 
+@also_timed
 def test_a_model_that_waits_for_s3_holds_up_no_cached_file():
     with cluster(s3="any", nodes=1) as c:
         c.s3.put("model", model(1, 100 * MIB))
@@ -121,7 +131,9 @@ def test_a_model_that_waits_for_s3_holds_up_no_cached_file():
             try:
                 file.read(8)
                 wait_for("the stream to stand", lambda: len(held) >= 20)
-                subprocess.run(["cmp", "-n", "8M", b / "warm", "/dev/zero"], check=True, timeout=9)
+                subprocess.run(
+                    ["cmp", "-n", "8M", b / "warm", "/dev/zero"], check=True, timeout=time_limit(9)
+                )
             finally:
                 back.set()
 
@@ -165,14 +177,14 @@ def test_a_model_that_is_larger_than_the_memory_can_be_mapped():
                 file.writelines(bytes([n % 251]) * MIB for n in range(1, 400))
             inside = ["sh", "-c", f'echo $$ >{group}/cgroup.procs; exec "$@"', "sh"]
             m = c.mount(inside=inside)
-            before = server_of(m), keeper_of(m)
+            before = server_of(m), supervisor_of(m)
             touch = """
 import mmap, sys
 file = open(sys.argv[1], "rb"); file.read(8); pages = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
 assert all(pages[(n * 7 % 400 << 20) + 99] == n * 7 % 400 % 251 for n in range(1, 400))
 """
             subprocess.run([*inside, sys.executable, "-c", touch, m / "model"], check=True)
-            check((server_of(m), keeper_of(m)) == before, "the mount has had enough memory")
+            check((server_of(m), supervisor_of(m)) == before, "the mount has had enough memory")
     finally:
         wait_for("the cgroup to be empty", lambda: not (group / "cgroup.procs").read_text())
         group.rmdir()

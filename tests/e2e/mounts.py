@@ -18,7 +18,7 @@ def test_a_mount_outlives_its_process_and_its_cluster():
     with cluster() as c:
         m = c.mount()
         (m / "f").write_text("kept")
-        os.sync()
+        c.settle()
         kill_mount(m)
         c.ebb("mount", m)
         check((m / "f").read_text() == "kept", "the dead mount is replaced")
@@ -105,6 +105,7 @@ def test_a_request_has_one_id_in_all_logs():
         m = c.mount()
         (m / "d").mkdir()
         (m / "d/f").write_text("bytes")
+        c.settle()
 
         def ids(log, message, has=lambda line: True):
             lines = [
@@ -130,7 +131,7 @@ def test_a_request_has_one_id_in_all_logs():
         asked = ids("mount.log", "asking")
         check(
             asked and asked <= ids("meta.log", "done") | ids("meta.log", "refused"),
-            f"the leader has logged the look-ups {asked}",
+            f"the leader has logged the lookups {asked}",
         )
 
         c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if "foreign" in r.key else None

@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 import harness
-from harness import check, cluster, free_port, lives, standing_still, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, is_running, standing_still, wait_for
 
 
 class Platform:
@@ -66,7 +66,7 @@ class Platform:
 
 @contextlib.contextmanager
 def platform():
-    """Also returns a function that checks some files, which the bucket lacks."""
+    """Yields a `Platform` with files that the bucket lacks, and a function that checks them."""
     with cluster(start=False, s3="any") as c:
         p = Platform(c)
         m = c.mount("mnt", *p.flags)
@@ -86,17 +86,19 @@ def test_a_node_hands_its_groups_over_before_it_ends():
     with platform() as (p, check_files):
         with standing_still(p.c.pid("s3")):
             p.running["data-0"].terminate()
-            check(p.running["data-0"].wait(50) == 0, "it ends well")
+            check(p.running["data-0"].wait(HANG_SECONDS) == 0, "it ends well")
             p.serve("data-1")
             p.start("data-0")
             p.serve("data-0", "data-1")
             said = p.c.ebb(*p.flags, "node", "drain", "data-1", "--wait").stdout
-            check("has left" in said and p.running["data-1"].wait(20) == 0, said)
+            check("has left" in said and p.running["data-1"].wait(HANG_SECONDS) == 0, said)
             # The last node would need S3. A second signal stops it, and it keeps its data.
             last = p.running["data-0"]
             last.terminate()
             wait_for("it to leave", lambda: p.list("node")[0]["state"] == "leaving")
-            wait_for("its end", lambda: last.send_signal(signal.SIGTERM) or not lives(last.pid))
+            wait_for(
+                "its end", lambda: last.send_signal(signal.SIGTERM) or not is_running(last.pid)
+            )
             p.start("data-0")
             wait_for("it to stay", lambda: p.list("node")[0]["state"] == "active")
         check_files()
@@ -122,5 +124,5 @@ def test_servers_with_empty_directories_replace_their_old_selves():
             p.kill(name, empty=True)
         for name in "meta-0", "meta-1":
             p.start(name)
-        check(p.running["meta-0"].wait(30) != 0, "the first founder refuses")
+        check(p.running["meta-0"].wait(HANG_SECONDS) != 0, "the first founder refuses")
         check("if a majority runs" in (p.c.dir / "log/meta-0.log").read_text(), "and says why")

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import harness
 import pages
-from harness import check, cluster, free_port, standing_still, wait_for
+from harness import check, cluster, free_port, slow, standing_still, wait_for
 from network import HERE, ip, network
 from partitions import in_namespaces
 
@@ -73,7 +73,7 @@ def test_files_are_their_owners_alone():
                 "`ebb status` says that no controller runs",
             )
             c.up()
-            wait_for("the directory to be closed again", lambda: not open_to_others(c.dir), 30)
+            wait_for("the directory to be closed again", lambda: not open_to_others(c.dir))
             check("controller" not in c.ebb("status").stdout, "the node runs")
     finally:
         os.umask(before)
@@ -116,6 +116,7 @@ def crowd(port, size):
         c.join()
 
 
+@slow
 def test_a_crowd_of_strangers_locks_no_client_out():
     """Opens more silent connections than each port has room for, again and again. The log must stay
     short."""
@@ -137,7 +138,7 @@ def test_a_crowd_of_strangers_locks_no_client_out():
         ]:
             if size + 500 > most:
                 return f"SKIPPED, only {most} open files here"
-            with crowd(number, size + 200) as strangers:
+            with crowd(number, size + 200) as peers:
                 for _ in range(5):
                     began = time.monotonic()
                     check("f" in c.s5cmd("ls", "s3://ebb/*").stdout, f"a crowd at the {name}")
@@ -149,7 +150,7 @@ def test_a_crowd_of_strangers_locks_no_client_out():
                         time.monotonic() - began < 10,
                         f"a crowd at the {name}: it took {time.monotonic() - began:.1f} s",
                     )
-                told.append(f"{name}: {strangers.opened}")
+                told.append(f"{name}: {peers.opened}")
         check(logs() - before < 50_000, f"{logs() - before} bytes of log")
         return f"connections at the {', '.join(told)}; {logs() - before} bytes of log"
 
@@ -162,6 +163,7 @@ def within(seconds, command):
     return p
 
 
+@slow
 def test_a_silent_s3_server_is_named_in_bounded_time():
     """An S3 server that accepts connections and never replies: `ebb status`, `down` and `up` say
     so."""
@@ -207,9 +209,9 @@ def test_a_silent_s3_server_is_named_in_bounded_time():
 
 # -- docs/OPERATIONS.md ------------------------------------------------------
 
-# Parts of a machine that a test must not touch. Units are started as by systemd: again after a
-# failure.
-STAND_INS = r"""
+# Replacements for the commands that would change this machine. Like systemd, `systemctl` starts a
+# unit again after a failure.
+FAKE_COMMANDS = r"""
 set -e
 useradd() { :; }
 chgrp() { :; }
@@ -272,7 +274,7 @@ class Page:
         own = self.base / self.net.address(name)
         (own / "units").mkdir(parents=True, exist_ok=True)
         env = {**os.environ, "BASE": str(self.base), "OWN_DIR": str(own), "EBB": harness.EBB}
-        script = STAND_INS + self.text(block, name)
+        script = FAKE_COMMANDS + self.text(block, name)
         p = subprocess.run(
             [*self.net.inside(name), "bash", "-c", script],
             env=env,
@@ -355,6 +357,7 @@ def s3_for_all(net, base):
     return f'endpoint = "http://{net.address(HERE)}:{port}"\ncredentials = {{ access_key = "tide", secret_key = "pool" }}'
 
 
+@slow
 @in_namespaces
 def test_three_machines_as_the_operations_page_has_them():
     """Runs the page's commands exactly as they are: from nothing to a mount, a rolling upgrade, the
@@ -437,7 +440,9 @@ def test_three_machines_as_the_operations_page_has_them():
             page.ebb("scale", 2, "--wait")
             wait_for("the youngest node to leave", lambda: page.is_whole(nodes=2), 60)
             ended = page.base / net.address("four") / "ebb-data.pid"
-            wait_for("its process to end", lambda: not harness.lives(int(ended.read_text())), 30)
+            wait_for(
+                "its process to end", lambda: not harness.is_running(int(ended.read_text())), 30
+            )
             page.ebb("scale", 3)
             page.run("four", "systemctl enable --now ebb-data")
             wait_for("the node to be back", page.is_whole, 60)

@@ -26,7 +26,7 @@ from browser import browser
 from front import refuse
 from full import filled, small_disk
 from gateway import another_gateway
-from harness import Skipped, check, cluster, free_port, wait_for
+from harness import Skipped, check, cluster, free_port, slow, wait_for
 from users import User, team
 from voters import leader
 
@@ -148,9 +148,12 @@ def test_each_button_does_its_work():
         foreign = [u for u in b.requests if not u.startswith((link.partition("#")[0], "about:"))]
         check(not foreign, f"requests to other hosts: {foreign}")
         check(c.ebb("user", "list").stdout == "", "the link has made a user")
-        check("users" not in c.s5cmd("ls", "s3://ebb/.ebb/*").stdout, "the link has made a roster")
+        check(
+            "users" not in c.s5cmd("ls", "s3://ebb/.ebb/*").stdout, "the link has made a user table"
+        )
 
 
+@slow
 def test_a_user_sees_only_their_volumes_and_html_stays_text():
     with cluster(nodes=1) as c, browser() as b:
         ada, bob = team(c)
@@ -223,7 +226,7 @@ def test_requests_whose_browser_has_left_count_until_they_end():
                 return select.select([leaves], [], [], 0.03)[0] and b" 429 " in leaves.recv(100)
 
         with harness.standing_still(c.pid("meta")):
-            wait_for("the limit of a user's requests", is_refused, 20, pause=0)
+            wait_for("the limit of a user's requests", is_refused, pause=0)
         wait_for("the end of these requests", lambda: ask(link, "/api/top")[0] == 200)
 
 
@@ -292,11 +295,11 @@ def test_requests_without_a_valid_token_or_from_other_sites_are_refused():
         # More idle and slow connections than the port has room for.
         with contextlib.ExitStack() as stack:
             for i in range(600):
-                stranger = socket.create_connection((address.hostname, address.port))
-                stack.enter_context(stranger)
+                peer = socket.create_connection((address.hostname, address.port))
+                stack.enter_context(peer)
                 with contextlib.suppress(OSError):
-                    stranger.sendall([b"", b"GET / HTTP/1.1\r\nHost: loc", b"\xff" * 99][i % 3])
-            check(ask(link, "/api/top")[0] == 200, "strangers block the page")
+                    peer.sendall([b"", b"GET / HTTP/1.1\r\nHost: loc", b"\xff" * 99][i % 3])
+            check(ask(link, "/api/top")[0] == 200, "unauthenticated peers block the page")
 
 
 class Screen:
@@ -328,6 +331,7 @@ class Screen:
         check(self.process.returncode == 0, "`ebb top` has failed")
 
 
+@slow
 def test_top_shows_and_does_the_same_in_a_terminal():
     with cluster(nodes=1) as c:
         put(c, "/a\x1b]0;title\x07b")
@@ -356,6 +360,7 @@ def test_top_shows_and_does_the_same_in_a_terminal():
         top.ends_at(signal.SIGTERM)
 
 
+@slow
 def test_watching_starts_no_node_and_sends_nothing_to_s3():
     with cluster(s3="any", nodes=1, outside_ms=1000) as c, browser() as b:
         team(c)
@@ -364,17 +369,17 @@ def test_watching_starts_no_node_and_sends_nothing_to_s3():
         b.open(link_of(c))
         shows_file(b, "f", "only in S3")
 
-        def has_looked():
+        def has_polled():
             b.js("0")
             c.ebb("top")
             return any("/api/files" in url for url in b.requests)
 
         def is_quiet():
-            """Whether S3 gets nothing while the page looks at its files twice."""
+            """Whether S3 gets nothing while the page polls its files twice."""
             c.s3.front.forget()
             for _ in range(2):
                 b.requests.clear()
-                wait_for("a look at the files", has_looked, pause=1)
+                wait_for("a poll of the files", has_polled, pause=1)
             return all(r.key.endswith(".ebb/owner") for r in list(c.s3.front.requests))
 
         # The leader goes on listing a directory for a minute after `put` has used it.
@@ -383,6 +388,7 @@ def test_watching_starts_no_node_and_sends_nothing_to_s3():
         check(not status["desired_nodes"] and not status["sessions"], status)
 
 
+@slow
 def test_the_page_fits_a_phone_and_works_by_keyboard_in_the_dark():
     with cluster(nodes=1) as c, browser() as b:
         team(c)
@@ -418,6 +424,7 @@ def test_the_page_fits_a_phone_and_works_by_keyboard_in_the_dark():
         return f"{size} bytes"
 
 
+@slow
 def test_the_page_says_when_the_leader_changes_or_the_cluster_is_away_and_comes_back():
     with cluster(nodes=1, meta=3) as c, browser() as b:
         put(c, "/f")
@@ -442,9 +449,10 @@ def test_the_page_says_when_the_leader_changes_or_the_cluster_is_away_and_comes_
         shows_file(b, "f", "only in S3")
 
 
+@slow
 def test_a_directory_of_a_million_files_is_shown_page_by_page():
     with cluster(s3="any", nodes=1) as c, browser() as b:
-        c.s3.front.make_up({f"large/{i:07}": 1 for i in range(1_000_000)})
+        c.s3.front.set_synthetic_objects({f"large/{i:07}": 1 for i in range(1_000_000)})
         c.s3.put("large/0000000")
         b.open(link_of(c))
         b.click("#entries a")
@@ -461,6 +469,7 @@ def test_a_directory_of_a_million_files_is_shown_page_by_page():
         check(len(c.s3.front.seen("HEAD")) < 10, "a request to S3 for each file")
 
 
+@slow
 def test_a_script_of_another_site_gets_nothing_even_with_the_token():
     class Site(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
@@ -483,6 +492,7 @@ def test_a_script_of_another_site_gets_nothing_even_with_the_token():
         b.errors.clear()
 
 
+@slow
 def test_a_gateway_with_a_certificate_serves_the_page_over_tls():
     from access import NEW_CERTIFICATE, openssl
 
@@ -497,6 +507,7 @@ def test_a_gateway_with_a_certificate_serves_the_page_over_tls():
             check(said[0] == 200, said)
 
 
+@slow
 def test_the_page_names_a_refusal_of_s3_and_a_dead_node():
     with cluster(s3="any", nodes=1, flush_after_ms=500) as c, browser() as b:
         b.open(link_of(c))
@@ -517,6 +528,7 @@ def test_the_page_names_a_refusal_of_s3_and_a_dead_node():
         b.sees("#headline", "Everything is in S3")
 
 
+@slow
 def test_the_page_names_a_full_disk_a_wrong_clock_and_a_slow_disk():
     faketime = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
     if not faketime:

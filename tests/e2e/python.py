@@ -17,7 +17,7 @@ from pathlib import Path
 import access
 import harness
 import pages
-from harness import Skipped, check, cluster, wait_for
+from harness import Skipped, also_timed, check, cluster, slow, time_limit, wait_for
 from users import team
 
 PACKAGE = pages.ROOT / "client/python"
@@ -61,17 +61,18 @@ def run(c, *arguments, python=sys.executable, **env):
     return done.stdout
 
 
-def suite(*files, python=sys.executable):
+def suite(*files, python=sys.executable, **env):
     with cluster(nodes=1, size="1GiB", flush_after_ms=2000) as c:
         install(c)
         options = ["-q", "-p", "no:cacheprovider", "--tb=short", "--import-mode=importlib"]
         files = [PACKAGE / "tests" / file for file in files]
-        return run(c, "-m", "pytest", *options, *files, python=python).splitlines()[-1]
+        return run(c, "-m", "pytest", *options, *files, python=python, **env).splitlines()[-1]
 
 
+@also_timed
 def test_the_calls_of_both_clients():
     need("pytest", "fsspec", "numpy")
-    return suite("test_client.py", "test_async.py")
+    return suite("test_client.py", "test_async.py", JOB_END_SECONDS=str(time_limit(10)))
 
 
 def test_forks_workers_signals_and_exits():
@@ -84,6 +85,7 @@ def test_fsspec_and_its_users():
     return suite("test_fsspec.py")
 
 
+@slow
 def test_dask_datasets_and_a_later_python():
     need("pytest", "distributed", "datasets", "zarr", python=LARGE)
     return suite("test_engines.py", "test_processes.py", python=LARGE)
@@ -142,6 +144,7 @@ assert sorted(path.name for path in (two / "set").iterdir()) == ["a", "big"]
 """
 
 
+@slow
 def test_it_works_with_the_smallest_key_beside_two_mounts_and_another_tool():
     need("fsspec")
     with cluster(start=False, s3="minio", nodes=1, bucket=f"s3://ebb/{access.PREFIX}") as c:
@@ -192,14 +195,16 @@ assert os.wait()[1] == 0
 """
 
 
+@slow
 def test_calls_end_with_a_timeout_while_the_cluster_is_away_also_in_a_child():
     need("pytest", "fsspec")
     with cluster(nodes=1) as c:
         install(c)
-        c.whole = False
+        c.runs_final_fsck = False
         run(c, "-c", OUTAGE, *map(c.pid, c.servers()))
 
 
+@slow
 def test_the_package_and_the_examples_have_strict_types():
     need("mypy", "torch", "distributed", "safetensors", python=LARGE)
     with tempfile.TemporaryDirectory() as cache:
@@ -218,6 +223,7 @@ def example(c, name, *arguments):
     return said
 
 
+@slow
 def test_a_loader_reads_small_files_in_workers():
     need("torch", python=LARGE)
     with cluster(s3="any", nodes=1) as c:
@@ -225,6 +231,7 @@ def test_a_loader_reads_small_files_in_workers():
         example(c, "loader.py")
 
 
+@slow
 def test_a_checkpoint_is_read_back_after_its_node_died():
     need("torch", python=LARGE)
     with cluster(s3="any", nodes=2, replicas=2) as c:
@@ -236,9 +243,10 @@ def test_a_checkpoint_is_read_back_after_its_node_died():
             c.kill9("node-1")
             shutil.rmtree(c.dir / "nodes/node-1")
         check("resumed at step 100" in example(c, "checkpoint.py"), "it begins anew")
-        c.whole = False
+        c.runs_final_fsck = False
 
 
+@slow
 def test_a_model_is_loaded_with_safetensors():
     need("safetensors", python=LARGE)
     model = TOOLS / "minilm/model.safetensors"
@@ -251,6 +259,7 @@ def test_a_model_is_loaded_with_safetensors():
         example(c, "model.py")
 
 
+@slow
 def test_a_shuffle_on_dask_brings_nodes_and_leaves_nothing_behind():
     need("distributed", python=LARGE)
     with cluster(s3="any", nodes=1, size="256MiB", flush_after_ms=1000) as c:
@@ -295,6 +304,7 @@ def test_the_code_of_the_page_runs():
         run(c, "page.py")
 
 
+@slow
 def test_a_wheel_works_in_a_new_environment_without_rust():
     wheels = Path(os.environ.get("CARGO_TARGET_DIR", pages.ROOT / "target")).resolve() / "wheels"
     if not (wheel := next(wheels.glob("ebbtide-*"), None)):

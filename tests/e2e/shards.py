@@ -18,9 +18,9 @@ import lost_nodes
 import memory
 import partitions
 import semantics
-from harness import check, cluster, digest, same, wait_for
+from harness import check, cluster, digest, same, slow, wait_for
 from semantics import expect
-from voters import Loads, at_rest, complete, leader
+from voters import Loads, check_from_bucket, complete, leader
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
 
@@ -54,6 +54,7 @@ def directories(m, n):
     raise AssertionError(f"of 100 names only {found} are in different shards")
 
 
+@slow
 def test_a_flush_in_any_shard_starts_the_nodes_that_it_needs():
     """A file is truncated while the cluster has no data node."""
     with cluster(meta_shards=2, nodes=1) as c:
@@ -66,6 +67,7 @@ def test_a_flush_in_any_shard_starts_the_nodes_that_it_needs():
             check(c.bucket_sizes()[f"{name}/f"] == 5, f"{name}/f is in S3 with its new size")
 
 
+@slow
 def test_three_shards_are_one_tree():
     """Open files, directories and existing names move between metadata shards, and the bucket
     follows. Then two shards serve the tree, and then one."""
@@ -173,6 +175,7 @@ def test_three_shards_are_one_tree():
             same(content, digest(c.mount()), f"with {shards} shards")
 
 
+@slow
 def test_mounts_see_each_rename_between_shards_at_once():
     """Two mounts with leases: when a directory moves to another metadata shard, neither mount sees
     it at its old place."""
@@ -207,9 +210,7 @@ def test_mounts_see_each_rename_between_shards_at_once():
             at = to
         # Each shard gets a request once. After that the mount answers from memory.
         names = [b / d for d in dirs] + [b / dirs[at] / "x" / "y" / "f"]
-        looks, asked = leases.looks(c, names)
-        check(looks > 500 and asked < looks / 20, f"{looks} stats caused {asked} requests")
-        return f"{150 * ROUNDS} renames; {looks} looks in 2.5 s, {asked} requests"
+        return f"{150 * ROUNDS} renames; {leases.check_stats_are_cached(c, names)}"
 
 
 class Renames(threading.Thread):
@@ -264,6 +265,7 @@ class Mover(Renames):
         check((root / self.at / self.name).read_bytes() == self.text, f"{self.name} has all data")
 
 
+@slow
 def test_leaders_die_while_files_go_from_shard_to_shard():
     """kill -9 of each voter in turn; each leads a shard. Every rename happens once, no call fails,
     and no acknowledged data is lost."""
@@ -276,7 +278,7 @@ def test_leaders_die_while_files_go_from_shard_to_shard():
             mover.start()
         killed = 0
         for n in range(6 * ROUNDS):
-            loads.gets_on()
+            loads.wait_for_progress()
             before = [mover.moves for mover in movers]
             wait_for(
                 "files to move",
@@ -294,7 +296,7 @@ def test_leaders_die_while_files_go_from_shard_to_shard():
         finish(movers, m)
         loads.finish()
         said = loads.said()
-        at_rest(c, m, loads)
+        check_from_bucket(c, m, loads)
         for mover in movers:
             mover.verify(c.mounts[0])
         return (
@@ -310,11 +312,11 @@ class Passer(Renames):
         self.seed, self.files = seed, {}
 
     def work(self):
-        dice = random.Random(self.seed)
+        rng = random.Random(self.seed)
         while not self.stop_asked.is_set():
             name = f"f{self.seed}-{len(self.files)}"
-            made, left = dice.sample(self.dirs, 2)
-            data = dice.randbytes(dice.randrange(1, 200_000))
+            made, left = rng.sample(self.dirs, 2)
+            data = rng.randbytes(rng.randrange(1, 200_000))
             with open(self.m / made / name, "xb", buffering=0) as f:
                 f.write(data)
             os.rename(self.m / made / name, self.m / left / name)
@@ -330,6 +332,7 @@ class Passer(Renames):
             )
 
 
+@slow
 def test_groups_change_hands_while_files_go_from_shard_to_shard():
     """Data nodes join and leave all the time. No metadata shard may treat a file as stored that
     only a node has (R67)."""
@@ -374,10 +377,10 @@ def seats(c):
 
 
 def fair(c, servers):
-    """Whether each shard has three voters, and each server has its part of the votes and of the
-    leads."""
+    """Waits until each shard has three voters, and each server votes in and leads its share of the
+    shards."""
 
-    def look():
+    def is_fair():
         votes, leads = seats(c)
         check(
             all(len(v) == 3 and v <= servers for v in votes.values()),
@@ -389,9 +392,10 @@ def fair(c, servers):
         ]
         return len(leads) == len(votes) and all(max(n) - min(n) <= 1 for n in spread)
 
-    wait_for("each server to have its part of the votes", look, 60)
+    wait_for("each server to have its part of the votes", is_fair, 60)
 
 
+@slow
 def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
     """Four servers, of which three vote in each of four shards. A fifth joins, the first leaves,
     another is killed, and no call fails."""
@@ -405,21 +409,21 @@ def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
         loads = Loads(m, threads=3)
         for mover in movers:
             mover.start()
-        loads.gets_on()
+        loads.wait_for_progress()
         c.ebb("meta", "add")
         fair(c, {1, 2, 3, 4, 5})
-        loads.gets_on()
+        loads.wait_for_progress()
         c.ebb("meta", "remove", 1)
         fair(c, {2, 3, 4, 5})
         wait_for("the first server to be stopped", lambda: not c.pid("meta"), 20)
-        loads.gets_on()
+        loads.wait_for_progress()
         # A new client has to find all shards with the remaining servers.
         late = c.mount("late")
         check(set(dirs) <= set(os.listdir(late)), "a new client finds all shards")
         old = c.kill9("meta-3")
-        loads.gets_on()
+        loads.wait_for_progress()
         wait_for("the server to be back", lambda: c.pid("meta-3") not in (None, old), 30)
-        loads.gets_on()
+        loads.wait_for_progress()
         finish(movers, late)
         loads.finish()
         said = loads.said()
@@ -430,7 +434,7 @@ def test_shards_move_to_servers_that_come_and_away_from_those_that_go():
         )
         refused = c.up(meta_voters=1, ok=False)
         check("`ebb down` first" in refused.stderr, f"the number of voters stays: {refused.stderr}")
-        at_rest(c, m, loads)
+        check_from_bucket(c, m, loads)
         fair(c, {2, 3, 4, 5})
         return f"{sum(mover.moves for mover in movers)} renames between shards, {said}"
 
@@ -445,47 +449,56 @@ def shards(n):
         del os.environ["EBB_E2E_META_SHARDS"]
 
 
+@slow
 def test_everyday_calls():
     with shards(3):
         return semantics.test_everyday_calls()
 
 
+@slow
 def test_kill9_of_each_server_loses_nothing_acked():
     with shards(2):
         return kills.test_kill9_of_each_server_loses_nothing_acked()
 
 
+@slow
 def test_data_that_only_a_lost_node_had_waits_until_it_is_given_up():
     with shards(3):
         return lost_nodes.test_data_that_only_a_lost_node_had_waits_until_it_is_given_up()
 
 
+@slow
 def test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served():
     with shards(3):
         return partitions.test_data_that_only_a_cut_off_node_has_waits_and_nothing_old_is_served()
 
 
+@slow
 def test_lost_memory_takes_only_files_of_its_jobs_along():
     """With fewer than five shards, jobs are in the first one."""
     with shards(5):
         return memory.test_lost_memory_takes_only_files_of_its_jobs_along()
 
 
+@slow
 def test_a_dump_brings_names_back_when_all_servers_are_lost():
     with shards(3):
         return disaster.test_a_dump_brings_names_back_when_all_servers_are_lost(files=200)
 
 
+@slow
 def test_mounts_see_each_others_changes_at_once():
     with shards(3):
         return leases.test_mounts_see_each_others_changes_at_once()
 
 
+@slow
 def test_a_mount_that_stands_still_holds_up_others_for_a_second():
     with shards(3):
         return leases.test_a_mount_that_stands_still_holds_up_others_for_a_second()
 
 
+@slow
 def test_mounts_are_right_while_leaders_are_killed():
     with shards(2):
         return leases.test_mounts_are_right_while_leaders_are_killed()

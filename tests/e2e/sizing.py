@@ -7,7 +7,7 @@ import threading
 import time
 
 import harness
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 
 # Starts and stops data nodes as processes, as a cloud's command line does with machines. The file
 # "trouble" says what the next start does.
@@ -50,6 +50,7 @@ print(f"127.0.0.1:{port}")
 """
 
 
+@slow
 def test_the_controller_chooses_the_number_of_nodes_and_says_why():
     """The minimum brings a node, rest takes it away, a dry run changes nothing, and a person ends
     it."""
@@ -70,7 +71,7 @@ def test_the_controller_chooses_the_number_of_nodes_and_says_why():
             "people see that the controller chooses, and within which limits",
         )
         c.ebb("scale", "auto", "--dry-run")
-        wait_for("a wish for fewer nodes", lambda: "fits on 1 node" in (nodes()[1] or ""), 60)
+        wait_for("a proposal of fewer nodes", lambda: "fits on 1 node" in (nodes()[1] or ""), 60)
         check(nodes()[0] == 2, "a dry run changes nothing")
         c.ebb("scale", "auto")
         wait_for("one node", lambda: nodes()[0] == 1, 60)
@@ -116,27 +117,25 @@ def test_a_program_starts_nodes_on_other_machines():
             return [n["id"] for n in c.status()["map"]["nodes"] if n["state"] == "active"]
 
         wait_for(
-            "the failure in `ebb status`",
-            lambda: "no machine is free" in c.ebb("status").stdout,
-            30,
+            "the failure in `ebb status`", lambda: "no machine is free" in c.ebb("status").stdout
         )
-        wait_for("the next start", lambda: len(active()) == 1, 30)
-        wait_for("the warning to go", lambda: not c.warnings(), 30)
+        wait_for("the next start", lambda: len(active()) == 1)
+        wait_for("the warning to go", lambda: not c.warnings())
         m = c.mount()
         data = os.urandom(20 << 20)
         (m / "file").write_bytes(data)
         c.ebb("scale", 2, "--wait")
         c.ebb("scale", 1, "--wait")
-        wait_for("its machine to be given back", lambda: len(list(machines.iterdir())) == 1, 30)
+        wait_for("its machine to be given back", lambda: len(list(machines.iterdir())) == 1)
         # The controller dies while a start runs.
         trouble.write_text("hang")
         c.ebb("scale", 2)
-        wait_for("the start", lambda: len(list(machines.glob("*/pid"))) == 2, 30)
+        wait_for("the start", lambda: len(list(machines.glob("*/pid"))) == 2)
         started = {p.name for p in machines.iterdir()}
         c.kill9("controller")
         c.up(exec=str(program))
         wait_for("another start", lambda: len(active()) == 2, 60)
-        wait_for("the old machine to be given back", lambda: len(list(machines.iterdir())) == 2, 30)
+        wait_for("the old machine to be given back", lambda: len(list(machines.iterdir())) == 2)
         left = {p.name for p in machines.iterdir()}
         check(
             len(left) == 2 and left != started,
@@ -148,8 +147,8 @@ def test_a_program_starts_nodes_on_other_machines():
 
 
 def blocks(found, versions):
-    """What each block of 4 KiB has: zeros, or the data of a version; 0 is the newest. As runs of
-    blocks."""
+    """What each block of 4 KiB has: zeros, or the data of a version; 0 is the newest. Neighbours
+    with the same are counted together."""
 
     def of(at):
         block = found[at : at + 4096]
@@ -160,13 +159,13 @@ def blocks(found, versions):
             "other data",
         )
 
-    runs = []
+    ranges = []
     for at in range(0, len(found), 4096):
-        if runs and runs[-1][1] == of(at):
-            runs[-1][0] += 1
+        if ranges and ranges[-1][1] == of(at):
+            ranges[-1][0] += 1
         else:
-            runs.append([1, of(at)])
-    return ", ".join(f"{n} of {what}" for n, what in runs)
+            ranges.append([1, of(at)])
+    return ", ".join(f"{n} of {what}" for n, what in ranges)
 
 
 class Load:
@@ -232,10 +231,11 @@ class Load:
         check(not self.errors, "; ".join(self.errors))
         took = sorted(self.calls)
         at = lambda part: f"{took[int(part * (len(took) - 1))][0] * 1000:.0f} ms"
-        slow = sum(s > 1 for s, _ in took)
-        return f"{len(took)} steps: median {at(0.5)}, 99.9 % {at(0.999)}, longest {at(1)} ({took[-1][1]}), {slow} over a second"
+        late = sum(s > 1 for s, _ in took)
+        return f"{len(took)} steps: median {at(0.5)}, 99.9 % {at(0.999)}, longest {at(1)} ({took[-1][1]}), {late} over a second"
 
 
+@slow
 def test_no_call_fails_while_the_cluster_is_resized():
     """EBB_RESIZES says how often; EBB_SEED chooses the numbers of nodes."""
     seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 32)))

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Measures a tree of small files on ext4, on SeaweedFS's mount, and on Ebbtide with S3 far and near.
+"""Measures a tree of small files on ext4, on SeaweedFS's mount, and on Ebbtide with S3 far and
+near.
 
 tests/e2e/small_times.py EBB [OTHER-EBB …] [--files N] [--runs N] [--only WORD] [--pip]
 
@@ -81,7 +82,7 @@ class Ours(Side):
         return self.c.mount("other", inside=self.inside)
 
     def counts(self, mount):
-        return round_trips(self.c, mount), synced_writes(self.c)
+        return round_trips(self.c, mount), synced_writes(self.c.status())
 
 
 @contextlib.contextmanager
@@ -187,8 +188,8 @@ def main():
     for n, (job, _, _) in enumerate(jobs):
         cells = []
         for runs in found.values():
-            figures = zip(*(run[n] for run in runs if n < len(run)), strict=True)
-            seconds, *counts = [*map(statistics.median, figures)] or [None]
+            columns = zip(*(run[n] for run in runs if n < len(run)), strict=True)
+            seconds, *counts = [*map(statistics.median, columns)] or [None]
             each = ", ".join(f"{count / args.files:.2f}" for count in counts)
             is_of_tree = any(counts) and n < len(JOBS) - 1
             cells.append(f"{seconds:.2f}" + f" ({each})" * is_of_tree if seconds else "")

@@ -8,7 +8,7 @@ import shutil
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from harness import check, cluster, lives, standing_still, wait_for
+from harness import check, cluster, is_running, slow, standing_still, wait_for
 from jobs import begin, spilled
 from lost_nodes import healed, id_of, lose, write
 
@@ -29,6 +29,7 @@ def pressure(c):
     )
 
 
+@slow
 def test_a_full_node_spills_and_fails_no_write():
     """A job writes twice as much as the node holds. While S3 is silent the job waits, and other
     programs can still write."""
@@ -55,10 +56,12 @@ def test_a_full_node_spills_and_fails_no_write():
         return f"500 MiB through a node of 256 MiB, {objects} objects"
 
 
+@slow
 def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
     """That takes longer than a writer waits without progress."""
     with cluster(nodes=1, size="256MiB", s3="any") as c:
         job = begin(c, c.mount())
+        # The fault: S3 takes so many seconds for the first request that joins parts.
         pauses = iter([38])
         c.s3.front.rule = lambda r: time.sleep(next(pauses, 0)) if r.op == "COMPLETE" else None
         write_all(job, [250 << 20])
@@ -68,6 +71,7 @@ def test_a_writer_waits_while_s3_joins_the_parts_of_its_file():
         )
 
 
+@slow
 def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
     """Files of a job and an open file without a name go to S3. A cluster that has only the bucket
     deletes those of the job."""
@@ -84,7 +88,7 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
             os.fsync(unlinked.fileno())
             nodes = [c.pid("node-1"), c.pid("node-2")]
             c.ebb("scale", 0, "--wait", "--deadline", 60)
-            wait_for("the nodes' processes to end", lambda: not any(map(lives, nodes)))
+            wait_for("the nodes' processes to end", lambda: not any(map(is_running, nodes)))
             os.posix_fadvise(unlinked.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             check(os.pread(unlinked.fileno(), 99, 0) == b"still open", "the file without a name")
         with open(job / "7", "ab") as f:
@@ -110,6 +114,7 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
         wait_for("the new cluster to delete them", lambda: not spilled(c))
 
 
+@slow
 def test_a_dead_node_hangs_no_reader():
     """Without an operator, its files are errors after 10 s, never their older versions in S3.
     Restarts and pauses lose nothing."""
