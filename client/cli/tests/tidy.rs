@@ -15,18 +15,18 @@ const COLUMNS_MAX: usize = 100;
 const UNSAFE_HOMES: [&str; 2] = ["dataplane/ring/", "client/python/src/raw.rs"];
 /// Folders that ARCHITECTURE.md lists.
 const FOLDERS: &[&str] = &[
-    "dataplane/protocol",
+    "common/dataplane-protocol",
     "dataplane/ring",
     "dataplane/store",
-    "dataplane/s3",
-    "metaplane/protocol",
+    "common/bucket",
+    "common/metaplane-protocol",
     "metaplane/namespace",
     "controller",
-    "client/rpc",
+    "common/rpc",
     "client/fuse",
     "client/cli",
-    "bench/model",
-    "bench/history",
+    "tests/model",
+    "tests/history",
     "scripts",
     "docs/adr",
     "tests/e2e",
@@ -48,9 +48,9 @@ const ADR_HEADINGS: &[&str] =
 /// The only source that Cargo.lock may name.
 const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 /// Files with text of other authors.
-const FOREIGN: &[&str] = &["Cargo.lock", "fuzz/Cargo.lock", "LICENSE-APACHE", "LICENSE-MIT"];
+const FOREIGN: &[&str] = &["Cargo.lock", "tests/fuzz/Cargo.lock", "LICENSE-APACHE", "LICENSE-MIT"];
 /// Inputs of fuzz targets; some of them happen to be text.
-const BYTES: &str = "fuzz/seeds/";
+const BYTES: &str = "tests/fuzz/seeds/";
 
 /// A tracked text file.
 struct Source {

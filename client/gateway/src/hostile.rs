@@ -1,4 +1,4 @@
-//! Sends any bytes to a gateway as a request, for `fuzz/` and the mutation test.
+//! Sends any bytes to a gateway as a request, for `tests/fuzz/` and the mutation test.
 //!
 //! The request takes the real way: HTTP, limits, logins, signatures, XML, and its handler up to the
 //! first call of the cluster, which fails at once. It is sent as it is, and then with a signature.

@@ -1,5 +1,5 @@
 //! Checks how object attributes and tags are parsed, because other tools may write to a bucket.
-//! Used by `fuzz/` and the mutation test, not by any server.
+//! Used by `tests/fuzz/` and the mutation test, not by any server.
 
 use crate::attributes::{Attributes, EbbTag, Timestamp};
 use crate::checksums::Checksums;

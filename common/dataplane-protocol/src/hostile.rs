@@ -3,7 +3,7 @@
 //! Each decoder of bytes that a peer, a device or a bucket controls is listed once, with valid
 //! inputs and a function that checks its property. On any input, a decoder must end without a
 //! panic, and encoding a decoded value must give the same value again. [`attack`] runs numbered
-//! mutations of the inputs in the normal test suite. `fuzz/` runs the same functions under
+//! mutations of the inputs in the normal test suite. `tests/fuzz/` runs the same functions under
 //! libFuzzer. Servers don't use this module.
 
 use crate::auth::{ClusterKey, Ends, Hello, Proof, Role, Welcome};
