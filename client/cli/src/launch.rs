@@ -98,7 +98,6 @@ fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<
         access_key: config.embedded_access_key.clone(),
         secret_key: config.embedded_secret_key.clone(),
         buckets: name.into_iter().collect(),
-        admin: None,
     };
     toml::to_string(&S3Config { ready_file: Some(ready), metrics: metrics(config), server })
         .map_err(|e| e.to_string())

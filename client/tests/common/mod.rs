@@ -131,7 +131,6 @@ impl TestCluster {
             access_key: "test".to_owned(),
             secret_key: "test-secret".to_owned(),
             buckets: vec![BUCKET.to_owned()],
-            admin: None,
         })
         .await
         .expect("the S3 server starts");

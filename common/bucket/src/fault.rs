@@ -1,13 +1,10 @@
 //! Fault switches of the embedded server: which fault, for which requests, and how often.
 //!
 //! They are for tests of the code behind I3: they can lose a reply *after* the request was done,
-//! fail before it, delay it, or cut bodies short. Tests set switches through [`Faults`], or from
-//! another process over the admin port (`server::admin`). By default none is set. This module only
-//! chooses the fault; `server::http` carries it out.
+//! fail before it, delay it, or cut bodies short. Tests set switches through [`Faults`]. By default
+//! none is set. This module only chooses the fault; `server::http` carries it out.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use serde::{Deserialize, Serialize};
 
 use crate::operation::Operation;
 
@@ -15,8 +12,7 @@ use crate::operation::Operation;
 pub const FAULTS_MAX: usize = 64;
 
 /// The kinds of faults.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FaultKind {
     /// Do the request, then close the connection without a reply.
     LostReply,
@@ -45,21 +41,16 @@ pub enum FaultKind {
 }
 
 /// One switch.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub kind: FaultKind,
     /// The operation; `None`: all operations.
-    #[serde(default)]
     pub op: Option<Operation>,
     /// Only requests whose key contains this.
-    #[serde(default)]
     pub key_contains: Option<String>,
     /// So many matching requests pass before the fault occurs.
-    #[serde(default)]
     pub skip: u64,
     /// How often the fault occurs; `None`: until the switch is cleared.
-    #[serde(default)]
     pub count: Option<u64>,
 }
 
@@ -172,15 +163,5 @@ mod tests {
         assert_eq!(faults.take(Operation::Put, "xb"), Some(FaultKind::SlowDown));
         assert_eq!(faults.take(Operation::Put, "x"), None, "used up");
         assert_eq!((faults.struck(), faults.pending().len()), (2, 0));
-    }
-
-    #[test]
-    fn switches_read_from_json() {
-        let text = r#"{"kind":{"truncate":{"bytes":10}},"op":"get","count":3}"#;
-        let fault: Fault = serde_json::from_str(text).expect("a fault");
-        assert_eq!(fault, Fault::next(Operation::Get, 3, FaultKind::Truncate { bytes: 10 }));
-        let text = r#"{"kind":"lost_reply","op":"complete_multipart"}"#;
-        let fault: Fault = serde_json::from_str(text).expect("a fault");
-        assert_eq!(fault, Fault::every(Operation::CompleteMultipart, FaultKind::LostReply));
     }
 }

@@ -255,36 +255,3 @@ async fn wrong_keys_and_wrong_buckets_have_their_own_words() {
     lost.create_if_missing().await.expect("it exists already");
     lost.put("k", b"x", &none(), &ALWAYS).await.expect("now there");
 }
-
-#[tokio::test]
-async fn faults_are_flipped_from_another_process_over_the_admin_port() {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut config = common::config(dir.path());
-    config.admin = Some(([127, 0, 0, 1], 0).into());
-    let server = ebb_s3::server::EmbeddedServer::start(config.clone()).await.expect("starts");
-    let admin = server.admin_addr().expect("an admin port");
-    let ask = |method: &'static str, body: &'static str| async move {
-        let mut stream = tokio::net::TcpStream::connect(admin).await.expect("connected");
-        let text = format!(
-            "{method} /_ebb/faults HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        stream.write_all(text.as_bytes()).await.expect("sent");
-        let mut reply = String::new();
-        stream.read_to_string(&mut reply).await.expect("a reply");
-        reply
-    };
-    let bucket = common::client(&server).await;
-    let reply = ask("PUT", r#"[{"kind":"lost_reply","op":"put","count":1}]"#).await;
-    assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
-    is(bucket.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Ambiguous);
-    bucket.put("k", b"x", &none(), &ALWAYS).await.expect("used up");
-    assert!(ask("GET", "").await.contains("\"struck\":1"));
-    assert!(ask("POST", "{nonsense").await.starts_with("HTTP/1.1 400"));
-    server.shutdown().await;
-
-    config.admin = Some(([0, 0, 0, 0], 0).into());
-    let refused = ebb_s3::server::EmbeddedServer::start(config).await;
-    assert!(refused.is_err(), "an admin port must be on loopback");
-}

@@ -176,7 +176,6 @@ impl World {
             access_key: "id".into(),
             secret_key: "secret".into(),
             buckets: vec!["bucket".into()],
-            admin: None,
         })
         .await
         .expect("S3 starts");

@@ -271,7 +271,6 @@ async fn known_names_are_served_while_s3_is_away() {
         access_key: "tide".into(),
         secret_key: SECRET.into(),
         buckets: vec![BUCKET.into()],
-        admin: None,
     };
     // Simulates an outage by a clean stop and a later start on the same port.
     let placeholder = ebb_s3::server::ServerConfig {

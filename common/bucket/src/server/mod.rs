@@ -10,7 +10,6 @@
 //! gateway uses the public modules, too.
 
 pub mod access;
-mod admin;
 mod body;
 mod bucket;
 pub mod conditions;
@@ -50,10 +49,6 @@ pub struct ServerConfig {
     /// Buckets to create at the start if they are missing.
     #[serde(default)]
     pub buckets: Vec<String>,
-    /// The address for the fault switches, which must be on loopback. Only for tests; default:
-    /// none.
-    #[serde(default)]
-    pub admin: Option<SocketAddr>,
 }
 
 impl std::fmt::Debug for ServerConfig {
@@ -63,7 +58,6 @@ impl std::fmt::Debug for ServerConfig {
             .field("dir", &self.dir)
             .field("listen", &self.listen)
             .field("buckets", &self.buckets)
-            .field("admin", &self.admin)
             .finish_non_exhaustive()
     }
 }
@@ -83,8 +77,6 @@ pub enum ServerError {
         "cannot listen on {address}: {source}; choose an address of this machine, and a free port (0 for any)"
     )]
     Listen { address: SocketAddr, source: io::Error },
-    #[error("the admin port {address} must be on loopback: it can break requests")]
-    AdminNotLoopback { address: SocketAddr },
     #[error("'{name}' is not a bucket name (3 to 63 lower-case letters, digits, '-', '.')")]
     BucketName { name: String },
 }
@@ -94,12 +86,11 @@ pub enum ServerError {
 pub struct EmbeddedServer {
     config: ServerConfig,
     local: SocketAddr,
-    admin: Option<SocketAddr>,
     faults: Faults,
     replies: Arc<port::Replies>,
     store: Arc<store::Store>,
     stop: watch::Sender<bool>,
-    tasks: Vec<JoinHandle<()>>,
+    task: JoinHandle<()>,
 }
 
 impl std::fmt::Debug for EmbeddedServer {
@@ -122,9 +113,6 @@ impl EmbeddedServer {
     /// Reads the header of every object, and starts to serve on the current tokio runtime.
     #[boxed]
     pub async fn start(config: ServerConfig) -> Result<Self, ServerError> {
-        if let Some(address) = config.admin.filter(|address| !address.ip().is_loopback()) {
-            return Err(ServerError::AdminNotLoopback { address });
-        }
         let (dir, buckets) = (config.dir.clone(), config.buckets.clone());
         let opened = tokio::task::spawn_blocking(move || store::Store::open(&dir, &buckets)).await;
         let store = Arc::new(opened.unwrap_or_else(|e| {
@@ -143,15 +131,9 @@ impl EmbeddedServer {
         let replies = Arc::<port::Replies>::default();
         let port = http::port(builder.build(), faults.clone());
         let port = port::Port { answer: replies.count(port.answer), ..port };
-        let serving = port::serve(listener, port, stopped.clone());
-        let mut tasks = vec![tokio::spawn(serving)];
-        let mut admin = None;
-        if let Some(address) = config.admin {
-            let (listener, local) = listen(address).await?;
-            admin = Some(local);
-            tasks.push(tokio::spawn(admin::serve(listener, faults.clone(), stopped)));
-        }
-        let server = Self { config, local, admin, faults, replies, store, stop, tasks };
+        let serving = port::serve(listener, port, stopped);
+        let task = tokio::spawn(serving);
+        let server = Self { config, local, faults, replies, store, stop, task };
         if server.damaged() > 0 {
             tracing::error!(damaged = server.damaged(), "objects are damaged and not served");
         }
@@ -160,10 +142,6 @@ impl EmbeddedServer {
 
     pub fn local_addr(&self) -> SocketAddr {
         self.local
-    }
-
-    pub fn admin_addr(&self) -> Option<SocketAddr> {
-        self.admin
     }
 
     /// `http://address:port`
@@ -194,10 +172,8 @@ impl EmbeddedServer {
     /// Takes no new connections, and returns when all requests in progress are finished.
     pub async fn shutdown(mut self) {
         let _ = self.stop.send(true);
-        for task in std::mem::take(&mut self.tasks) {
-            if let Err(error) = task.await {
-                tracing::error!(%error, "a server task failed");
-            }
+        if let Err(error) = (&mut self.task).await {
+            tracing::error!(%error, "a server task failed");
         }
     }
 }
@@ -205,7 +181,7 @@ impl EmbeddedServer {
 impl Drop for EmbeddedServer {
     fn drop(&mut self) {
         let _ = self.stop.send(true);
-        self.tasks.iter().for_each(JoinHandle::abort);
+        self.task.abort();
     }
 }
 

@@ -17,7 +17,6 @@ pub fn config(dir: &Path) -> ServerConfig {
         access_key: "ebbkey".into(),
         secret_key: "ebbsecret".into(),
         buckets: vec![BUCKET.into()],
-        admin: None,
     }
 }
 

@@ -48,7 +48,6 @@ impl World {
             access_key: "tide".into(),
             secret_key: SECRET.into(),
             buckets: vec![BUCKET.into()],
-            admin: None,
         };
         let s3 = EmbeddedServer::start(config).await.expect("an S3 server");
         let bucket = Bucket::connect(s3.bucket_config(BUCKET)).await;
