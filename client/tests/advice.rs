@@ -3,7 +3,7 @@
 use crate::common::{TestCluster, until};
 use ebb_client::{Advice, ClientError, FileHandle, FileSystem, OpenFlags};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_s3::{Bucket, Condition, Metadata, Operation};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

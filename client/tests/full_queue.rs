@@ -11,11 +11,11 @@ use ebb_client::{
     Attr, Body, ClientError, Config, FileSystem, InodeId, JobHints, OpenFlags, Replace, SetAttr,
     SystemCall,
 };
+use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::roster::Change;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };
-use ebb_s3::fault::{Fault, FaultKind};
 use ebb_s3::{Bucket, Condition, Metadata, Operation};
 use futures::FutureExt;
 use std::sync::atomic::{AtomicU64, Ordering};

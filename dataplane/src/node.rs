@@ -16,7 +16,7 @@ use crate::resolve;
 use crate::watched::WatchedNode;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{CoreId, CoreRef, Medium, NodeId};
-use ebb_metrics::Monitor;
+use ebb_http::metrics::Monitor;
 use ebb_ring::MailSender;
 use ebb_rpc::{Identity, MetaClient};
 use ebb_s3::{Bucket, BucketConfig};
@@ -56,7 +56,7 @@ pub enum NodeError {
     },
     /// The port for metrics cannot be bound.
     #[error(transparent)]
-    Metrics(#[from] ebb_metrics::ListenError),
+    Metrics(#[from] ebb_http::metrics::ListenError),
     /// The metadata plane refused the node.
     #[error(transparent)]
     Heartbeat(#[from] HeartbeatError),

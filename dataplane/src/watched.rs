@@ -3,7 +3,7 @@
 use crate::clock;
 use crate::core::Report;
 use ebb_dataplane_protocol::NodeId;
-use ebb_metrics::{BoxFuture, Sheet, Watched};
+use ebb_http::metrics::{BoxFuture, Sheet, Watched};
 use ebb_rpc::LeaderClient;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,7 +28,7 @@ impl Watched for WatchedNode {
             .gauge("ebb_lease_held", "1 while the node has a lease, which it needs to serve.")
             .by("node", [(self.node, self.has_lease())]);
         let reports = self.reports.iter().map(|r| r.lock().unwrap_or_else(PoisonError::into_inner));
-        ebb_metrics::cores(sheet, &reports.map(|report| report.stats).collect::<Vec<_>>());
+        ebb_http::metrics::cores(sheet, &reports.map(|report| report.stats).collect::<Vec<_>>());
     }
 
     /// Only the leader knows which groups the node should have, and how far their copies are.
@@ -37,7 +37,7 @@ impl Watched for WatchedNode {
             if !self.has_lease() {
                 return Err("the node has no lease: its heartbeats reach no leader".into());
             }
-            match ebb_metrics::status(&self.leader).await?.unsynced_groups(self.node) {
+            match ebb_http::metrics::status(&self.leader).await?.unsynced_groups(self.node) {
                 0 => Ok(()),
                 groups => Err(format!("{groups} groups of this node lack a complete copy")),
             }

@@ -216,7 +216,7 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
     assert_eq!(client.present(&file).await, Status::Ok);
     client.write(&file, 0, 0, b"first generation").await;
     seal(&meta, &file).await;
-    use ebb_s3::fault::{Fault, FaultKind};
+    use ebb_local_s3::fault::{Fault, FaultKind};
     world.s3.faults().add(Fault::next(ebb_s3::Operation::Put, 1, FaultKind::LostReply));
     let lost = stored(&meta, vec![put(&file, "f", 16, PutCondition::IfAbsent)]).await;
     assert_eq!(lost, [StoreOutcome::Ambiguous]);
@@ -324,9 +324,9 @@ async fn warmed_ranges_need_no_s3() {
     let warm = Control::Warm(file.meta_grant(), range);
     assert_eq!(meta.control(warm).await, ControlReply::Done);
     meta.eventually_clean(body.len() as u64).await;
-    world.s3.faults().add(ebb_s3::fault::Fault::every(
+    world.s3.faults().add(ebb_local_s3::fault::Fault::every(
         ebb_s3::Operation::Get,
-        ebb_s3::fault::FaultKind::InternalError,
+        ebb_local_s3::fault::FaultKind::InternalError,
     ));
     assert_eq!(client.present(&file).await, Status::Ok);
     assert!(client.read(&file, 0, 0, CHUNK_BYTES).await == body[..CHUNK]);

@@ -138,9 +138,9 @@ async fn a_miss_is_read_through_once_and_cached() {
     meta.eventually_clean(body.len() as u64).await;
     assert!(meta.stats().await.misses > 0);
     // Now without S3: all data is cached.
-    world.s3.faults().add(ebb_s3::fault::Fault::every(
+    world.s3.faults().add(ebb_local_s3::fault::Fault::every(
         ebb_s3::Operation::Get,
-        ebb_s3::fault::FaultKind::InternalError,
+        ebb_local_s3::fault::FaultKind::InternalError,
     ));
     let back = client.read(&file, 1, 0, CHUNK_BYTES).await;
     let from = CHUNK_BYTES as usize;

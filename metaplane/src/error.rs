@@ -67,7 +67,7 @@ pub enum MetaError {
     },
     /// The port for metrics can't be opened.
     #[error(transparent)]
-    Metrics(#[from] ebb_metrics::ListenError),
+    Metrics(#[from] ebb_http::metrics::ListenError),
     /// S3 refuses a request of the start, and would refuse it again.
     #[error("S3 at {endpoint} can't be used for the bucket '{bucket}': {why}")]
     Refused {

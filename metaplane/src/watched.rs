@@ -1,7 +1,7 @@
 //! The metrics and the readiness of a metadata server. The leader also shows the whole cluster.
 
 use crate::service::Service;
-use ebb_metrics::{BoxFuture, ClusterFigures, Sheet, Value, Watched};
+use ebb_http::metrics::{BoxFuture, ClusterFigures, Sheet, Value, Watched};
 use ebb_rpc::{Identity, LeaderClient};
 use ebb_voter::membership::may_lead;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ impl Watched for WatchedServer {
     /// A follower can't know how far behind it is, so it asks the leader of each shard.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            let asked = self.leaders.iter().map(ebb_metrics::voters);
+            let asked = self.leaders.iter().map(ebb_http::metrics::voters);
             let all = futures::future::try_join_all(asked).await?;
             let id = self.shards[0].config.node_id;
             let own: Vec<_> = all.iter().flatten().filter(|voter| voter.id == id).collect();

@@ -26,7 +26,7 @@ pub(crate) struct S3Config {
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
     /// The embedded S3 server's configuration.
-    pub server: ebb_s3::server::ServerConfig,
+    pub server: ebb_local_s3::ServerConfig,
 }
 
 /// Starts servers as processes of the running program, whatever its path has by now.
@@ -92,7 +92,7 @@ fn metrics(config: &ClusterConfig) -> Option<SocketAddr> {
 fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<String, String> {
     let listen = format!("{}:{}", config.host, config.s3_port);
     let name = ebb_s3::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
-    let server = ebb_s3::server::ServerConfig {
+    let server = ebb_local_s3::ServerConfig {
         dir: layout.s3(),
         listen: listen.parse().map_err(|e| format!("--address {}: {e}", config.host))?,
         access_key: config.embedded_access_key.clone(),

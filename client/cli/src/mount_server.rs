@@ -10,7 +10,7 @@ use ebb_client::{Cluster, Config, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::{MountConfig, MountError, Role, ToKeeper};
-use ebb_metrics::Monitor;
+use ebb_http::metrics::Monitor;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::path::Path;

@@ -8,8 +8,8 @@ use ebb_cli::exit::CliError;
 use ebb_controller::Layout;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
-use ebb_metrics::Monitor;
-use ebb_metrics::memory_limit;
+use ebb_http::metrics::Monitor;
+use ebb_http::metrics::memory_limit;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
@@ -167,11 +167,11 @@ pub(crate) fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliErr
 }
 
 async fn s3(config: S3Config) -> Result<(), CliError> {
-    let failed = |e: ebb_s3::server::ServerError| CliError::s3(e.to_string());
+    let failed = |e: ebb_local_s3::ServerError| CliError::s3(e.to_string());
     let stopped = stop()?;
     let monitor = Monitor::open("s3", config.metrics).await;
     let monitor = monitor.map_err(|e| CliError::new(e.to_string()))?;
-    let server = ebb_s3::server::EmbeddedServer::start(config.server).await.map_err(failed)?;
+    let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(failed)?;
     monitor.watch(watched::WatchedS3(server.replies()));
     if let Some(path) = &config.ready_file {
         write_ready(path, server.local_addr(), monitor.address(), None)?;

@@ -6,9 +6,9 @@ use ebb_client::FileSystem;
 use ebb_controller::{ClusterConfig, Layout};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_fuse::{BOUNDS_US, Meter};
-use ebb_metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Value, Watched};
+use ebb_http::metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Value, Watched};
+use ebb_http::port::Replies;
 use ebb_rpc::{Identity, LeaderClient};
-use ebb_s3::server::port::Replies;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -103,14 +103,18 @@ impl Watched for WatchedCluster {
     fn write(&self, _: &mut Sheet) {}
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { ebb_metrics::voters(&self.leader().ok_or(NO_LEADER)?).await.map(drop) })
+        Box::pin(async {
+            ebb_http::metrics::voters(&self.leader().ok_or(NO_LEADER)?).await.map(drop)
+        })
     }
 
     fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
         Box::pin(async {
             let leader = self.leader()?;
-            let asked =
-                tokio::try_join!(ebb_metrics::status(&leader), ebb_metrics::voters(&leader));
+            let asked = tokio::try_join!(
+                ebb_http::metrics::status(&leader),
+                ebb_http::metrics::voters(&leader)
+            );
             asked.ok().map(|(status, voters)| ClusterFigures { status, voters })
         })
     }
@@ -138,7 +142,7 @@ pub(crate) struct WatchedS3(pub(crate) Arc<Replies>);
 
 impl Watched for WatchedS3 {
     fn write(&self, sheet: &mut Sheet) {
-        ebb_metrics::replies(sheet, &self.0);
+        ebb_http::metrics::replies(sheet, &self.0);
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {

@@ -16,13 +16,15 @@ const UNSAFE_HOMES: [&str; 2] = ["dataplane/ring/", "client/python/src/raw.rs"];
 /// Folders that ARCHITECTURE.md lists.
 const FOLDERS: &[&str] = &[
     "common/dataplane-protocol",
+    "common/metaplane-protocol",
+    "common/rpc",
+    "common/bucket",
+    "common/http",
     "dataplane/ring",
     "dataplane/store",
-    "common/bucket",
-    "common/metaplane-protocol",
     "metaplane/namespace",
     "controller",
-    "common/rpc",
+    "controller/local-s3",
     "client/fuse",
     "client/cli",
     "tests/model",

@@ -378,7 +378,7 @@ fn available_bytes() -> u64 {
     let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
         line.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     });
-    ebb_metrics::memory_limit().unwrap_or(u64::MAX).min(machine.unwrap_or(0) << 10)
+    ebb_http::metrics::memory_limit().unwrap_or(u64::MAX).min(machine.unwrap_or(0) << 10)
 }
 
 #[cfg(test)]

@@ -170,7 +170,7 @@ impl Meter {
             };
             (format!("{call:?}").to_lowercase(), calls)
         });
-        let (resident_bytes, resident_bytes_max) = ebb_metrics::resident_bytes();
+        let (resident_bytes, resident_bytes_max) = ebb_http::metrics::resident_bytes();
         MountStats {
             pid: std::process::id(),
             elapsed_ms: self.mounted.elapsed().as_millis() as u64,

@@ -5,7 +5,7 @@ use crate::headers::{etag_of, for_reply, part_of, signed, sum_of, tag, timestamp
 use crate::read::{Object, Pieces};
 use crate::sums::{Sum, with_sum};
 use crate::tree::Tree;
-use ebb_s3::server::conditions::ReadConditions;
+use ebb_http::conditions::ReadConditions;
 use futures::StreamExt;
 use hyper::header::{CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE};
 use hyper::{HeaderMap, StatusCode};

@@ -9,7 +9,7 @@ use crate::front::Front;
 use crate::server::Gateway;
 use aws_sigv4::http_request as sigv4;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_s3::server::port::Answer;
+use ebb_http::port::Answer;
 use hyper_util::rt::TokioIo;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};

@@ -3,7 +3,7 @@
 //! A gateway is one more client of the cluster, so several can serve it. It has no state but the
 //! multipart uploads that it began. Its rules are R126 to R129 of docs/PROTOCOL-GATEWAY.md.
 //!
-//! The way of a request: `ebb_s3::server::port` (connections) → `front` (limits; `peers` for the
+//! The way of a request: `ebb_http::port` (connections) → `front` (limits; `peers` for the
 //! upload of another gateway) → s3s (signatures, XML) → `access` → `service` → `get`, `put`,
 //! `list`, `delete`, `multipart` → `tree` (keys as paths) → `ebb_client`.
 

@@ -9,8 +9,8 @@ use crate::list::{self, Entries, Folders, Page, Query};
 use crate::read::size_of;
 use crate::tree::Tree;
 use ebb_client::{Attr, FileKind, InodeId};
+use ebb_http::url::url_encode;
 use ebb_metaplane_protocol::job::RESERVED;
-use ebb_s3::server::listing::url_encode;
 use s3s::dto::*;
 use s3s::{S3Result, s3_error};
 

@@ -11,7 +11,7 @@ use crate::tree::Tree;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use ebb_s3::server::conditions::ReadConditions;
+use ebb_http::conditions::ReadConditions;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use md5::{Digest, Md5};
 use s3s::dto::{CopySource, StreamingBlob};
@@ -150,7 +150,7 @@ impl Source {
 /// The conditions on the source, from the input of a copy or of a part's copy.
 macro_rules! source_conditions {
     ($input:expr) => {
-        ebb_s3::server::conditions::ReadConditions {
+        ebb_http::conditions::ReadConditions {
             if_match: $input.copy_source_if_match.as_ref(),
             if_none_match: $input.copy_source_if_none_match.as_ref(),
             if_modified_since: $input.copy_source_if_modified_since.as_ref(),

@@ -13,10 +13,10 @@ use crate::uploads::Uploads;
 use crate::watched::WatchedGateway;
 use ebb_client::{ClientError, Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_http::metrics::Monitor;
+use ebb_http::port::{self, Answer, Port, Replies};
 use ebb_metaplane_protocol::FsError;
-use ebb_metrics::Monitor;
 use ebb_rpc::{Identity, LeaderClient};
-use ebb_s3::server::port::{self, Answer, Port, Replies};
 use s3s::S3Result;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub enum StartError {
     Config(String),
     /// The port for metrics can't be used.
     #[error(transparent)]
-    Metrics(#[from] ebb_metrics::ListenError),
+    Metrics(#[from] ebb_http::metrics::ListenError),
     /// A port can't be used.
     #[error(
         "cannot listen on {address}: {source}; choose an address of this machine, and a free port (0 for any)"

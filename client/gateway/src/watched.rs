@@ -1,8 +1,8 @@
 //! The metrics and the readiness of a gateway. Neither opens a session.
 
-use ebb_metrics::{BoxFuture, Sheet, Watched};
+use ebb_http::metrics::{BoxFuture, Sheet, Watched};
+use ebb_http::port::Replies;
 use ebb_rpc::LeaderClient;
-use ebb_s3::server::port::Replies;
 use std::sync::Arc;
 
 pub(crate) struct WatchedGateway {
@@ -12,10 +12,10 @@ pub(crate) struct WatchedGateway {
 
 impl Watched for WatchedGateway {
     fn write(&self, sheet: &mut Sheet) {
-        ebb_metrics::replies(sheet, &self.replies);
+        ebb_http::metrics::replies(sheet, &self.replies);
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { ebb_metrics::voters(&self.leader).await.map(drop) })
+        Box::pin(async { ebb_http::metrics::voters(&self.leader).await.map(drop) })
     }
 }

@@ -10,10 +10,10 @@ pub use proxy::Rules;
 use ebb_client::{Cluster, Config, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterId, CoreId, CoreRef, NodeId, NodeState, PgId, SessionId};
+use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, ClusterStatus, Request, Response, SessionCall,
 };
-use ebb_s3::server::{EmbeddedServer, ServerConfig};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;

@@ -1,11 +1,15 @@
-//! An S3 client with conditional operations, file attributes as object metadata, a test of servers'
-//! conditions, and an embedded S3 server that stores objects on disk.
+//! The S3 client: conditional requests, file attributes as object metadata, and a test of servers'
+//! conditions.
 //!
-//! The crate has two halves, which only communicate by HTTP:
-//! * [`Bucket`]: a thin client over the AWS SDK. It keeps I3 (a lost reply is `Ambiguous`, a 5xx is
-//!   never success) and I10 (it compares lengths, etags and checksums of every read).
-//! * [`server`]: our own S3 server, with one file per object. It answers only when a change is
-//!   durable, and every condition is atomic. Tests lose replies with its [`fault`] switches.
+//! [`Bucket`] is a thin layer over the AWS SDK. It keeps I3 (a lost reply is `Ambiguous`, a 5xx is
+//! never success) and I10 (it compares lengths, etags and checksums of every read).
+//!
+//! A caller opens a bucket with a [`config`], and asks [`probe`] which conditions its server
+//! supports. For a PUT, [`attributes`] and [`checksums`] make the object's metadata, `content_type`
+//! chooses its type, and [`client`] sends it. A failure is an [`error`] that names its
+//! [`operation`]; `outcome` translates it for the planes' protocol.
+//!
+//! The tests that need a server are in `controller/local-s3/tests`.
 //!
 //! The crate decides nothing about files: the metadata plane chooses keys and generations, and what
 //! to do after a 412 (docs/PROTOCOL.md, section 8).
@@ -16,13 +20,11 @@ pub mod client;
 pub mod config;
 mod content_type;
 pub mod error;
-pub mod fault;
 #[cfg(feature = "testing")]
 pub mod hostile;
 pub mod operation;
 mod outcome;
 pub mod probe;
-pub mod server;
 pub mod types;
 
 pub use attributes::{Attributes, EbbTag, FileKind, Timestamp};

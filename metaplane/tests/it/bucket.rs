@@ -3,11 +3,11 @@
 
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
+use ebb_local_s3::EmbeddedServer;
+use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::*;
 use ebb_s3::Operation;
-use ebb_s3::fault::{Fault, FaultKind};
-use ebb_s3::server::EmbeddedServer;
 use std::time::{Duration, Instant};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -265,7 +265,7 @@ async fn known_names_are_served_while_s3_is_away() {
     let f = c.lookup(ROOT, "f").await.expect("there").inode;
     assert_eq!(c.names(ROOT, 10).await, ["f"]);
     let (dir, listen) = (world.dir.path().join("s3"), world.s3.local_addr());
-    let elsewhere = ebb_s3::server::ServerConfig {
+    let elsewhere = ebb_local_s3::ServerConfig {
         dir: dir.clone(),
         listen,
         access_key: "tide".into(),
@@ -273,7 +273,7 @@ async fn known_names_are_served_while_s3_is_away() {
         buckets: vec![BUCKET.into()],
     };
     // Simulates an outage by a clean stop and a later start on the same port.
-    let placeholder = ebb_s3::server::ServerConfig {
+    let placeholder = ebb_local_s3::ServerConfig {
         dir: world.dir.path().join("other"),
         listen: "127.0.0.1:0".parse().expect("an address"),
         ..elsewhere.clone()

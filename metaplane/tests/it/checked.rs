@@ -4,9 +4,9 @@
 use crate::common::*;
 use crate::data::{MIB, OWNER, ROOT, bytes, check, cluster, fs, until, write_at};
 use ebb_client::SetAttr;
+use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::*;
 use ebb_s3::Operation;
-use ebb_s3::fault::{Fault, FaultKind};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};

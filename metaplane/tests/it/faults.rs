@@ -3,9 +3,9 @@
 
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
+use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::*;
 use ebb_s3::Operation;
-use ebb_s3::fault::{Fault, FaultKind};
 use std::time::{Duration, Instant};
 
 const ROOT: InodeId = InodeId::ROOT;

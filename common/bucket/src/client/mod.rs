@@ -44,7 +44,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{GetBody, UploadBody};
 pub use brief::BRIEF_LIFE;
-pub(crate) use read::decode;
+pub use read::decode;
 pub use sums::SUMMED_PART_BYTES;
 
 use crate::{

@@ -309,7 +309,7 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, u64)> {
 
 /// Decodes `encoding-type=url`. A `%` without a valid escape stays as it is, and so does a text
 /// that is not UTF-8 after decoding.
-pub(crate) fn decode(text: &str, encoded: bool) -> String {
+pub fn decode(text: &str, encoded: bool) -> String {
     if !encoded || !text.contains(['%', '+']) {
         return text.to_owned();
     }

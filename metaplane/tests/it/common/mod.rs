@@ -4,6 +4,7 @@
 
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterId, InodeId, Sequence, SessionId};
+use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane::{MetaConfig, MetaError};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::batch::{Applied, Batch, Wanted};
@@ -11,7 +12,6 @@ use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Identity, MetaClient};
-use ebb_s3::server::{EmbeddedServer, ServerConfig};
 use ebb_s3::{Bucket, Condition, ListRequest, Metadata, ObjectInfo};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;

@@ -5,21 +5,25 @@
 //! damaged header is reported and not served (I3, I4, I10). The server is one process on one disk:
 //! no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
 //!
-//! The way of a request: `port` (connections) → `http` (faults) → s3s (signatures, XML) →
-//! `access` → `service` → `objects`, `multipart` → `bucket`, `uploads` (locks, index, files). The
-//! gateway uses the public modules, too.
+//! A PUT arrives at `ebb_http::port`, which has the connections. `http` applies the [`fault`] that a
+//! test has set, if any. s3s checks the signature and parses the request, and `service` passes it
+//! to `objects`, or to `multipart` for a part. `stage` writes the body to a synced file without a
+//! key, with the header of `format`. `bucket` (for a part: `uploads`) takes the key's lock, checks
+//! the condition, renames the file, and replies when `durable` has synced the folder. A GET streams
+//! the file through `body`; a LIST walks the index in `listing`. `store` has the directory with all
+//! buckets.
+//!
+//! The tests in `tests/` run the client of `ebb-s3` against this server, and so test both.
 
-pub mod access;
 mod body;
 mod bucket;
-pub mod conditions;
 mod durable;
+pub mod fault;
 mod format;
 mod http;
-pub mod listing;
+mod listing;
 mod multipart;
 mod objects;
-pub mod port;
 mod service;
 mod stage;
 mod store;
@@ -28,13 +32,15 @@ mod uploads;
 use async_recursion::async_recursion as boxed;
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
+use ebb_http::{access, port};
+use ebb_s3::{BucketConfig, Timestamp};
 use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 
 use service::internal;
 
-use crate::{attributes::Timestamp, config::BucketConfig, fault::Faults};
+use crate::fault::Faults;
 
 /// The configuration of a server.
 #[derive(Clone, Serialize, Deserialize)]
@@ -183,12 +189,6 @@ impl Drop for EmbeddedServer {
         let _ = self.stop.send(true);
         self.task.abort();
     }
-}
-
-/// Returns when the server must stop, or its handle was dropped.
-async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // Drops the guard of the value, which cannot be held across an await.
-    drop(stop.wait_for(|stop| *stop).await);
 }
 
 /// The current time, for object times.

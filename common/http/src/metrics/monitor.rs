@@ -10,13 +10,13 @@
 //!
 //! A stranger may ask at any rate. So an answer that needs the leader is used again for a moment.
 
-use crate::cluster::ClusterFigures;
-use crate::sheet::Sheet;
+use super::cluster::ClusterFigures;
+use super::sheet::Sheet;
+use crate::access::OnProof;
+use crate::port::{self, Port};
 use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::LeaderClient;
-use ebb_s3::server::access::OnProof;
-use ebb_s3::server::port::{self, Port};
 use futures::future::BoxFuture;
 use hyper::header::{ALLOW, CONTENT_TYPE, HOST, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::http::{request::Parts, uri::Authority};
@@ -233,7 +233,7 @@ impl Shared {
 
     fn metrics(&self, of_cluster: &str) -> HttpResponse {
         let mut sheet = Sheet::default();
-        crate::process::write(&mut sheet, self.role, self.started);
+        super::process::write(&mut sheet, self.role, self.started);
         self.watched.get().inspect(|watched| watched.write(&mut sheet));
         reply(StatusCode::OK, OPEN_METRICS, sheet.into_text() + of_cluster + "# EOF\n")
     }

@@ -17,7 +17,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use aws_smithy_types::{DateTime, date_time::Format};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::{
@@ -26,7 +25,10 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
-use s3s::{Body, HttpError, HttpResponse};
+use s3s::{
+    Body, HttpError, HttpResponse,
+    dto::{Timestamp, TimestampFormat},
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
@@ -34,7 +36,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::access::OnProof;
+use crate::access::OnProof;
 
 /// Size of one read from a connection, and so of the largest piece of a received body.
 const READ_BYTES_MAX: usize = 128 * 1024;
@@ -178,7 +180,7 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
             Ok::<_, io::Error>((stream, permit))
         };
         tokio::select! {
-            () = super::stopped(&mut stop) => break,
+            () = stopped(&mut stop) => break,
             accepted = next => match accepted {
                 Ok((stream, permit)) => {
                     let (leave, state) = Default::default();
@@ -207,6 +209,12 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
     connections.shutdown().await;
 }
 
+/// Returns when the server must stop, or its handle was dropped.
+async fn stopped(stop: &mut watch::Receiver<bool>) {
+    // Drops the guard of the value, which cannot be held across an await.
+    drop(stop.wait_for(|stop| *stop).await);
+}
+
 async fn connection(
     stream: TcpStream,
     seat: Arc<Seat>,
@@ -224,7 +232,7 @@ async fn connection(
     let stream = tokio::select! {
         stream = Box::pin(handshake) => stream??,
         () = seat.leave.notified() => return Ok(()),
-        () = super::stopped(&mut stop) => return Ok(()),
+        () = stopped(&mut stop) => return Ok(()),
     };
     Box::pin(requests((stream, from), seat, &port, stop)).await
 }
@@ -253,7 +261,7 @@ async fn requests(
     let (patience, leaving) = tokio::select! {
         ended = connection.as_mut() => return ended.map_err(io::Error::other),
         () = seat.leave.notified() => (LEAVE_PATIENCE, Arc::clone(&lock(&seat.spare).leaving)),
-        () = super::stopped(&mut stop) => (SHUTDOWN_PATIENCE, Arc::default()),
+        () = stopped(&mut stop) => (SHUTDOWN_PATIENCE, Arc::default()),
     };
     if !lock(&seat.state).0 || Arc::strong_count(&leaving) > 1 + LEAVING_MAX {
         return Ok(());
@@ -265,8 +273,11 @@ async fn requests(
 /// Sets the date of a reply. hyper's own date header stops when the clock goes back. Clients would
 /// use that time in their signatures, and be refused.
 fn dated(mut reply: HttpResponse) -> HttpResponse {
-    let now = DateTime::from(std::time::SystemTime::now()).fmt(Format::HttpDate);
-    if let Some(now) = now.ok().and_then(|text| HeaderValue::from_str(&text).ok()) {
+    let mut text = Vec::new();
+    let now = Timestamp::from(std::time::SystemTime::now());
+    if now.format(TimestampFormat::HttpDate, &mut text).is_ok()
+        && let Ok(now) = HeaderValue::from_bytes(&text)
+    {
         reply.headers_mut().insert(DATE, now);
     }
     reply

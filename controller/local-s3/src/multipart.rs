@@ -1,5 +1,6 @@
 //! Multipart operations: translates S3's requests and replies.
 
+use ebb_http::{conditions::ReadConditions, url::url_encode};
 use s3s::{
     S3Request, S3Response, S3Result,
     dto::{
@@ -15,15 +16,13 @@ use s3s::{
 
 use super::{
     bucket::Opened,
-    conditions::ReadConditions,
     format::Head,
-    listing::url_encode,
     now_ns,
     objects::{body_length, kept_headers, signed, strong, timestamp, user_metadata},
     service::{PAGE_MAX, Service, page_size},
     stage::{BODY_BYTES_MAX, Claims, Source},
 };
-use crate::types::PART_NUMBER_MAX;
+use ebb_s3::PART_NUMBER_MAX;
 
 fn part_number(number: i32) -> S3Result<u32> {
     match u32::try_from(number) {

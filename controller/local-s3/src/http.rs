@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use ebb_http::{access::is_form, port::Port};
+use ebb_s3::Operation;
 use http_body_util::BodyExt;
 use hyper::{
     Method, StatusCode,
@@ -10,11 +12,7 @@ use hyper::{
 };
 use s3s::{Body, HttpError, HttpResponse, service::S3Service};
 
-use super::{access::is_form, port::Port};
-use crate::{
-    fault::{FaultKind, Faults},
-    operation::Operation,
-};
+use crate::fault::{FaultKind, Faults};
 
 const CONNECTIONS_MAX: usize = 512;
 

@@ -2,11 +2,11 @@
 //!
 //! They are for tests of the code behind I3: they can lose a reply *after* the request was done,
 //! fail before it, delay it, or cut bodies short. Tests set switches through [`Faults`]. By default
-//! none is set. This module only chooses the fault; `server::http` carries it out.
+//! none is set. This module only chooses the fault; `http` carries it out.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::operation::Operation;
+use ebb_s3::Operation;
 
 /// Switches that may be set at the same time.
 pub const FAULTS_MAX: usize = 64;

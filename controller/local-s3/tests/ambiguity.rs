@@ -6,10 +6,8 @@ mod common;
 use std::time::{Duration, Instant};
 
 use common::{ALWAYS, World, client_with, none, world};
-use ebb_s3::{
-    Bucket, Condition, EbbTag, ErrorKind, Metadata, Operation, S3Error,
-    fault::{Fault, FaultKind},
-};
+use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_s3::{Bucket, Condition, EbbTag, ErrorKind, Metadata, Operation, S3Error};
 
 fn tag(nonce: u128) -> (EbbTag, Metadata) {
     let tag = EbbTag { cluster: 1, inode: 2, generation: 3, nonce };

@@ -3,10 +3,8 @@
 
 use std::{net::SocketAddr, path::Path};
 
-use ebb_s3::{
-    Bucket, BucketConfig, Condition, Metadata,
-    server::{EmbeddedServer, ServerConfig},
-};
+use ebb_local_s3::{EmbeddedServer, ServerConfig};
+use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
 
 pub const BUCKET: &str = "tide";
 

@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use ebb_http::url::url_encode;
 use s3s::{S3, S3Error, S3Request, S3Response, S3Result, dto::*, s3_error};
 
 use super::{
     bucket::{BucketStore, Entry},
-    listing::{After, Page, Query, after_marker, url_encode},
+    listing::{After, Page, Query, after_marker},
     objects::{signed, strong, tags_of, timestamp},
     store::Store,
 };

@@ -1,7 +1,7 @@
 //! Metrics that several kinds of processes have: of the process itself, and of an HTTP port.
 
-use crate::sheet::Sheet;
-use ebb_s3::server::port::Replies;
+use super::sheet::Sheet;
+use crate::port::Replies;
 use nix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime};
 

@@ -19,12 +19,12 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
 };
 
+use ebb_http::conditions::check_write;
 use s3s::{S3Error, S3Result, dto::ETagCondition, s3_error};
 use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 
 use super::{
-    conditions::check_write,
     durable::{SharedSync, blocking, sync_dir},
     format::{self, FormatError, Head},
     internal,
@@ -180,7 +180,7 @@ impl BucketStore {
         let created = fs::metadata(dir)?.modified()?;
         Ok(Self {
             name: name.to_owned(),
-            created_ns: crate::attributes::Timestamp::from(created).0,
+            created_ns: ebb_s3::Timestamp::from(created).0,
             index: RwLock::new(all.index),
             damaged: Mutex::new(all.damaged),
             locks: (0..LOCKS).map(|_| Arc::default()).collect(),

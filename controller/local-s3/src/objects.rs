@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use ebb_http::conditions::ReadConditions;
+use ebb_s3::{Metadata, client::decode};
 use hyper::{
     HeaderMap,
     header::{CONTENT_TYPE, HeaderName, HeaderValue},
@@ -19,13 +21,11 @@ use s3s::{
 use super::{
     body::FileBody,
     bucket::Opened,
-    conditions::ReadConditions,
     format::Head,
     now_ns,
     service::Service,
     stage::{BODY_BYTES_MAX, Claims, Source},
 };
-use crate::{client::decode, types::Metadata};
 
 /// User metadata at most, names and values together. AWS allows 2 KiB.
 const METADATA_BYTES_MAX: usize = 8 * 1024;
