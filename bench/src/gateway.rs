@@ -10,7 +10,7 @@ use crate::report::{Bar, Limit, columns, median, number};
 use aws_sigv4::http_request::{
     PayloadChecksumKind, SignableBody, SignableRequest, SigningSettings, sign,
 };
-use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
+use ebb_bucket::{Bucket, BucketConfig, Condition, Metadata};
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

@@ -39,7 +39,7 @@ pub enum BenchError {
     Library(#[from] ebbtide::Error),
     /// A request to S3 failed.
     #[error(transparent)]
-    S3(#[from] ebb_s3::S3Error),
+    S3(#[from] ebb_bucket::S3Error),
     /// The options don't fit together.
     #[error("{0}")]
     Plan(String),

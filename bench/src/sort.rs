@@ -9,7 +9,7 @@ use crate::BenchError;
 use crate::baseline::{Redis, ask, has_redis, redis_connect, redis_failed};
 use crate::report::{columns, median};
 use bytes::Bytes;
-use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
+use ebb_bucket::{Bucket, BucketConfig, Condition, Metadata};
 use ebbtide::{Client, Config};
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};

@@ -1,10 +1,10 @@
 //! Advice of readers: how much of a file in S3 the nodes fetch, and when.
 
 use crate::common::{TestCluster, until};
+use ebb_bucket::{Bucket, Condition, Metadata, Operation};
 use ebb_client::{Advice, ClientError, FileHandle, FileSystem, OpenFlags};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_local_s3::fault::{Fault, FaultKind};
-use ebb_s3::{Bucket, Condition, Metadata, Operation};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

@@ -4,6 +4,7 @@
 use crate::common::until;
 use crate::hogs::{ada_is_served, send_as};
 use crate::tokens::{PATIENCE, Team};
+use ebb_bucket::{Bucket, Condition, Metadata, Operation};
 use ebb_client::{ClientError, FileSystem, Owner};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{Body, SessionId};
@@ -13,7 +14,6 @@ use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::roster::Change;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::Identity;
-use ebb_s3::{Bucket, Condition, Metadata, Operation};
 use futures::StreamExt;
 use futures::future::join_all;
 use tokio::time::timeout;

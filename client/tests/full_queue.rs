@@ -7,6 +7,7 @@ use crate::queued::{OWNER, close, delegate, make, names};
 use crate::relay::{Cut, Relay};
 use crate::shards::{SHARDS, name_in};
 use crate::tokens::{PATIENCE, Team};
+use ebb_bucket::{Bucket, Condition, Metadata, Operation};
 use ebb_client::{
     Attr, Body, ClientError, Config, FileSystem, InodeId, JobHints, OpenFlags, Replace, SetAttr,
     SystemCall,
@@ -16,7 +17,6 @@ use ebb_metaplane_protocol::roster::Change;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };
-use ebb_s3::{Bucket, Condition, Metadata, Operation};
 use futures::FutureExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

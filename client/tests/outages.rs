@@ -5,11 +5,11 @@
 use crate::common::{TestCluster, queueing, until};
 use crate::full_queue::Holder;
 use crate::relay::Cut;
+use ebb_bucket::{Bucket, Condition, Metadata};
 use ebb_client::{Attr, ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
 use ebb_dataplane_protocol::ChunkIndex;
 use ebb_metaplane_protocol::lease::LEASE;
 use ebb_metaplane_protocol::{AdminCall, FsError, Request, SessionCall};
-use ebb_s3::{Bucket, Condition, Metadata};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;

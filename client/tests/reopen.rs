@@ -2,9 +2,9 @@
 //! data, and no loan after an unlink.
 
 use crate::common::{TestCluster, until};
+use ebb_bucket::{Bucket, Condition, Metadata};
 use ebb_client::{Config, FileSystem, InodeId, OpenFlags, Owner, XattrMode};
 use ebb_metaplane_protocol::AdminCall;
-use ebb_s3::{Bucket, Condition, Metadata};
 use std::time::{Duration, Instant};
 
 const OWNER: Owner = Owner { uid: 0, gid: 0 };

@@ -165,7 +165,7 @@ pub(crate) struct Heartbeat {
     pub(crate) lease_until_ms: Arc<AtomicU64>,
     pub(crate) refresh: Arc<Notify>,
     pub(crate) trouble: Arc<Trouble>,
-    pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_s3::Bucket>>,
+    pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_bucket::Bucket>>,
 }
 
 impl Heartbeat {
@@ -246,9 +246,9 @@ impl Heartbeat {
             dirty_groups: groups.into_iter().collect(),
             wishes,
             s3_error: self.trouble.last(),
-            s3_requests: bucket.as_ref().map(ebb_s3::Bucket::requests).unwrap_or_default(),
-            s3_failing: bucket.as_ref().is_some_and(ebb_s3::Bucket::is_failing),
-            upload_steps: bucket.as_ref().map_or(0, ebb_s3::Bucket::upload_steps),
+            s3_requests: bucket.as_ref().map(ebb_bucket::Bucket::requests).unwrap_or_default(),
+            s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),
+            upload_steps: bucket.as_ref().map_or(0, ebb_bucket::Bucket::upload_steps),
             day: clock::day(),
             sessions: self.sessions.as_ref().map(|sessions| sessions.version),
         }

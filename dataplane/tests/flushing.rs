@@ -3,9 +3,9 @@
 
 use crate::common::client::*;
 use crate::common::*;
+use ebb_bucket::{Bucket, Etag};
 use ebb_dataplane_protocol::control::*;
 use ebb_dataplane_protocol::*;
-use ebb_s3::{Bucket, Etag};
 
 const MIB: u64 = 1 << 20;
 const CHUNK: usize = CHUNK_BYTES as usize;
@@ -161,7 +161,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let size = 2 * RUN_BYTES as usize + 3_000_000;
     let base = pattern(9, size);
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let old = world.bucket.put("big", base.clone(), &Default::default(), &none).await.expect("PUT");
     let file = File::backed(1, "big", old.as_str(), size as u64);
     assert_eq!(client.present(&file).await, Status::Ok);
@@ -197,9 +197,13 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     let mut parts = vec![copy.expect("copied")];
     for (i, call) in calls.into_iter().enumerate() {
         let ControlReply::Part(outcome) = call.await.expect("no panic") else { panic!() };
-        parts.push(ebb_s3::Part { number: i as u32 + 2, etag: etag(&outcome), crcs: Vec::new() });
+        parts.push(ebb_bucket::Part {
+            number: i as u32 + 2,
+            etag: etag(&outcome),
+            crcs: Vec::new(),
+        });
     }
-    let condition = ebb_s3::Condition::IfMatch(old.clone());
+    let condition = ebb_bucket::Condition::IfMatch(old.clone());
     world.bucket.complete_multipart("big", &upload, &parts, &condition).await.expect("complete");
     assert!(object(&world.bucket, "big").await == model);
     node.shutdown().await;
@@ -217,11 +221,11 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
     client.write(&file, 0, 0, b"first generation").await;
     seal(&meta, &file).await;
     use ebb_local_s3::fault::{Fault, FaultKind};
-    world.s3.faults().add(Fault::next(ebb_s3::Operation::Put, 1, FaultKind::LostReply));
+    world.s3.faults().add(Fault::next(ebb_bucket::Operation::Put, 1, FaultKind::LostReply));
     let lost = stored(&meta, vec![put(&file, "f", 16, PutCondition::IfAbsent)]).await;
     assert_eq!(lost, [StoreOutcome::Ambiguous]);
     assert_eq!(object(&world.bucket, "f").await, b"first generation");
-    world.s3.faults().add(Fault::next(ebb_s3::Operation::Put, 1, FaultKind::SlowDown));
+    world.s3.faults().add(Fault::next(ebb_bucket::Operation::Put, 1, FaultKind::SlowDown));
     let failed = stored(&meta, vec![put(&file, "g", 16, PutCondition::IfAbsent)]).await;
     assert!(matches!(failed[0], StoreOutcome::Failed(_)), "{failed:?}");
     let aborted = vec![(file.inode, file.generation)];
@@ -267,7 +271,7 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
 async fn a_cut_is_journaled_before_the_view_serves_and_survives() {
     let world = World::new(128 * MIB, 1).await;
     let body = pattern(1, 100_000);
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -313,7 +317,7 @@ async fn a_cut_is_journaled_before_the_view_serves_and_survives() {
 async fn warmed_ranges_need_no_s3() {
     let world = World::new(128 * MIB, 1).await;
     let body = pattern(1, 5 * MIB as usize);
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -325,7 +329,7 @@ async fn warmed_ranges_need_no_s3() {
     assert_eq!(meta.control(warm).await, ControlReply::Done);
     meta.eventually_clean(body.len() as u64).await;
     world.s3.faults().add(ebb_local_s3::fault::Fault::every(
-        ebb_s3::Operation::Get,
+        ebb_bucket::Operation::Get,
         ebb_local_s3::fault::FaultKind::InternalError,
     ));
     assert_eq!(client.present(&file).await, Status::Ok);
@@ -357,7 +361,7 @@ fn rot(world: &World, blocks: &[&[u8]]) -> usize {
 async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
     let world = World::new(64 * MIB, 1).await;
     let body = pattern(1, 300_000);
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -409,7 +413,7 @@ async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
 async fn a_scrub_finds_rot_in_unread_blocks_and_drops_it_where_s3_has_the_bytes() {
     let mut world = World::new(64 * MIB, 1).await;
     let body = pattern(1, 300_000);
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -552,7 +556,7 @@ async fn flushed_bytes_are_served_before_the_result_arrives_though_groups_come()
     let anew = inodes.find(|n| ![group(kept), group(outside)].contains(&group(*n))).expect("some");
 
     let (written, other) = (pattern(1, 50_000), pattern(2, 50_000));
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let mut files = Vec::new();
     for inode in [kept, outside, anew] {
         let file = File::new(inode);

@@ -49,7 +49,7 @@ async fn move_all(world: &World, donor: &MetaPeer) -> (PgEpoch, MapVersion) {
 }
 
 async fn put(world: &World, key: &str, body: &[u8]) -> String {
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let tag = world.bucket.put(key, body.to_vec(), &Default::default(), &none).await.expect("PUT");
     tag.as_str().to_owned()
 }

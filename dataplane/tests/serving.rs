@@ -103,7 +103,7 @@ async fn a_miss_is_read_through_once_and_cached() {
     let body = pattern(5, 9 * MIB as usize + 1234);
     let etag = world
         .bucket
-        .put("big", body.clone(), &Default::default(), &ebb_s3::Condition::None)
+        .put("big", body.clone(), &Default::default(), &ebb_bucket::Condition::None)
         .await
         .expect("PUT");
     let node = world.start().await;
@@ -139,7 +139,7 @@ async fn a_miss_is_read_through_once_and_cached() {
     assert!(meta.stats().await.misses > 0);
     // Now without S3: all data is cached.
     world.s3.faults().add(ebb_local_s3::fault::Fault::every(
-        ebb_s3::Operation::Get,
+        ebb_bucket::Operation::Get,
         ebb_local_s3::fault::FaultKind::InternalError,
     ));
     let back = client.read(&file, 1, 0, CHUNK_BYTES).await;
@@ -169,7 +169,7 @@ async fn a_miss_is_read_through_once_and_cached() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_changed_or_missing_object_is_backing_changed() {
     let world = World::new(64 * MIB, 1).await;
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let meta = Default::default();
     let etag = world.bucket.put("k", vec![1u8; 9000], &meta, &none).await.expect("PUT");
     let node = world.start().await;
@@ -233,7 +233,7 @@ async fn acked_writes_survive_kill_9_and_a_delayed_duplicate_never_lands() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_device_evicts_clean_data_then_says_no_space() {
     let world = World::new(64 * MIB, 1).await;
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let body = pattern(6, 24 * MIB as usize);
     let etag = world.bucket.put("c", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
@@ -284,7 +284,7 @@ async fn a_full_device_evicts_clean_data_then_says_no_space() {
 async fn a_read_says_whether_more_is_fetched_than_it_asks_for() {
     let world = World::new(256 * MIB, 1).await;
     let body = pattern(6, 32 * MIB as usize);
-    let none = ebb_s3::Condition::None;
+    let none = ebb_bucket::Condition::None;
     let etag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;

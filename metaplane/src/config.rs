@@ -2,11 +2,11 @@
 
 use crate::error::MetaError;
 use crate::seats::founders;
+use ebb_bucket::BucketConfig;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_metaplane_protocol::shards::SHARDS_MAX;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
-use ebb_s3::BucketConfig;
 use ebb_voter::VoterConfig;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Why the metadata server didn't start, or stopped. The texts are for the person who started it.
 
-use ebb_s3::{ErrorKind, S3Error};
+use ebb_bucket::{ErrorKind, S3Error};
 use ebb_voter::VoterError;
 use std::io;
 use std::path::PathBuf;
@@ -141,7 +141,7 @@ impl MetaError {
     }
 
     /// The fatal error that an S3 failure at the start means. `None`: a retry may succeed.
-    pub(crate) fn of_s3(e: &S3Error, bucket: &ebb_s3::BucketConfig) -> Option<Self> {
+    pub(crate) fn of_s3(e: &S3Error, bucket: &ebb_bucket::BucketConfig) -> Option<Self> {
         let endpoint = endpoint(bucket);
         let bucket = bucket.bucket.clone();
         match e.kind {
@@ -156,7 +156,7 @@ impl MetaError {
     }
 
     /// The error for a refused request of the probe. The bucket can be listed.
-    pub(crate) fn of_probe(e: &S3Error, bucket: &ebb_s3::BucketConfig) -> Self {
+    pub(crate) fn of_probe(e: &S3Error, bucket: &ebb_bucket::BucketConfig) -> Self {
         let advice = match (e.kind, e.op.is_mutation()) {
             (ErrorKind::Denied, true) => {
                 "If these credentials may only read, use `ebb up --read-only`. If the bucket's \
@@ -171,6 +171,6 @@ impl MetaError {
 }
 
 /// The S3 endpoint, for messages.
-pub(crate) fn endpoint(bucket: &ebb_s3::BucketConfig) -> String {
+pub(crate) fn endpoint(bucket: &ebb_bucket::BucketConfig) -> String {
     bucket.endpoint.clone().unwrap_or_else(|| "the default AWS endpoint".to_owned())
 }

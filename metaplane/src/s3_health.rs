@@ -4,7 +4,7 @@
 //! calls (comparisons with the bucket). So an unavailable S3 doesn't slow down cached data. Opening
 //! and closing are logged, single calls aren't.
 
-use ebb_s3::S3Error;
+use ebb_bucket::S3Error;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 

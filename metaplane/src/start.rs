@@ -20,6 +20,7 @@ use crate::peers::Peers;
 use crate::server::Port;
 use crate::service::Service;
 use crate::watched::WatchedServer;
+use ebb_bucket::{Bucket, Conditions, ErrorKind, S3Error};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
@@ -27,7 +28,6 @@ use ebb_http::metrics::Monitor;
 use ebb_metaplane_protocol::shards::Shard;
 use ebb_rpc::Identity;
 use ebb_rpc::awake::Instant;
-use ebb_s3::{Bucket, Conditions, ErrorKind, S3Error};
 use ebb_voter::environment::Environment;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
@@ -365,7 +365,7 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
         let error = match ebb_rpc::awake::timeout(left, service.objects.bucket.check()).await {
             // Only writes need conditions: a read compares the etag of its reply.
             Ok(Ok(())) if service.config.bucket.read_only => return Ok(Conditions::default()),
-            Ok(Ok(())) => match ebb_s3::probe::probe(&service.objects.bucket, &who).await {
+            Ok(Ok(())) => match ebb_bucket::probe::probe(&service.objects.bucket, &who).await {
                 Ok(conditions) => return Ok(conditions),
                 Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
                     return Err(MetaError::of_probe(&e, &service.config.bucket));
@@ -375,7 +375,7 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
             Ok(Err(e)) => e,
             Err(_) => {
                 let why = "it accepts connections but sends no answer";
-                let op = ebb_s3::Operation::List;
+                let op = ebb_bucket::Operation::List;
                 return Err(down(&service.config, &S3Error::new(ErrorKind::Timeout, op, "", why)));
             }
         };

@@ -9,6 +9,7 @@ use ebb_bench::{
     BenchError, chunk, engines, files, gateway, index, memory, meta, model, mount, recovery, sort,
     token,
 };
+use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
@@ -18,7 +19,6 @@ use ebb_dataplane_protocol::auth::Role;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::Credential;
 use ebb_rpc::{Identity, MetaClient};
-use ebb_s3::BucketConfig;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

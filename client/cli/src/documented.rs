@@ -1,12 +1,12 @@
 //! The pages name every key of each configuration, with its default.
 
 use crate::launch::S3Config;
+use ebb_bucket::{BucketConfig, StaticCredentials, Timeouts};
 use ebb_controller::tuning::Tuning;
 use ebb_dataplane::NodeConfig;
 use ebb_gateway::GatewayConfig;
 use ebb_local_s3::ServerConfig;
 use ebb_metaplane::{MetaConfig, Timings};
-use ebb_s3::{BucketConfig, StaticCredentials, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

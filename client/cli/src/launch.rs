@@ -33,12 +33,12 @@ pub(crate) struct S3Config {
 pub(crate) struct LocalLaunch;
 
 /// The bucket, as it is in the servers' configuration.
-pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_s3::BucketConfig, String> {
-    let plain = ebb_s3::BucketConfig::from_url(&config.bucket)
+pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig, String> {
+    let plain = ebb_bucket::BucketConfig::from_url(&config.bucket)
         .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
     let NewObjects { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
     let ForeignObjects { uid, gid, file_mode, dir_mode } = config.foreign_objects;
-    let bucket = ebb_s3::BucketConfig {
+    let bucket = ebb_bucket::BucketConfig {
         read_only: config.read_only,
         sse,
         sse_kms_key_id,
@@ -91,7 +91,7 @@ fn metrics(config: &ClusterConfig) -> Option<SocketAddr> {
 
 fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<String, String> {
     let listen = format!("{}:{}", config.host, config.s3_port);
-    let name = ebb_s3::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
+    let name = ebb_bucket::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
     let server = ebb_local_s3::ServerConfig {
         dir: layout.s3(),
         listen: listen.parse().map_err(|e| format!("--address {}: {e}", config.host))?,

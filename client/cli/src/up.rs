@@ -231,7 +231,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
     let voters = usize::from(args.meta.unwrap_or(1));
     let replicas = args.replicas.unwrap_or(1);
     let bucket = args.bucket.clone().unwrap_or_else(|| "s3://ebb".into());
-    if ebb_s3::BucketConfig::from_url(&bucket).is_none() {
+    if ebb_bucket::BucketConfig::from_url(&bucket).is_none() {
         return Err(CliError::usage(format!("{bucket:?} is not s3://BUCKET[/PREFIX]")));
     }
     let (host, meta_port) = address(args)?;

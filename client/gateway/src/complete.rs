@@ -10,8 +10,8 @@ use crate::put::Conditions;
 use crate::sums::{Algorithm, Sum, field, with_sum};
 use crate::tree::{Open, Tree};
 use crate::uploads::{Outcome, Part, Upload, no_such_upload};
+use ebb_bucket::PART_BYTES_MIN;
 use ebb_metaplane_protocol::object::Etag;
-use ebb_s3::PART_BYTES_MIN;
 use futures::TryStreamExt;
 use md5::{Digest, Md5};
 use s3s::dto::{

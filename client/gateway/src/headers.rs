@@ -125,7 +125,7 @@ pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Opt
 /// The headers of a reply about the object at `key`.
 pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
     let mut reply = HeaderMap::new();
-    let usual = ebb_s3::content_type(key).unwrap_or("binary/octet-stream");
+    let usual = ebb_bucket::content_type(key).unwrap_or("binary/octet-stream");
     reply.insert(CONTENT_TYPE, HeaderValue::from_static(usual));
     for (name, value) in headers.0.iter().filter(|(name, _)| !name.starts_with("ebb-")) {
         let name = match name.strip_prefix(':') {

@@ -37,7 +37,7 @@ pub(crate) fn is_name(name: &str) -> bool {
 
 impl Buckets {
     pub(crate) fn of_url(url: &str) -> Option<Self> {
-        let config = ebb_s3::BucketConfig::from_url(url)?;
+        let config = ebb_bucket::BucketConfig::from_url(url)?;
         let prefix = config.prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         Some(Self { own: config.bucket, prefix })

@@ -5,7 +5,7 @@
 
 use std::process::ExitCode;
 
-use ebb_s3::{Bucket, BucketConfig, Condition, ListRequest, Metadata, S3Error, probe};
+use ebb_bucket::{Bucket, BucketConfig, Condition, ListRequest, Metadata, S3Error, probe};
 
 async fn plain(bucket: &Bucket) -> Result<(), S3Error> {
     let key = ".ebb/plain/a b+c%é/1";

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
-use ebb_s3::{Bucket, BucketConfig, ListRequest, UploadId};
+use ebb_bucket::{Bucket, BucketConfig, ListRequest, UploadId};
 
 const TRUNCATED: &str = "<IsTruncated>true</IsTruncated>";
 

@@ -180,7 +180,7 @@ impl BucketStore {
         let created = fs::metadata(dir)?.modified()?;
         Ok(Self {
             name: name.to_owned(),
-            created_ns: ebb_s3::Timestamp::from(created).0,
+            created_ns: ebb_bucket::Timestamp::from(created).0,
             index: RwLock::new(all.index),
             damaged: Mutex::new(all.damaged),
             locks: (0..LOCKS).map(|_| Arc::default()).collect(),

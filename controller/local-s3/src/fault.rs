@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ebb_s3::Operation;
+use ebb_bucket::Operation;
 
 /// Switches that may be set at the same time.
 pub const FAULTS_MAX: usize = 64;

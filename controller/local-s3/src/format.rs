@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
 
 use serde::{Deserialize, Serialize};
 
-use ebb_s3::Metadata;
+use ebb_bucket::Metadata;
 
 const MAGIC: &[u8; 8] = b"EBBS3OBJ";
 const VERSION: u32 = 1;

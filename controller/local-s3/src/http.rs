@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use ebb_bucket::Operation;
 use ebb_http::{access::is_form, port::Port};
-use ebb_s3::Operation;
 use http_body_util::BodyExt;
 use hyper::{
     Method, StatusCode,

@@ -13,7 +13,7 @@
 //! the file through `body`; a LIST walks the index in `listing`. `store` has the directory with all
 //! buckets.
 //!
-//! The tests in `tests/` run the client of `ebb-s3` against this server, and so test both.
+//! The tests in `tests/` run the client of `ebb-bucket` against this server, and so test both.
 
 mod body;
 mod bucket;
@@ -32,8 +32,8 @@ mod uploads;
 use async_recursion::async_recursion as boxed;
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
+use ebb_bucket::{BucketConfig, Timestamp};
 use ebb_http::{access, port};
-use ebb_s3::{BucketConfig, Timestamp};
 use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};

@@ -22,7 +22,7 @@ use super::{
     service::{PAGE_MAX, Service, page_size},
     stage::{BODY_BYTES_MAX, Claims, Source},
 };
-use ebb_s3::PART_NUMBER_MAX;
+use ebb_bucket::PART_NUMBER_MAX;
 
 fn part_number(number: i32) -> S3Result<u32> {
     match u32::try_from(number) {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use ebb_bucket::{Metadata, client::decode};
 use ebb_http::conditions::ReadConditions;
-use ebb_s3::{Metadata, client::decode};
 use hyper::{
     HeaderMap,
     header::{CONTENT_TYPE, HeaderName, HeaderValue},

@@ -31,7 +31,7 @@ use super::{
     internal,
     stage::{Source, Staged},
 };
-use ebb_s3::{PART_BYTES_MIN, PART_NUMBER_MAX};
+use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 
 const UPLOAD_FILE: &str = "upload";
 

@@ -6,8 +6,8 @@ mod common;
 use std::time::{Duration, Instant};
 
 use common::{ALWAYS, World, client_with, none, world};
+use ebb_bucket::{Bucket, Condition, EbbTag, ErrorKind, Metadata, Operation, S3Error};
 use ebb_local_s3::fault::{Fault, FaultKind};
-use ebb_s3::{Bucket, Condition, EbbTag, ErrorKind, Metadata, Operation, S3Error};
 
 fn tag(nonce: u128) -> (EbbTag, Metadata) {
     let tag = EbbTag { cluster: 1, inode: 2, generation: 3, nonce };
@@ -226,7 +226,7 @@ async fn a_wrong_etag_in_a_reply_is_looked_up() {
 
 #[tokio::test]
 async fn a_refused_connection_is_certain_for_mutations_too() {
-    let config = ebb_s3::BucketConfig::new("tide")
+    let config = ebb_bucket::BucketConfig::new("tide")
         .with_endpoint("http://127.0.0.1:1")
         .with_credentials("a", "b");
     let bucket = Bucket::connect(config).await;

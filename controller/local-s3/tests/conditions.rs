@@ -3,7 +3,7 @@
 mod common;
 
 use common::{ALWAYS, none, world};
-use ebb_s3::{Condition, Conditions, ErrorKind, Etag, ListRequest, Part, S3Error};
+use ebb_bucket::{Condition, Conditions, ErrorKind, Etag, ListRequest, Part, S3Error};
 
 fn wrong() -> Etag {
     Etag::new("deadbeefdeadbeefdeadbeefdeadbeef")
@@ -180,7 +180,7 @@ async fn compare_and_swap_loses_no_increment() {
 #[tokio::test]
 async fn the_probe_finds_all_conditions_here_and_leaves_nothing_behind() {
     let w = world().await;
-    let found = ebb_s3::probe::probe(&w.bucket, "test").await.expect("probed");
+    let found = ebb_bucket::probe::probe(&w.bucket, "test").await.expect("probed");
     assert_eq!(found, Conditions::ALL, "missing: {:?}", found.missing());
     let page = w.bucket.list(&ListRequest::default()).await.expect("list");
     assert!(page.objects.is_empty(), "{page:?}");

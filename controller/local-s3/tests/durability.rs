@@ -13,8 +13,8 @@ use std::{
 };
 
 use common::{ALWAYS, BUCKET, Random, client, none, start, user};
+use ebb_bucket::{Bucket, BucketConfig, Condition, ErrorKind, ListRequest, Metadata};
 use ebb_local_s3::{EmbeddedServer, ServerError};
-use ebb_s3::{Bucket, BucketConfig, Condition, ErrorKind, ListRequest, Metadata};
 
 fn object_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();

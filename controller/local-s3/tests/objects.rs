@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Instant};
 
 use bytes::Bytes;
 use common::{ALWAYS, Random, client_with, none, user, world};
-use ebb_s3::{ErrorKind, ListRequest, Metadata, Part, S3Error};
+use ebb_bucket::{ErrorKind, ListRequest, Metadata, Part, S3Error};
 
 #[track_caller]
 fn is<T: std::fmt::Debug>(result: Result<T, S3Error>, kind: ErrorKind) {

@@ -10,13 +10,13 @@
 use super::assembly::{Assembled, For, Wanted};
 use super::placement::Refusal;
 use super::{Buffer, Command, Core, CoreLimits, Job, Owed, Pending, Piece, Purpose, Work};
+use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::control::{
     ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
 use ebb_dataplane_protocol::{
     CHUNK_BYTES, ChunkIndex, Generation, InodeId, RUN_BYTES, RunIndex, SignedGrant, Status,
 };
-use ebb_s3::SMALL_PUT_BYTES_MAX;
 use ebb_store::BLOCK;
 use std::collections::VecDeque;
 

@@ -9,11 +9,11 @@ mod work;
 use crate::clock;
 use crate::core::{FetchError, Job, JobDone, Work};
 use crate::reactor_glue::Mail;
+use ebb_bucket::{Bucket, EtagForm};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_ring::{Buf, MailSender, SendRefused};
 use ebb_rpc::Seldom;
-use ebb_s3::{Bucket, EtagForm};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -82,7 +82,7 @@ pub(crate) fn queue(cores: usize) -> (Vec<JobSender>, JobQueue) {
 /// then the server may refuse a PUT, which the leader repeats.
 pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
     while bucket.config().etag_form == EtagForm::Untested
-        && let Err(error) = ebb_s3::probe::probe(&bucket, &format!("node-{}", node.0)).await
+        && let Err(error) = ebb_bucket::probe::probe(&bucket, &format!("node-{}", node.0)).await
     {
         tracing::debug!(%error, "probing S3 failed; trying again");
         tokio::time::sleep(PROBE_PAUSE).await;

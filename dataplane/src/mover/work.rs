@@ -3,9 +3,9 @@
 use super::Trouble;
 use crate::core::{FetchError, Piece, Work};
 use bytes::Bytes;
+use ebb_bucket::{Bucket, ErrorKind, Etag, UploadBody, UploadId};
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_ring::Buf;
-use ebb_s3::{Bucket, ErrorKind, Etag, UploadBody, UploadId};
 use std::borrow::Borrow;
 use std::ops::Range;
 use std::time::Duration;

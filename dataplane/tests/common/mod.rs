@@ -8,6 +8,7 @@ pub mod device;
 pub mod forgetful;
 pub mod loopdev;
 
+use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane::NodeConfig;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::*;
@@ -15,7 +16,6 @@ use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
 use ebb_rpc::server::{Counters, Handler, Peer, serve};
 use ebb_rpc::{Connection, Frame, Identity};
-use ebb_s3::{Bucket, BucketConfig};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};

@@ -1,31 +1,31 @@
 //! Converts between object metadata and the state machine's attributes.
 
 use super::{headers, link_mark};
+use ebb_bucket::attributes::{AGENT, EBB_LINK, OURS, XATTRS};
+use ebb_bucket::{
+    Attributes, Bucket, BucketConfig, EbbTag, ListedObject, METADATA_BYTES_MAX, Metadata,
+    ObjectInfo, Timestamp, content_type, metadata_bytes,
+};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
 use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, More, StorePlan};
 use ebb_metaplane_protocol::object::OF_BYTES;
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
-use ebb_s3::attributes::{AGENT, EBB_LINK, OURS, XATTRS};
-use ebb_s3::{
-    Attributes, Bucket, BucketConfig, EbbTag, ListedObject, METADATA_BYTES_MAX, Metadata,
-    ObjectInfo, Timestamp, content_type, metadata_bytes,
-};
 
 /// Longest target of a symbolic link.
 const TARGET_BYTES_MAX: u64 = 4095;
 const CONTENT_TYPE: &str = ":content-type";
 
-fn kind(kind: ebb_s3::FileKind) -> FileKind {
+fn kind(kind: ebb_bucket::FileKind) -> FileKind {
     match kind {
-        ebb_s3::FileKind::File => FileKind::File,
-        ebb_s3::FileKind::Directory => FileKind::Directory,
-        ebb_s3::FileKind::Symlink => FileKind::Symlink,
-        ebb_s3::FileKind::Fifo => FileKind::Fifo,
-        ebb_s3::FileKind::Socket => FileKind::Socket,
-        ebb_s3::FileKind::CharDevice => FileKind::CharDevice,
-        ebb_s3::FileKind::BlockDevice => FileKind::BlockDevice,
+        ebb_bucket::FileKind::File => FileKind::File,
+        ebb_bucket::FileKind::Directory => FileKind::Directory,
+        ebb_bucket::FileKind::Symlink => FileKind::Symlink,
+        ebb_bucket::FileKind::Fifo => FileKind::Fifo,
+        ebb_bucket::FileKind::Socket => FileKind::Socket,
+        ebb_bucket::FileKind::CharDevice => FileKind::CharDevice,
+        ebb_bucket::FileKind::BlockDevice => FileKind::BlockDevice,
     }
 }
 
@@ -109,13 +109,13 @@ pub(crate) async fn foreign(
 fn of_attr(attr: &Attr) -> Attributes {
     Attributes {
         kind: match attr.kind {
-            FileKind::File | FileKind::HardLink => ebb_s3::FileKind::File,
-            FileKind::Directory => ebb_s3::FileKind::Directory,
-            FileKind::Symlink => ebb_s3::FileKind::Symlink,
-            FileKind::Fifo => ebb_s3::FileKind::Fifo,
-            FileKind::Socket => ebb_s3::FileKind::Socket,
-            FileKind::CharDevice => ebb_s3::FileKind::CharDevice,
-            FileKind::BlockDevice => ebb_s3::FileKind::BlockDevice,
+            FileKind::File | FileKind::HardLink => ebb_bucket::FileKind::File,
+            FileKind::Directory => ebb_bucket::FileKind::Directory,
+            FileKind::Symlink => ebb_bucket::FileKind::Symlink,
+            FileKind::Fifo => ebb_bucket::FileKind::Fifo,
+            FileKind::Socket => ebb_bucket::FileKind::Socket,
+            FileKind::CharDevice => ebb_bucket::FileKind::CharDevice,
+            FileKind::BlockDevice => ebb_bucket::FileKind::BlockDevice,
         },
         permissions: attr.mode,
         uid: attr.uid,

@@ -1,10 +1,10 @@
 //! Converts between a file's [`Headers`] and those of its object (R128).
 
+use ebb_bucket::attributes::{OURS, XATTRS};
+use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 use ebb_metaplane_protocol::flush::StorePlan;
 use ebb_metaplane_protocol::object::{Etag, HEADERS, Headers, KEPT};
 use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
-use ebb_s3::attributes::{OURS, XATTRS};
-use ebb_s3::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 
 /// Whether an object may have this header. Whoever writes a file chooses its headers, and must set
 /// neither Ebbtide's own entries nor an ACL or a storage class.

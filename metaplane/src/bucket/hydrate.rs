@@ -4,11 +4,11 @@
 use super::Objects;
 use super::attributes;
 use crate::base::fs_error;
+use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{Adopt, IngestAttrs};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Reader;
-use ebb_s3::Operation;
 use futures::{StreamExt, TryStreamExt};
 
 /// Most HEADs in flight for one request.

@@ -7,9 +7,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
+use ebb_bucket::Attributes;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
-use ebb_s3::Attributes;
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
@@ -42,7 +42,7 @@ pub(super) fn check(mark: &str, key: &str, size: u64, found: &Attributes) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_s3::Timestamp;
+    use ebb_bucket::Timestamp;
 
     const FILE: LinkVersion = LinkVersion { file: 7, content: 1, meta_version: 2 };
 

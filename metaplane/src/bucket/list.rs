@@ -7,12 +7,12 @@
 
 use super::{Objects, attributes, turns};
 use crate::base::count;
+use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Origin;
-use ebb_s3::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S3Error};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -6,12 +6,12 @@ use super::attributes;
 use super::list::directory_of;
 use super::turns::Turn;
 use crate::base::count;
+use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::LookupState;
 use ebb_rpc::awake;
-use ebb_s3::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 

@@ -18,10 +18,10 @@ pub(crate) mod turns;
 
 use crate::base::Base;
 use crate::s3_health::S3Health;
+use ebb_bucket::{Bucket, Conditions, ErrorKind, EtagForm, S3Error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::Access;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_s3::{Bucket, Conditions, ErrorKind, EtagForm, S3Error};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -173,7 +173,7 @@ fn lacks(found: &Conditions) -> Vec<String> {
 
 /// Probes a bucket as a metadata server does at its start, and returns the warnings that it would
 /// show. The test objects are deleted afterwards.
-pub async fn lacks_of_bucket(bucket: &ebb_s3::Bucket) -> Result<Vec<String>, crate::MetaError> {
-    let found = ebb_s3::probe::probe(bucket, "doctor").await;
+pub async fn lacks_of_bucket(bucket: &ebb_bucket::Bucket) -> Result<Vec<String>, crate::MetaError> {
+    let found = ebb_bucket::probe::probe(bucket, "doctor").await;
     found.map(|found| lacks(&found)).map_err(|e| crate::MetaError::of_probe(&e, bucket.config()))
 }

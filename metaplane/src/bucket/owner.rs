@@ -10,11 +10,11 @@ use crate::base::Stop;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint};
 use bytes::Bytes;
+use ebb_bucket::{Condition, Conditions, ErrorKind, Etag, Metadata, S3Error};
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
-use ebb_s3::{Condition, Conditions, ErrorKind, Etag, Metadata, S3Error};
 use ebb_voter::VoterError;
 use ebb_voter::raft::clock::now;
 use serde::{Deserialize, Serialize};
@@ -157,7 +157,7 @@ impl Objects {
                     Err(e) => return Err(e),
                 };
                 if found.as_ref() != from {
-                    let (kind, put) = (ErrorKind::PreconditionFailed, ebb_s3::Operation::Put);
+                    let (kind, put) = (ErrorKind::PreconditionFailed, ebb_bucket::Operation::Put);
                     return Err(S3Error::new(kind, put, key, "another process has changed it"));
                 }
                 Condition::None
@@ -177,7 +177,7 @@ impl Objects {
         let Some((bytes, etag)) = self.read_own(KEY, BYTES_MAX).await? else { return Ok(None) };
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
             let text = format!("the owner object is unreadable: {e}");
-            S3Error::new(ErrorKind::Invalid, ebb_s3::Operation::Get, KEY, text)
+            S3Error::new(ErrorKind::Invalid, ebb_bucket::Operation::Get, KEY, text)
         })?;
         Ok(Some((owner, etag)))
     }
@@ -314,7 +314,7 @@ impl Objects {
             // Another process won the swap: the caller reads the object again.
             None => Err(S3Error::new(
                 ErrorKind::Conflict,
-                ebb_s3::Operation::Put,
+                ebb_bucket::Operation::Put,
                 KEY,
                 "another process takes the bucket at the same time",
             )),
@@ -424,7 +424,7 @@ impl Objects {
                     let why = "another program deleted the object again";
                     return Err(S3Error::new(
                         ErrorKind::Conflict,
-                        ebb_s3::Operation::Put,
+                        ebb_bucket::Operation::Put,
                         KEY,
                         why,
                     ));

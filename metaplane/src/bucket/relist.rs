@@ -5,10 +5,10 @@ use super::Objects;
 use super::attributes;
 use super::list::entries_of;
 use crate::base::{count, fs_error};
+use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::IngestEntry;
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
-use ebb_s3::ListRequest;
 use ebb_voter::raft::clock::now;
 use std::collections::HashSet;
 
@@ -87,7 +87,7 @@ impl Objects {
                             continue;
                         };
                         let listed = e.object.as_ref().filter(|o| !o.etag.is_empty());
-                        let written = attributes::written(ebb_s3::Timestamp(e.attrs.mtime.0));
+                        let written = attributes::written(ebb_bucket::Timestamp(e.attrs.mtime.0));
                         let written = self.comparisons.written(inode, written);
                         let listed = listed.map(|o| (o, written));
                         // A damaged entry returns an error. `ebb fsck` handles it; the others are

@@ -1,9 +1,9 @@
 //! Deletes the spilled job files of earlier clusters from the bucket (PROTOCOL R89).
 
 use super::Objects;
+use ebb_bucket::{Bucket, ListRequest, S3Error};
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::job::SPILLED;
-use ebb_s3::{Bucket, ListRequest, S3Error};
 use futures::{StreamExt, TryStreamExt};
 
 /// Most requests in flight.

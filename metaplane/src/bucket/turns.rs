@@ -6,9 +6,9 @@
 //!
 //! A task knows its [`Client`] from [`Client::serve`], or from [`spawn`].
 
+use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::share::has_room;
-use ebb_s3::{ErrorKind, Operation, S3Error};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};

@@ -5,11 +5,11 @@
 //! lane has a limit of its own: while it is full, the flush loop leaves its files dirty.
 
 use super::store::length_of;
+use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::{InodeId, RUN_BYTES};
 use ebb_metaplane_protocol::flush::{StorePlan, Way};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 use ebb_namespace::Reader;
-use ebb_s3::SMALL_PUT_BYTES_MAX;
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -12,10 +12,10 @@ use super::store::length_of;
 use super::uploads::{Begun, STAGED};
 use crate::nodes::cores;
 use crate::nodes::seal::Sealed;
+use ebb_bucket::{Condition, ErrorKind, Etag, Metadata, Part};
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
 use ebb_dataplane_protocol::{Backing, ClusterMap, RUN_BYTES, RunIndex};
 use ebb_metaplane_protocol::flush::StorePlan;
-use ebb_s3::{Condition, ErrorKind, Etag, Metadata, Part};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -29,7 +29,7 @@ const PART_ATTEMPTS: usize = 3;
 pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 
 // Each line of an object's checksums covers one run.
-const _: () = assert!(RUN_BYTES == ebb_s3::SUMMED_PART_BYTES);
+const _: () = assert!(RUN_BYTES == ebb_bucket::SUMMED_PART_BYTES);
 
 /// The checksums of runs; of each one a list, which is empty if they are unknown.
 pub(super) type Sums = Vec<Vec<u32>>;

@@ -9,10 +9,10 @@ use super::Flusher;
 use super::parts::{Copied, PARTS_IN_FLIGHT, Source};
 use crate::bucket::attributes;
 use crate::nodes::seal::Sealed;
+use ebb_bucket::{Condition, EbbTag};
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_dataplane_protocol::{ByteRange, ClusterMap, RUN_BYTES, RunIndex};
 use ebb_metaplane_protocol::flush::{RescuedRange, StorePlan};
-use ebb_s3::{Condition, EbbTag};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 

@@ -11,6 +11,7 @@ use crate::base::{count, fs_error};
 use crate::bucket::attributes;
 use crate::nodes::cores;
 use crate::nodes::seal::Sealed;
+use ebb_bucket::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, S3Error};
 use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome,
 };
@@ -22,7 +23,6 @@ use ebb_metaplane_protocol::flush::{
     AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, Way,
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
-use ebb_s3::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, S3Error};
 use futures::StreamExt;
 use std::time::Duration;
 
@@ -471,7 +471,7 @@ impl Flusher {
     /// Whether an object comes from a late request that was given up. Copies by other programs
     /// carry Ebbtide's tag, too: only a nonce that was given up for this key is proof.
     pub(crate) fn left_over(&self, key: &str, info: &ObjectInfo) -> FsResult<Option<LeftOver>> {
-        let Some(tag) = ebb_s3::EbbTag::from_metadata(&info.metadata) else { return Ok(None) };
+        let Some(tag) = ebb_bucket::EbbTag::from_metadata(&info.metadata) else { return Ok(None) };
         if tag.cluster != self.cluster.0 {
             return Ok(None);
         }

@@ -6,10 +6,10 @@
 
 use super::Flusher;
 use crate::base::{Stop, fs_error};
+use ebb_bucket::{Metadata, S3Error, UploadId};
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_metaplane_protocol::flush::Upload;
 use ebb_metaplane_protocol::{Command, FsResult};
-use ebb_s3::{Metadata, S3Error, UploadId};
 use futures::StreamExt;
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

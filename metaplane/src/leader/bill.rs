@@ -6,13 +6,13 @@
 use crate::base::{Stop, fs_error};
 use crate::nodes::cores;
 use crate::service::Service;
+use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::control::{CensusAt, Control, ControlReply, Held};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, UserId, VolumeId};
 use ebb_metaplane_protocol::bill::{Cached, Hours, LINES_MAX, Line, hour_of};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
-use ebb_s3::ListRequest;
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::{BTreeMap, HashSet};

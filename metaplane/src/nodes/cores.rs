@@ -1,9 +1,9 @@
 //! Connections to the cores of data nodes: one per core, opened at first use and after a failure.
 
+use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, RUN_CHUNKS, RunIndex};
 use ebb_rpc::{Connection, Identity, RpcError};
-use ebb_s3::SMALL_PUT_BYTES_MAX;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

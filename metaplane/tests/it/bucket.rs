@@ -2,12 +2,12 @@
 //! programs are seen at the next open, and their objects are never lost.
 
 use crate::common::*;
+use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
 use ebb_local_s3::EmbeddedServer;
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::*;
-use ebb_s3::Operation;
 use std::time::{Duration, Instant};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -27,8 +27,11 @@ async fn a_bucket_of_many_keys_appears_whole_and_lazily() {
         let key = if name == "a" { "a/x".to_owned() } else { name.clone() };
         let bucket = world.bucket.clone();
         puts.spawn(async move {
-            let none = ebb_s3::Metadata::new();
-            bucket.put(&key, b"x".to_vec(), &none, &ebb_s3::Condition::None).await.expect("a put")
+            let none = ebb_bucket::Metadata::new();
+            bucket
+                .put(&key, b"x".to_vec(), &none, &ebb_bucket::Condition::None)
+                .await
+                .expect("a put")
         });
     }
     while puts.join_next().await.transpose().expect("no panic").is_some() {}

@@ -3,10 +3,10 @@
 
 use crate::common::*;
 use crate::data::{MIB, OWNER, ROOT, bytes, check, cluster, fs, until, write_at};
+use ebb_bucket::Operation;
 use ebb_client::SetAttr;
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::*;
-use ebb_s3::Operation;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};
@@ -70,7 +70,7 @@ async fn parts_of_several_runs_make_the_same_object_with_the_same_checksums() {
     let flip = Fault::next(Operation::Get, 3, FaultKind::Flip { byte: 9 });
     world.s3.faults().add(flip.on_key("f"));
     assert!(fs.read_file(b"f").await.expect("read") == body.as_slice());
-    let staged = ebb_s3::ListRequest { prefix: ".ebb/stage/".into(), ..Default::default() };
+    let staged = ebb_bucket::ListRequest { prefix: ".ebb/stage/".into(), ..Default::default() };
     assert_eq!(world.bucket.list(&staged).await.expect("listed").objects, []);
     assert_eq!(world.bucket.list_multipart_uploads("").await.expect("listed"), []);
     fs.close().await.expect("closed");

@@ -2,12 +2,12 @@
 //! write, byte for byte, whatever failed before.
 
 use crate::common::*;
+use ebb_bucket::Operation;
 use ebb_client::{Cluster, Config, FileSystem, OpenFlags, Owner, SetAttr};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ChunkIndex, CoreId, CoreRef, InodeId, NodeState, PgId};
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::*;
-use ebb_s3::Operation;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use std::time::{Duration, Instant};
@@ -155,7 +155,7 @@ pub(crate) async fn write_at(fs: &FileSystem, inode: InodeId, offset: u64, data:
 }
 
 /// The metadata of an object, with its tags.
-async fn carried(world: &World, key: &str) -> ebb_s3::Metadata {
+async fn carried(world: &World, key: &str) -> ebb_bucket::Metadata {
     let mut all = world.head(key).await.unwrap_or_else(|| panic!("{key} is not there")).metadata;
     all.extend(world.bucket.tags_and_grants(key).await.expect("told"));
     all
@@ -164,7 +164,7 @@ async fn carried(world: &World, key: &str) -> ebb_s3::Metadata {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn headers_and_metadata_of_other_tools_survive_each_change() {
     let world = World::new().await;
-    let pairs = |all: &[(&str, &str)]| -> ebb_s3::Metadata {
+    let pairs = |all: &[(&str, &str)]| -> ebb_bucket::Metadata {
         all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     };
     let theirs = pairs(&[
@@ -176,10 +176,10 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
         ("camera", "7"),
     ]);
     let of_bytes = pairs(&[("mtime", "12.5")]);
-    let put = async |key: &str, size: usize, more: &ebb_s3::Metadata| {
+    let put = async |key: &str, size: usize, more: &ebb_bucket::Metadata| {
         let metadata = theirs.iter().chain(more).map(|(k, v)| (k.clone(), v.clone())).collect();
         let body = vec![b'x'; size];
-        world.bucket.put(key, body, &metadata, &ebb_s3::Condition::None).await.expect("a put");
+        world.bucket.put(key, body, &metadata, &ebb_bucket::Condition::None).await.expect("a put");
     };
     let large = 17 * MIB;
     let sizes = [("small", 10), ("empty", 0), ("large", large)];
@@ -219,7 +219,7 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
     let report = c.flush().await;
     assert_eq!((report.remaining, &report.failed[..]), (0, &[][..]), "{report:?}");
 
-    let has = async |key: &str, more: &ebb_s3::Metadata| {
+    let has = async |key: &str, more: &ebb_bucket::Metadata| {
         let found = carried(&world, key).await;
         for (name, value) in theirs.iter().chain(more) {
             assert_eq!(found.get(name), Some(value), "{key}: {name} of {found:?}");
@@ -657,7 +657,7 @@ async fn dirty_ranges_of_a_file_without_its_base_are_stored_and_no_byte_is_made_
         assert_eq!(c.status().await.dirty_inodes, 0);
     }
     let prefix = ".ebb/stage/".to_owned();
-    let request = ebb_s3::ListRequest { prefix, ..ebb_s3::ListRequest::default() };
+    let request = ebb_bucket::ListRequest { prefix, ..ebb_bucket::ListRequest::default() };
     let left = world.bucket.list(&request).await.expect("listed");
     assert_eq!(left.objects, Vec::new());
     fs.close().await.expect("closed");

@@ -2,10 +2,10 @@
 //! I7).
 
 use crate::common::*;
+use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::*;
-use ebb_s3::Operation;
 use std::time::{Duration, Instant};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -61,7 +61,7 @@ async fn a_name_made_anew_is_not_hit_by_the_delete_of_its_predecessor() {
         let again = c.touch(ROOT, "f").await;
         c.settle().await;
         let info = world.head("f").await.expect("there");
-        let tag = ebb_s3::EbbTag::from_metadata(&info.metadata).expect("ours");
+        let tag = ebb_bucket::EbbTag::from_metadata(&info.metadata).expect("ours");
         assert_eq!(tag.inode, again.0);
         c.unlink(ROOT, "f").await.expect("removed");
         c.settle().await;
@@ -81,7 +81,7 @@ async fn hasty(world: &World, valid_ms: u64) -> Meta {
 
 async fn tag_at(world: &World, key: &str) -> Option<u64> {
     let info = world.head(key).await?;
-    ebb_s3::EbbTag::from_metadata(&info.metadata).map(|tag| tag.inode)
+    ebb_bucket::EbbTag::from_metadata(&info.metadata).map(|tag| tag.inode)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

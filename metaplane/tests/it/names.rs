@@ -2,11 +2,11 @@
 //! back.
 
 use crate::common::*;
+use ebb_bucket::EbbTag;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
 use ebb_metaplane_protocol::*;
-use ebb_s3::EbbTag;
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -72,7 +72,8 @@ async fn deletes_and_renames_reach_the_bucket() {
     assert_eq!(world.keys().await, expected);
 
     // Exchanges two names: neither object can move first, so one uses a temporary key.
-    let tag = |info: ebb_s3::ObjectInfo| EbbTag::from_metadata(&info.metadata).expect("ours").inode;
+    let tag =
+        |info: ebb_bucket::ObjectInfo| EbbTag::from_metadata(&info.metadata).expect("ours").inode;
     let before =
         (tag(world.head("b").await.expect("b")), tag(world.head("over").await.expect("over")));
     c.rename((ROOT, "b"), (ROOT, "over"), RENAME_EXCHANGE).await.expect("swapped");
@@ -80,7 +81,7 @@ async fn deletes_and_renames_reach_the_bucket() {
     let after =
         (tag(world.head("b").await.expect("b")), tag(world.head("over").await.expect("over")));
     assert_eq!(after, (before.1, before.0));
-    let temporary = ebb_s3::ListRequest { prefix: ".ebb/tmp/".into(), ..Default::default() };
+    let temporary = ebb_bucket::ListRequest { prefix: ".ebb/tmp/".into(), ..Default::default() };
     assert!(world.bucket.list(&temporary).await.expect("listed").objects.is_empty());
     meta.stop().await;
 }

@@ -2,11 +2,11 @@
 //! the known metadata is young enough.
 
 use crate::common::*;
+use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::*;
-use ebb_s3::Operation;
 use std::time::{Duration, Instant};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -126,7 +126,7 @@ async fn the_same_bytes_written_again_with_another_mode_or_time_are_seen() {
     .await;
     let mode = [("file-permissions".to_owned(), "0100755".to_owned())].into();
     seen("another mode", async || {
-        let put = world.bucket.put("d/f", b"same", &mode, &ebb_s3::Condition::None);
+        let put = world.bucket.put("d/f", b"same", &mode, &ebb_bucket::Condition::None);
         put.await.expect("a put");
         get(first.inode).await.mode == 0o755
     })

@@ -4,10 +4,10 @@
 
 use crate::common::*;
 use crate::voters::{client_of_all, configs, leader};
+use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::*;
-use ebb_s3::Operation;
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;

@@ -1,11 +1,11 @@
 //! Extended attributes are stored in S3 and read back.
 
 use crate::common::*;
+use ebb_bucket::Condition;
+use ebb_bucket::attributes::XATTRS;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode, Xattrs};
 use ebb_metaplane_protocol::*;
-use ebb_s3::Condition;
-use ebb_s3::attributes::XATTRS;
 
 const ROOT: InodeId = InodeId::ROOT;
 

@@ -4,6 +4,7 @@ use super::{Findings, Level, Subject};
 use crate::args::Cli;
 use crate::cluster_commands::{PATIENCE, dead_controller, local_layout};
 use crate::watch::{self, Safety, Watcher};
+use ebb_bucket::{Bucket, ErrorKind};
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::{find, output};
 use ebb_controller::Layout;
@@ -13,7 +14,6 @@ use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::CutOff;
 use ebb_rpc::{Identity, MetaClient};
-use ebb_s3::{Bucket, ErrorKind};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 

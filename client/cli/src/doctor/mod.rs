@@ -7,10 +7,10 @@ mod machine;
 
 use crate::args::Cli;
 use clap::Args;
+use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_cli::{find, output};
 use ebb_controller::process;
-use ebb_s3::BucketConfig;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 

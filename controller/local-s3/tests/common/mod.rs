@@ -3,8 +3,8 @@
 
 use std::{net::SocketAddr, path::Path};
 
+use ebb_bucket::{Bucket, BucketConfig, Condition, Metadata};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
-use ebb_s3::{Bucket, BucketConfig, Condition, Metadata};
 
 pub const BUCKET: &str = "tide";
 

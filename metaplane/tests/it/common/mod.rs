@@ -2,6 +2,7 @@
 
 #![allow(unreachable_pub, reason = "shared by test binaries")]
 
+use ebb_bucket::{Bucket, Condition, ListRequest, Metadata, ObjectInfo};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterId, InodeId, Sequence, SessionId};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
@@ -12,7 +13,6 @@ use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Identity, MetaClient};
-use ebb_s3::{Bucket, Condition, ListRequest, Metadata, ObjectInfo};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use std::path::Path;
