@@ -8,8 +8,9 @@
 //!   close-to-open consistency. It has all that FUSE needs, but none of FUSE's types.
 //! - [`path`]: functions on whole files by path, for the command line.
 //!
-//! Each folder imports only those before it: `base`, `journal`, `known`, `connection`, `open`,
-//! `calls`, `paths`.
+//! Each folder imports only those before it: `lease`, `delegated`, `base`, `journal`, `known`,
+//! `connection`, `open`, `calls`, `paths`. The first two decide without I/O, and are public so that
+//! simulations can drive them.
 //!
 //! Invariants kept here: I2 and I5 (writes carry the generation of a live grant; refused ones are
 //! repeated only under a new grant), I7 (each change and each data write has one session and
@@ -21,8 +22,10 @@
 mod base;
 mod calls;
 mod connection;
+pub mod delegated;
 mod journal;
 mod known;
+pub mod lease;
 mod open;
 mod paths;
 
@@ -38,7 +41,6 @@ pub use ebb_dataplane_protocol::{Body, InodeId};
 pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange};
 pub use ebb_metaplane_protocol::batch::Stat;
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
-pub use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 pub use ebb_metaplane_protocol::lock::{Lock, LockMode, Locked};
 pub use ebb_metaplane_protocol::object::HEADERS;
 pub use ebb_metaplane_protocol::op::Replace;
@@ -49,6 +51,7 @@ pub use journal::call::SystemCall;
 pub use journal::file::{Inherited, JOURNAL_FORMAT, Journal, Note};
 pub use journal::sequence::first_number;
 pub use known::leased::{Forget, Why};
+pub use lease::Counts as LeaseCounts;
 pub use open::append::Appended;
 pub use open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 pub use open::refresh::DropBytes;

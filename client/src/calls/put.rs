@@ -4,10 +4,10 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
+use crate::delegated::New;
 use crate::open::file::Owner;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::Body;
-use ebb_metaplane_protocol::delegated::New;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};

@@ -4,12 +4,12 @@
 use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::connection::queue::Core;
+use crate::delegated::{Decided, New, Now};
 use crate::journal::call::{begin_effect, queued_earlier};
 use crate::open::file::{OpenFlags, OpenedFile, Owner};
 use crate::open::inode::Hold;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
-use ebb_metaplane_protocol::delegated::{Decided, New, Now};
 
 impl FileSystem {
     /// Changes a name in a directory.

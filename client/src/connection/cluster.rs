@@ -15,10 +15,10 @@ use crate::journal::file::Journal;
 use crate::journal::saved::SavedSession;
 use crate::journal::sequence::{Sequencer, first_number};
 use crate::known::leased::Leased;
+use crate::lease::Counts as LeaseCounts;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
-use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 use ebb_metaplane_protocol::shards::of_request;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,

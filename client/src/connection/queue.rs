@@ -6,6 +6,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::Shared;
+use crate::delegated::{Decided, Delegated, LENT, Now, Observer, Queue};
 use crate::journal::batches::BatchCopy;
 use crate::journal::call::{SystemCall, unless_interrupted};
 use crate::journal::file::{Entry, Journal};
@@ -14,7 +15,6 @@ use crate::journal::sequence::first_number;
 use crate::known::leased::{Forgotten, Leased, Named};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{ALL, Act, BYTES_MAX, Batch, Change, TOKEN_BYTES_MAX};
-use ebb_metaplane_protocol::delegated::{Decided, Delegated, LENT, Now, Observer, Queue};
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::shards::{of_name, of_op};

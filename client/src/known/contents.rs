@@ -4,9 +4,9 @@
 //! that version, and is used only while the cache has that version under a lease.
 
 use crate::base::config::READ_AGE_MAX;
+use crate::lease::Recent;
 use bytes::Bytes;
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::lease::Recent;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;

@@ -2,13 +2,12 @@
 
 use crate::Result;
 use crate::known::contents::{Content, Contents};
+use crate::lease::{Borrowed, Cache, Counts, Ticket};
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::batch::{Act, Change};
-use ebb_metaplane_protocol::lease::{
-    Borrowed, Cache, Changed, Counts, Lease, Ticket, Watch, Watched, shard_of,
-};
+use ebb_metaplane_protocol::lease::{Changed, Lease, Watch, Watched, shard_of};
 use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::touches::{Place, Touches};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};

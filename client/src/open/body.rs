@@ -4,11 +4,11 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::delegated::Decided;
 use crate::journal::call::unless_given_up;
 use crate::open::inode::{OpenInode, State};
 use ebb_dataplane_protocol::Body;
 use ebb_metaplane_protocol::batch::Stat;
-use ebb_metaplane_protocol::delegated::Decided;
 
 impl State {
     /// Whether the file's only descriptors have neither a handle in the log nor a grant.

@@ -13,7 +13,6 @@ pub mod batch;
 pub mod bill;
 pub mod check;
 pub mod command;
-pub mod delegated;
 pub mod dump;
 pub mod error;
 pub mod flush;
@@ -62,8 +61,8 @@ pub enum Request {
         /// Inodes that the client removed from its cache before this operation, each with the
         /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
         dropped: Vec<(InodeId, u64)>,
-        /// Inodes that the operation needn't recall from this client ([`lease::Kept`]), each with
-        /// the client's epoch; at most [`lease::DROPPED_MAX`].
+        /// Inodes that the operation needn't recall from this client (the leader's `Kept`), each
+        /// with the client's epoch; at most [`lease::DROPPED_MAX`].
         kept: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.

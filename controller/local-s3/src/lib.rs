@@ -5,8 +5,8 @@
 //! damaged header is reported and not served (I3, I4, I10). The server is one process on one disk:
 //! no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
 //!
-//! A PUT arrives at `ebb_http::port`, which has the connections. `http` applies the [`fault`] that a
-//! test has set, if any. s3s checks the signature and parses the request, and `service` passes it
+//! A PUT arrives at `ebb_http::port`, which has the connections. `http` applies the [`fault`] that
+//! a test has set, if any. s3s checks the signature and parses the request, and `service` passes it
 //! to `objects`, or to `multipart` for a part. `stage` writes the body to a synced file without a
 //! key, with the header of `format`. `bucket` (for a part: `uploads`) takes the key's lock, checks
 //! the condition, renames the file, and replies when `durable` has synced the folder. A GET streams

@@ -1,10 +1,10 @@
 //! Delegated directories, and files that get their names later (PROTOCOL R49, R50).
 
 use crate::common::*;
+use ebb_client::delegated::{Decided, Delegated, New, Now, Queue};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::batch::{ALL, Batched, Change};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
-use ebb_metaplane_protocol::delegated::{Decided, Delegated, New, Now, Queue};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, Replace};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};

@@ -34,7 +34,7 @@ use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{Body, Opcode, RequestId, SessionId, Status, codec};
 use ebb_metaplane_protocol::batch::CHANGES_MAX;
-use ebb_metaplane_protocol::lease::{DROPPED_MAX, Kept, LEASE, RETURNED_MAX};
+use ebb_metaplane_protocol::lease::{DROPPED_MAX, LEASE, RETURNED_MAX};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
     SessionCall, SessionReply,
@@ -42,6 +42,7 @@ use ebb_metaplane_protocol::{
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
 use ebb_rpc::server::{Handler, Peer};
+use ebb_voter::leases::Kept;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! A client: its programs, and the edge around [`Delegated`], as in `client/src/connection`.
 
 use super::*;
+use ebb_client::delegated::{Decided, Delegated, New, Now, Queue};
 use ebb_metaplane_protocol::batch::{BYTES_MAX, Stat};
-use ebb_metaplane_protocol::delegated::{Decided, Delegated, New, Now, Queue};
 
 /// How far a call has come.
 #[derive(Debug, Default)]

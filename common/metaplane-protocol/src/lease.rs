@@ -1,31 +1,13 @@
-//! Leases on the inodes in clients' caches (docs/PROTOCOL.md, R52 to R55): the leader's part and
-//! the client's part. No I/O and no clock.
+//! Leases on the inodes in clients' caches (docs/PROTOCOL.md, R52 to R55): the messages and the
+//! times on which clients and the leader agree.
 //!
-//! A client answers from its [`Cache`] without a request, and never with old data. The leader
-//! ([`Leases`]) notes the data that each client got, and recalls it when a command changes it. No
-//! reply shows the change before every client has removed the old data, or can't use it any longer:
-//! a client's cache expires [`LEASE`] after its last answered [`Watch`] call. After Gray and
-//! Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency"
-//! (1989), with the callbacks of AFS: leases are per client, callbacks per inode.
-
-mod ahead;
-#[cfg(test)]
-mod ahead_tests;
-mod client;
-mod leader;
-mod lent;
-#[cfg(test)]
-mod lent_tests;
-mod loans;
-mod recent;
-#[cfg(test)]
-pub(crate) mod tests;
-
-pub use client::{Cache, Counts, Ticket};
-pub use leader::{Kept, Leases};
-pub use lent::Lent;
-pub use loans::Borrowed;
-pub use recent::Recent;
+//! A client answers from its cache (`client/src/lease`) without a request, and never with old data.
+//! The leader (`metaplane/voter/src/leases`) notes the data that each client got, and recalls it
+//! when a command changes it. No reply shows the change before every client has removed the old
+//! data, or can't use it any longer: a client's cache expires [`LEASE`] after its last answered
+//! [`Watch`] call. After Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for
+//! distributed file cache consistency" (1989), with the callbacks of AFS: leases are per client,
+//! callbacks per inode.
 
 use crate::attr::Attr;
 use ebb_dataplane_protocol::InodeId;
@@ -49,10 +31,10 @@ pub const RETURNED_MAX: usize = 8_192;
 
 /// The upper bits of epochs and lease numbers name the metadata shard that made them, because a
 /// client's cache has data from several.
-const SHARD_SHIFT: u32 = 56;
+pub const SHARD_SHIFT: u32 = 56;
 /// The next bits are the term of the shard's leader, as far as it fits, so that successive leaders
 /// use different numbers.
-const TERM_SHIFT: u32 = 32;
+pub const TERM_SHIFT: u32 = 32;
 
 /// The metadata shard that made an epoch, or the number of a lease.
 pub fn shard_of(number: u64) -> u8 {
@@ -93,7 +75,7 @@ pub struct Watch {
     pub call: u64,
     /// Number of the last recall that the client has carried out.
     pub forgotten: u64,
-    /// Files that were lent ([`Lent`]) under this number or an earlier one, and are returned; at
+    /// Files that were lent under this number or an earlier one, and are returned; at
     /// most [`RETURNED_MAX`].
     pub returned: Vec<(InodeId, u64)>,
     /// Nothing that was lent in another epoch than this one is still in use. 0: not known.

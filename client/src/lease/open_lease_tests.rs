@@ -8,10 +8,13 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::{LEASE, Lease, Watch, Watched};
+use ebb_voter::leases::{Leases, Lent};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use std::time::Instant;
 
 const FILES: usize = 4;

@@ -1,30 +1,32 @@
 //! The client's part of delegations (docs/PROTOCOL.md, R49 and R143). No I/O and no clock.
 //!
 //! The holder of a delegation knows all names in the directory. It makes, changes and removes them
-//! without a request (`decide`), and its changes leave in batches (`queue`). `tenure` says when it
+//! without a request (`decide`), and its changes leave in batches (`queue`). `policy` says when it
 //! asks for a directory, and when it returns one.
 //!
 //! The caller has three duties. It sends each request behind the queue, and announces each change
 //! among them with [`Delegated::begin_request`]. It drops what a queued change touches from its
 //! cache. It asks and decides nothing here without a lease (R52): its session may have ended.
 
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 mod decide;
+mod policy;
 mod queue;
-mod tenure;
 #[cfg(test)]
 mod tests;
 
 pub use decide::{Decided, New};
+pub use policy::{IDLE, WAIT_MAX};
 pub use queue::Queue;
-pub use tenure::{IDLE, WAIT_MAX};
 
-use crate::attr::{Attr, FileKind, Time};
-use crate::batch::{Batch, Change, Numbers};
-use crate::op::Name;
-use crate::query::{DirEntry, KnownPart};
-use crate::touches::{Place, Touches};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
+use ebb_metaplane_protocol::batch::{Batch, Change, Numbers};
+use ebb_metaplane_protocol::op::Name;
+use ebb_metaplane_protocol::query::{DirEntry, KnownPart};
+use ebb_metaplane_protocol::touches::{Place, Touches};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};

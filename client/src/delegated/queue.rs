@@ -1,7 +1,7 @@
 //! The batches that the metadata plane doesn't have yet. They leave in order, one at a time.
 
-use crate::batch::{Batch, CHANGES_MAX, Change, Wanted};
 use ebb_dataplane_protocol::SessionId;
+use ebb_metaplane_protocol::batch::{Batch, CHANGES_MAX, Change, Wanted};
 use std::collections::VecDeque;
 
 /// With so many batches, the one in flight included, no new change is made.

@@ -1,9 +1,11 @@
 //! The leader's list of files that clients have open without a handle in the log (docs/PROTOCOL.md,
 //! R59).
 
-use super::{LENT_PER_SESSION_MAX, RECALLS_MAX};
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::{LENT_PER_SESSION_MAX, RECALLS_MAX};
 use std::collections::BTreeMap;
 
 /// Maximum number of files lent to all sessions.

@@ -4,11 +4,14 @@
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 
 use super::*;
-use crate::attr::{Attr, FileKind, Time};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
+use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, Watched, shard_of};
+use ebb_voter::leases::{Kept, Leases};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use std::time::Duration;
 use std::time::Instant;
 
 const INODES: usize = 2;

@@ -7,11 +7,12 @@
 //! `git status` lists nothing first, but looks names up in their order. Such look-ups make a run of
 //! their own, and fetch the next entries of their directory.
 
-use super::client::Entry;
-use super::{Cache, Lease, Ticket};
-use crate::attr::FileKind;
-use crate::query::{AHEAD_MAX, Ahead, DirEntry};
+use super::cache::Entry;
+use super::{Cache, Ticket};
 use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::attr::FileKind;
+use ebb_metaplane_protocol::lease::Lease;
+use ebb_metaplane_protocol::query::{AHEAD_MAX, Ahead, DirEntry};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 

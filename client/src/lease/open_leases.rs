@@ -4,11 +4,12 @@
 //! keeps beside the file's attributes, so that the next open needs no request. The loan is returned
 //! with its last use.
 
-use super::{Cache, Lease, RETURNED_MAX, Recent, Ticket, Watch, shard_of};
-use crate::attr::Attr;
-use crate::query::{DirEntry, LentFile};
+use super::{Cache, Recent, Ticket};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
+use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::lease::{Lease, RETURNED_MAX, Watch, shard_of};
+use ebb_metaplane_protocol::query::{DirEntry, LentFile};
 use std::time::{Duration, Instant};
 
 /// Maximum number of offers; one with a body counts once more for each KiB. A session may have

@@ -2,11 +2,11 @@
 //! fail is left to a request.
 
 use super::{Delegated, Held, KNOWN_MAX, Node, Now, Observer};
-use crate::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
-use crate::batch::{Act, Change, Stat, origin_on_devices};
-use crate::object::Etag;
-use crate::query::KnownPart;
 use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
+use ebb_metaplane_protocol::batch::{Act, Change, Stat, origin_on_devices};
+use ebb_metaplane_protocol::object::Etag;
+use ebb_metaplane_protocol::query::KnownPart;
 use std::time::Instant;
 
 /// Limit of delegated directories.

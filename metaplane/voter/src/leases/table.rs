@@ -1,8 +1,12 @@
 //! The leader's part: what each client has cached, and which replies have to wait.
 
-use super::{LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, Watched, shard_of};
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::{
+    LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, Watched, shard_of,
+};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 

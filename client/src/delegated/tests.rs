@@ -3,8 +3,8 @@
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 
 use super::*;
-use crate::batch::{ALL, Applied, Batched, Listing};
-use crate::shards::of_inode;
+use ebb_metaplane_protocol::batch::{ALL, Applied, Batched, Listing};
+use ebb_metaplane_protocol::shards::of_inode;
 
 /// A directory of one of two metadata shards.
 fn dir_in(shard: u8) -> InodeId {

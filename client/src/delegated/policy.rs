@@ -2,12 +2,12 @@
 //! late reply brings a delegation that has ended.
 
 use super::{Delegated, Held, KNOWN_MAX, Lane, Node, Observer};
-use crate::attr::{Attr, FileKind};
-use crate::batch::{
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::attr::{Attr, FileKind};
+use ebb_metaplane_protocol::batch::{
     ALL, Batch, Batched, Change, KEY_ROOM, LISTED_MAX, Listing, WANTED_MAX, Wanted,
 };
-use crate::shards::of_inode;
-use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::shards::of_inode;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

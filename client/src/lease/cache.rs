@@ -1,13 +1,13 @@
 //! The client's part: a cache of attributes, names, listings and lent files.
 
 use super::ahead::Run;
-use super::loans::Loans;
-use super::{DRIFT, Lease, Watch, Watched, shard_of};
-use crate::attr::{Attr, FileKind};
-use crate::op::Name;
-use crate::query::{DirEntry, KnownPart, LeasedPage};
+use super::open_leases::Loans;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
+use ebb_metaplane_protocol::attr::{Attr, FileKind};
+use ebb_metaplane_protocol::lease::{DRIFT, Lease, Watch, Watched, shard_of};
+use ebb_metaplane_protocol::op::Name;
+use ebb_metaplane_protocol::query::{DirEntry, KnownPart, LeasedPage};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,23 @@
 //! The leases on metadata that clients cache (docs/PROTOCOL.md, R52 to R55). Used where commands
 //! are applied and where replies wait. [`ebb_metaplane_protocol::lease`] has the rules.
+//!
+//! When a client reads an inode, [`Leases`] (`table`) notes that the client has cached it. When a
+//! command changes the inode, the table queues a recall for that client's next watch call. The
+//! command's reply waits until the client has confirmed the recall, or its lease has expired.
+//! `open_leases` lists the files that clients have open without a handle in the log (R59).
+//!
+//! Those two files have no I/O and no clock. This file adds the lock, the clock and the waiting.
+//! `client/src/lease` simulates them together with the client's cache.
+
+mod open_leases;
+mod table;
+
+pub use open_leases::Lent;
+pub use table::{Kept, Leases};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
-use ebb_metaplane_protocol::lease::{HOLD, Kept, Lease, Leases, Lent, Watch, Watched};
+use ebb_metaplane_protocol::lease::{HOLD, Lease, Watch, Watched};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;

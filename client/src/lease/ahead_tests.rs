@@ -4,14 +4,17 @@
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 
 use super::*;
-use crate::attr::FileKind;
-use crate::query::{AHEAD_MAX, DirEntry, KnownPart, LeasedPage, LentFile};
+use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::SignedGrant;
 use ebb_dataplane_protocol::seeds::seeds;
+use ebb_metaplane_protocol::attr::FileKind;
+use ebb_metaplane_protocol::lease::{LENT_PER_SESSION_MAX, Lease, Watched};
+use ebb_metaplane_protocol::query::{AHEAD_MAX, DirEntry, KnownPart, LeasedPage, LentFile};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use std::time::Instant;
 
 const TOP: InodeId = InodeId(2);
