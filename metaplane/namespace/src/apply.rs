@@ -1,14 +1,14 @@
 //! Dispatches commands to the modules.
 
 use crate::check::repair::Repairer;
-use crate::counters::Counter;
-use crate::directory::Directory;
 use crate::dump::Loader;
-use crate::entry_cache::EntryCache;
-use crate::inode::{Inode, Loaded};
-use crate::job::Jobs;
-use crate::kv::Kv;
-use crate::tables::Ctx;
+use crate::state::counters::Counter;
+use crate::state::entry_cache::EntryCache;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::kv::Kv;
+use crate::state::tables::Ctx;
+use crate::tree::directory::Directory;
+use crate::users::job::Jobs;
 use crate::{Machine, Reader};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::admin::Sizing;

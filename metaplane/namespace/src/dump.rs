@@ -4,16 +4,17 @@
 //! bucket; no sessions, no inode numbers, no pending deletes. So a load deletes nothing in the
 //! bucket (I6), and no data on nodes belongs to a loaded inode (I5). Each object is compared with
 //! the bucket before its bytes are used (I4): `validated` is the beginning of time. Data that only
-//! data nodes had is treated as in [`crate::abandon`]: the file gets its last object, or is lost.
+//! data nodes had is treated as in [`crate::nodes::abandon`]: the file gets its last object, or is
+//! lost.
 
 use crate::Reader;
-use crate::counters::Counter;
-use crate::directory::{Directory, check_name};
-use crate::dirtiness::Phase;
-use crate::inode::{Inode, Loaded};
+use crate::flush::walks::Walk;
 use crate::limits::SYMLINK_BYTES_MAX;
-use crate::tables::*;
-use crate::walks::Walk;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::*;
+use crate::tree::directory::{Directory, check_name};
 use ebb_dataplane_protocol::{Backing, ContentId, InodeId};
 use ebb_metaplane_protocol::attr::LINKS_MAX;
 use ebb_metaplane_protocol::dump::{LoadStep, Object, Record};

@@ -1,8 +1,8 @@
 //! The inodes that a record of the store is about, so that the leader can recall cached data when
 //! commands are applied (docs/PROTOCOL.md, R52).
 
-use crate::inode::Inode;
-use crate::tables::{ENTRY, INODE, REPLY, u64_at};
+use crate::state::inode::Inode;
+use crate::state::tables::{ENTRY, INODE, REPLY, u64_at};
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::Attr;
 use std::hash::{DefaultHasher, Hasher};

@@ -7,82 +7,49 @@
 //! bytes on every voter. Keeps I2 (dirty before data), I3 (S3 before clean), I5 (fencing), I6
 //! (order of deletes), I7 (exactly once) and its part of I9 (bounds: [`limits`]).
 //!
+//! A create arrives in `apply`, which dispatches each command. `clients` checks its session, `tree`
+//! decides it, `users` charges its volume, and `state` stores the inode as dirty. [`footprint`]
+//! tells the leader which cached inodes to recall. Later the leader finds the file in the dirty
+//! queue (`reader`), `flush` plans and commits its upload, and `bucket` tracks the state of its
+//! key. `nodes` has the cluster map, `shards` what several state machines need, `query` the reads
+//! of clients, `check` is `ebb fsck`, and `dump` saves and loads the whole tree.
+//!
 //! Names must be UTF-8, because S3 keys are: other names are refused with `Invalid` (EINVAL). The
-//! name `.ebb` in the root is reserved and hidden: jobs are below it ([`job`]).
+//! name `.ebb` in the root is reserved and hidden: jobs are below it (`users/job.rs`).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 // Tables are `BTreeMap`s: a hash table's order may differ between the builds of two voters.
 #![deny(clippy::iter_over_hash_type)]
 
 pub mod footprint;
-pub mod kv;
 pub mod limits;
-mod lock;
 
-mod abandon;
-mod access;
 mod apply;
-mod batch;
-mod bill;
-mod body;
+mod bucket;
 mod check;
-mod conflict;
-mod counters;
-mod cut;
-mod dangling;
-mod delegation;
-mod directory;
-mod dirtiness;
+mod clients;
 mod dump;
-mod entry_cache;
 mod flush;
-mod flush_commit;
-mod grant;
-mod handle;
-mod held;
-mod ingest;
-mod inode;
-mod job;
-mod key_state;
-mod late;
-mod lent;
-mod link;
-mod lost_base;
-mod map;
-mod members;
-mod notice;
-mod object;
-mod ops;
-mod pool;
-mod publish;
+mod nodes;
 mod query;
-mod quota;
 mod reader;
-mod rename;
-mod revert;
-mod session;
 mod shards;
-mod tables;
-mod transfer;
-mod unshown;
-mod uploads;
-mod volume;
-mod walks;
-mod windows;
-mod xattr;
+mod state;
+mod tree;
+mod users;
 
-pub use abandon::GivenUp;
-pub use body::CrowdedBodies;
 pub use check::Check;
-pub use directory::{LookupState, Origin};
-pub use kv::{Kv, KvRead, MemKv};
+pub use clients::session::SessionRecords;
+pub use flush::revert::Change;
+pub use flush::walks::Walk;
+pub use nodes::abandon::GivenUp;
 pub use query::again;
-pub use quota::{FAR_BYTES, quota_account};
 pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Reader, Revalidation};
-pub use revert::Change;
-pub use session::SessionRecords;
-pub use transfer::Prepared;
-pub use walks::Walk;
+pub use shards::transfer::Prepared;
+pub use state::kv::{self, Kv, KvRead, MemKv};
+pub use tree::directory::{LookupState, Origin};
+pub use tree::inline_data::CrowdedBodies;
+pub use users::quota::{FAR_BYTES, quota_account};
 
 /// Reasons of `FsError::Again` that the leader handles before it proposes the operation again.
 pub mod why {

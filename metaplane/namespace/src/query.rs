@@ -1,8 +1,8 @@
 //! Linearizable reads of clients. The server asks S3 first if [`crate::LookupState`] says so.
 
-use crate::counters::Counter;
-use crate::kv::KvRead;
 use crate::limits::{PATH_COMPONENTS_MAX, RETRY_MS};
+use crate::state::counters::Counter;
+use crate::state::kv::KvRead;
 use crate::{DirPage, Machine, Reader};
 use ebb_dataplane_protocol::{InodeId, NodeState};
 use ebb_metaplane_protocol::query::StatFs;

@@ -2,12 +2,12 @@
 //! (Keys: `key_work`; notices: `notices`; names: `lookup_state`, `directory_origin`, `path_of`,
 //! `key_of`; sessions: `sessions`; grants: `grant_view`.)
 
-use crate::counters::Counter;
-use crate::dirtiness::Phase;
-use crate::kv::KvRead;
+use crate::flush::walks::Walk;
 use crate::limits::SYMLINK_BYTES_MAX;
-use crate::tables::*;
-use crate::walks::Walk;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::kv::KvRead;
+use crate::state::tables::*;
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, VolumeId};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
@@ -466,7 +466,7 @@ impl Reader<'_> {
             wake_nodes: self.counter(Counter::WakeNodes)? as u32,
             sizing: Sizing::from_bits(self.counter(Counter::Sizing)?),
             shutting_down: self.counter(Counter::ShuttingDown)? != 0,
-            is_down: self.counter(Counter::ShuttingDown)? == crate::map::SHUTDOWN_FINAL,
+            is_down: self.counter(Counter::ShuttingDown)? == crate::nodes::map::SHUTDOWN_FINAL,
             lost_files: self.lost_files()?,
             jobs: self.job_totals()?,
         })

@@ -1,11 +1,11 @@
 //! Checks records that follow from other records: whether any are missing or wrong.
 
 use crate::Reader;
-use crate::dirtiness::Phase;
-use crate::inode::Inode;
-use crate::job::Job;
-use crate::tables::*;
-use crate::transfer::LOADED;
+use crate::shards::transfer::LOADED;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::Inode;
+use crate::state::tables::*;
+use crate::users::job::Job;
 use ebb_dataplane_protocol::{HandleId, InodeId, NodeId, PgId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Rule;

@@ -2,11 +2,11 @@
 
 use super::{Check, Found, finding, shown};
 use crate::Reader;
-use crate::counters::Counter;
-use crate::dirtiness::Phase;
-use crate::inode::Inode;
 use crate::limits::KEY_BYTES_MAX;
-use crate::tables::*;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::Inode;
+use crate::state::tables::*;
 use ebb_dataplane_protocol::{Incarnation, InodeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Repair, Rule};
@@ -241,7 +241,7 @@ impl Check {
         found: Found<'_>,
     ) -> FsResult<()> {
         self.checked.names += 1;
-        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::link::holder_in(v)?);
+        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::tree::link::holder_in(v)?);
         let name = &k[9..];
         if let Some(why) = r.wrong_name(dir, name, id)? {
             let what = format!("directory {dir} has {} for inode {id}: {why}", shown(name));

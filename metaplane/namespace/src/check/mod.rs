@@ -15,8 +15,8 @@ mod ties;
 mod volumes;
 
 use crate::Reader;
-use crate::counters::Counter;
-use crate::tables::*;
+use crate::state::counters::Counter;
+use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Checked, Finding, Repair, Rule};
@@ -92,7 +92,7 @@ pub struct Check {
     cut: Option<BTreeSet<InodeId>>,
     moves: bool,
     /// The right sums of each volume.
-    used: BTreeMap<VolumeId, crate::quota::Usage>,
+    used: BTreeMap<VolumeId, crate::users::quota::Usage>,
 }
 
 /// Receives the findings.

@@ -2,11 +2,11 @@
 //! No repair removes the last name of an inode, or deletes bytes in S3.
 
 use super::inodes::Place;
-use crate::counters::Counter;
-use crate::dirtiness::Phase;
-use crate::handle::Handle;
-use crate::inode::Loaded;
-use crate::tables::*;
+use crate::clients::handle::Handle;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::Loaded;
+use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Repair;

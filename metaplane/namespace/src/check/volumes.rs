@@ -2,11 +2,11 @@
 
 use super::{Check, Found, finding};
 use crate::Reader;
-use crate::counters::Counter;
-use crate::inode::Inode;
-use crate::quota::{Usage, accounts_of};
-use crate::tables::*;
-use crate::volume::paths_of;
+use crate::state::counters::Counter;
+use crate::state::inode::Inode;
+use crate::state::tables::*;
+use crate::users::quota::{Usage, accounts_of};
+use crate::users::volume::paths_of;
 use ebb_dataplane_protocol::VolumeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Repair, Rule};

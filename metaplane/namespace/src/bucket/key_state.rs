@@ -1,0 +1,490 @@
+//! The state of each S3 key, with at most one mutation in flight, and the owner of its object
+//! (PROTOCOL §8).
+//!
+//! The *owner* is the inode whose backing has the key. Nothing is stored over the object of another
+//! inode. *Expected* is the object that we know to be at the key. It is the condition of the next
+//! mutation, so that no object of another program is overwritten. A key has a record only while its
+//! state doesn't follow from its owner.
+//!
+//! **An object is deleted exactly when it is ours, no inode owns it and no path has its key** (I6).
+//! This is decided again whenever one of the three changes, and when the delete begins. So a
+//! re-created name takes over the key, and the delete of its predecessor can't hit its content. A
+//! store waits while a delete of its key is in flight.
+
+use crate::Reader;
+use crate::bucket::dangling::Dangling;
+use crate::limits::{TOMBSTONE_TTL_NS, TOMBSTONES_MAX};
+use crate::state::counters::Counter;
+use crate::state::inode::Loaded;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::control::PutCondition;
+use ebb_dataplane_protocol::{Generation, InodeId, codec};
+use ebb_metaplane_protocol::flush::{
+    AttemptResult, BRIEF_PUT_LANDS_MS, KeyWork, KeyWorkKind, Notice, Way,
+};
+use ebb_metaplane_protocol::{FsResult, Time};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// The object that we know to be at a key.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) enum Expected {
+    Absent,
+    Etag(String),
+}
+
+impl Expected {
+    pub(crate) fn condition(&self) -> PutCondition {
+        match self {
+            Self::Absent => PutCondition::IfAbsent,
+            Self::Etag(e) => PutCondition::IfMatch(e.clone()),
+        }
+    }
+}
+
+/// A mutation in flight.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Attempt {
+    pub(crate) nonce: u128,
+    pub(crate) what: Mutation,
+    /// In doubt even after a look-up: look again.
+    pub(crate) ambiguous: bool,
+    /// The reply was lost: how long the request may still land after it is given up.
+    pub(crate) valid_ns: i64,
+    /// How a store is sent: servers differ in the conditions of each way.
+    pub(crate) way: Option<Way>,
+    /// A PUT that lands within [`BRIEF_PUT_LANDS_MS`] or never, whatever its sender does.
+    pub(crate) is_brief: bool,
+}
+
+impl Attempt {
+    pub(crate) fn begin(nonce: u128, what: Mutation) -> Self {
+        Self { nonce, what, ambiguous: false, valid_ns: 0, way: None, is_brief: false }
+    }
+}
+
+/// The effect of a mutation.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) enum Mutation {
+    Store {
+        inode: InodeId,
+        generation: Generation,
+        length: u64,
+        /// Version of the attributes; the highest bit stands for a multipart upload (R79).
+        meta_version: u64,
+    },
+    Delete,
+    /// No change: a look at the key after given-up requests have lapsed (R32).
+    Look,
+}
+
+/// The state of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct KeyState {
+    pub(crate) expected: Expected,
+    pub(crate) attempt: Option<Attempt>,
+    /// Whether a delete is due.
+    pub(crate) delete: bool,
+    /// Requests that were given up and may still land (R33).
+    pub(crate) dangling: Vec<Dangling>,
+}
+
+impl KeyState {
+    /// Whether the key needs work beside a flush in flight.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.delete
+            || !self.dangling.is_empty()
+            || self
+                .attempt
+                .as_ref()
+                .is_some_and(|a| a.ambiguous || !matches!(a.what, Mutation::Store { .. }))
+    }
+}
+
+impl Reader<'_> {
+    pub(crate) fn key_state(&self, s3_key: &str) -> FsResult<Option<KeyState>> {
+        match self.0.get(&key(KEY, &[s3_key.as_bytes()])) {
+            None => Ok(None),
+            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("key state"))?)),
+        }
+    }
+
+    /// The inode whose object is at the key.
+    pub fn owner_of(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
+        match self.0.get(&key(OWNER, &[s3_key.as_bytes()])) {
+            None => Ok(None),
+            Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
+        }
+    }
+
+    /// The state of a key, from its record or from its owner.
+    pub(crate) fn key_state_or_owner(&self, s3_key: &str) -> FsResult<KeyState> {
+        if let Some(k) = self.key_state(s3_key)? {
+            return Ok(k);
+        }
+        Ok(KeyState {
+            expected: self.owner_etag(s3_key)?,
+            attempt: None,
+            delete: false,
+            dangling: Vec::new(),
+        })
+    }
+
+    fn owner_etag(&self, s3_key: &str) -> FsResult<Expected> {
+        let Some(owner) = self.owner_of(s3_key)? else { return Ok(Expected::Absent) };
+        let backing = self.find_inode(owner)?.and_then(|n| n.view.backing.clone());
+        Ok(backing.map_or(Expected::Absent, |b| Expected::Etag(b.etag)))
+    }
+
+    /// Keys that need work, after `after_key` in key order: deletes to begin and requests to look
+    /// up. `in_flight` adds requests whose leader may still be at work: for a new leader, once.
+    ///
+    /// A delete goes through `KeyBegin` with a fresh nonce. A look-up goes straight to `KeyDone`,
+    /// under the nonce that it got. A look-up without an inode is that of a delete. It reports
+    /// `Deleted` if nothing is there, `Failed` for the etag of the condition, else `Foreign`. A
+    /// last look (R32) goes through `LookBegin`.
+    pub fn key_work(
+        &self,
+        after_key: Option<&str>,
+        limit: usize,
+        in_flight: bool,
+        now: Time,
+    ) -> FsResult<Vec<KeyWork>> {
+        let mut work = Vec::new();
+        if !in_flight && self.counter(Counter::PendingKeys)? == 0 {
+            // The usual case: the only records belong to running flushes, of which there are many.
+            return Ok(work);
+        }
+        let mut from = after_key.map_or(vec![KEY], |k| after(&key(KEY, &[k.as_bytes()])));
+        while work.len() < limit {
+            let page = self.scan_prefix(&[KEY], Some(&from), 1000);
+            let Some((last, _)) = page.last() else { break };
+            from = after(last);
+            for (k, v) in page {
+                let state: KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
+                let kind = match &state.attempt {
+                    Some(a) if a.ambiguous || in_flight => {
+                        let (inode, generation, length) = match a.what {
+                            Mutation::Store { inode, generation, length, .. } => {
+                                (Some(inode), generation, length)
+                            }
+                            Mutation::Delete | Mutation::Look => (None, Generation(0), 0),
+                        };
+                        let nonces = vec![a.nonce];
+                        KeyWorkKind::Resolve { nonces, inode, generation, length, way: a.way }
+                    }
+                    None if state.has_lapsed(now) => KeyWorkKind::Look,
+                    None if state.delete && !state.delete_waits() => KeyWorkKind::Delete,
+                    _ => continue,
+                };
+                let key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
+                work.push(KeyWork { key, kind, condition: state.expected.condition() });
+                if work.len() == limit {
+                    break;
+                }
+            }
+        }
+        Ok(work)
+    }
+
+    /// Keys whose object must still be deleted, after `after_key` in key order. A lost request may
+    /// delay the delete (R33).
+    pub fn deletes_due(&self, after_key: Option<&str>, limit: usize) -> FsResult<Vec<String>> {
+        let mut due = Vec::new();
+        let mut from = after_key.map_or(vec![KEY], |k| after(&key(KEY, &[k.as_bytes()])));
+        while due.len() < limit && self.counter(Counter::PendingKeys)? > 0 {
+            let page = self.scan_prefix(&[KEY], Some(&from), limit - due.len());
+            let Some((last, _)) = page.last() else { break };
+            from = after(last);
+            for (k, v) in page {
+                let state: KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
+                if state.delete {
+                    due.push(String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?);
+                }
+            }
+        }
+        Ok(due)
+    }
+
+    /// The same for one key.
+    pub fn is_delete_due(&self, s3_key: &str) -> FsResult<bool> {
+        Ok(self.key_state(s3_key)?.is_some_and(|state| state.delete))
+    }
+
+    /// Whether a logged request may be sent: no leader has given it up.
+    pub fn is_in_flight(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
+        let attempt = self.key_state(s3_key)?.and_then(|state| state.attempt);
+        Ok(attempt.is_some_and(|a| a.nonce == nonce && !a.ambiguous))
+    }
+
+    /// Sequence of the last delete of a key, while remembered.
+    pub(crate) fn tombstone(&self, s3_key: &str) -> FsResult<Option<u64>> {
+        match self.0.get(&key(TOMBSTONE, &[s3_key.as_bytes()])) {
+            None => Ok(None),
+            Some(v) => Ok(Some(u64_at(&v, 0)?)),
+        }
+    }
+}
+
+impl Ctx<'_> {
+    /// Saves a key's state, or deletes its record if the state follows from the owner.
+    pub(crate) fn put_key(&mut self, s3_key: &str, state: &KeyState) -> FsResult<()> {
+        let was = self.read().key_state(s3_key)?.is_some_and(|k| k.is_pending());
+        let k = key(KEY, &[s3_key.as_bytes()]);
+        let idle = state.attempt.is_none() && !state.delete && state.dangling.is_empty();
+        if idle && self.read().owner_etag(s3_key)? == state.expected {
+            self.kv.delete(&k);
+        } else {
+            self.kv.put(&k, &codec::encode(state));
+        }
+        self.kv.add(Counter::PendingKeys, i64::from(state.is_pending()) - i64::from(was))?;
+        Ok(())
+    }
+
+    pub(crate) fn set_owner(&mut self, s3_key: &str, inode: InodeId) {
+        self.kv.put(&key(OWNER, &[s3_key.as_bytes()]), &be(inode.0));
+    }
+
+    /// Ends an inode's ownership of a key. The object is deleted, unless another inode has the
+    /// name, whose store then uses the etag as its condition.
+    pub(crate) fn retire(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
+        if self.read().owner_of(s3_key)? != Some(owner) {
+            return self.release_elsewhere(s3_key, owner);
+        }
+        let state = self.read().key_state_or_owner(s3_key)?;
+        self.kv.delete(&key(OWNER, &[s3_key.as_bytes()]));
+        self.put_key(s3_key, &state)?;
+        self.reconsider(s3_key)
+    }
+
+    /// Ends the ownership of a key whose object is already gone.
+    pub(crate) fn disown(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
+        if self.read().owner_of(s3_key)? != Some(owner) {
+            return self.release_elsewhere(s3_key, owner);
+        }
+        self.kv.delete(&key(OWNER, &[s3_key.as_bytes()]));
+        Ok(())
+    }
+
+    /// Decides whether the object at a key must be deleted.
+    pub(crate) fn reconsider(&mut self, s3_key: &str) -> FsResult<()> {
+        let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
+        if state.attempt.is_some() {
+            // Decided when the attempt is settled.
+            return Ok(());
+        }
+        state.delete = matches!(state.expected, Expected::Etag(_))
+            && self.read().owner_of(s3_key)?.is_none()
+            && !self.read().is_key_wanted(s3_key)?;
+        self.put_key(s3_key, &state)
+    }
+
+    /// Begins deletes, of keys that still have neither owner nor path.
+    pub(crate) fn key_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
+        let mut go_on = Vec::new();
+        for (s3_key, nonce) in keys {
+            let Some(state) = self.read().key_state(s3_key)? else { continue };
+            if let Some(a) = &state.attempt {
+                // A look-up for this very attempt may go on.
+                if a.nonce == *nonce {
+                    go_on.push(s3_key.clone());
+                }
+                continue;
+            }
+            self.reconsider(s3_key)?;
+            let Some(mut state) = self.read().key_state(s3_key)? else { continue };
+            let waits = state.delete_waits();
+            if !state.delete || waits || self.nonce_key(*nonce)?.is_some() {
+                continue;
+            }
+            state.attempt = Some(Attempt::begin(*nonce, Mutation::Delete));
+            self.put_key(s3_key, &state)?;
+            self.log_nonce(*nonce, s3_key);
+            go_on.push(s3_key.clone());
+        }
+        Ok(go_on)
+    }
+
+    /// Begins last looks (R32). No other request for the key starts meanwhile.
+    pub(crate) fn look_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
+        let mut go_on = Vec::new();
+        for (s3_key, nonce) in keys {
+            let Some(mut state) = self.read().key_state(s3_key)? else { continue };
+            let due = state.attempt.is_none() && state.has_lapsed(self.now);
+            if !due || self.nonce_key(*nonce)?.is_some() {
+                continue;
+            }
+            state.attempt = Some(Attempt::begin(*nonce, Mutation::Look));
+            self.put_key(s3_key, &state)?;
+            self.log_nonce(*nonce, s3_key);
+            go_on.push(s3_key.clone());
+        }
+        Ok(go_on)
+    }
+
+    pub(crate) fn log_nonce(&mut self, nonce: u128, s3_key: &str) {
+        self.kv.put(&key(ATTEMPT, &[&nonce.to_be_bytes()]), s3_key.as_bytes());
+    }
+
+    /// The key of an unsettled attempt.
+    pub(crate) fn nonce_key(&self, nonce: u128) -> FsResult<Option<String>> {
+        match self.kv.get(&key(ATTEMPT, &[&nonce.to_be_bytes()])) {
+            None => Ok(None),
+            Some(v) => Ok(Some(String::from_utf8(v).map_err(|_| corrupt("attempt"))?)),
+        }
+    }
+
+    /// Notes that the reply to a mutation was lost. Until a look-up finds its object, the request
+    /// may land, up to `valid_ms` after it is given up (R33).
+    pub(crate) fn doubt(&mut self, nonce: u128, valid_ms: u64) -> FsResult<()> {
+        let Some(s3_key) = self.nonce_key(nonce)? else { return Ok(()) };
+        let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
+        let Some(a) = state.attempt.as_mut().filter(|a| a.nonce == nonce) else { return Ok(()) };
+        if a.what == Mutation::Look {
+            // The leader that looked has died: the next one looks.
+            state.attempt = None;
+            self.kv.delete(&key(ATTEMPT, &[&nonce.to_be_bytes()]));
+            self.put_key(&s3_key, &state)?;
+            return self.reconsider(&s3_key);
+        }
+        a.ambiguous = true;
+        let valid_ms = if a.is_brief { valid_ms.min(BRIEF_PUT_LANDS_MS) } else { valid_ms };
+        a.valid_ns = i64::try_from(valid_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
+        self.put_key(&s3_key, &state)
+    }
+
+    /// Settles a mutation. A repeated or unknown nonce changes nothing.
+    pub(crate) fn settle(&mut self, nonce: u128, result: &AttemptResult) -> FsResult<()> {
+        let Some(s3_key) = self.nonce_key(nonce)? else { return Ok(()) };
+        let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
+        let Some(attempt) = state.attempt.take() else { return Ok(()) };
+        if *result == AttemptResult::Ambiguous {
+            state.attempt = Some(Attempt { ambiguous: true, ..attempt });
+            return self.put_key(&s3_key, &state);
+        }
+        self.kv.delete(&key(ATTEMPT, &[&nonce.to_be_bytes()]));
+        let landed = matches!(attempt.what, Mutation::Store { .. })
+            && matches!(result, AttemptResult::Stored { .. });
+        if attempt.valid_ns > 0 && !landed {
+            let until = Time(self.now.0.saturating_add(attempt.valid_ns));
+            let length = self.expected_length(&s3_key, &state)?;
+            state.leave_dangling((nonce, attempt.what.clone()), length, until);
+        }
+        match &attempt.what {
+            Mutation::Delete => {
+                state.delete = false;
+                match result {
+                    AttemptResult::Deleted | AttemptResult::Missing => {
+                        state.expected = Expected::Absent;
+                        self.put_key(&s3_key, &state)?;
+                        self.bury(&s3_key)?;
+                    }
+                    AttemptResult::Foreign(object) => {
+                        state.expected = Expected::Absent;
+                        self.put_key(&s3_key, &state)?;
+                        self.adopt_at_key(&s3_key, object)?;
+                    }
+                    AttemptResult::LeftOver(found) => {
+                        self.put_key(&s3_key, &state)?;
+                        self.take_left_over(&s3_key, found)?;
+                    }
+                    _ => self.put_key(&s3_key, &state)?,
+                }
+            }
+            Mutation::Store { inode, .. } => {
+                let hit = match result {
+                    AttemptResult::Stored { etag, .. } => state.may_be_hit(&attempt.what, etag),
+                    _ => false,
+                };
+                self.settle_store(*inode, nonce, &s3_key, state, (result, hit))?;
+            }
+            Mutation::Look => {
+                self.put_key(&s3_key, &state)?;
+                if let AttemptResult::LeftOver(found) = result {
+                    self.take_left_over(&s3_key, found)?;
+                }
+                // A failed look is repeated.
+                if !matches!(result, AttemptResult::Failed(_)) {
+                    let mut state = self.read().key_state_or_owner(&s3_key)?;
+                    state.forget_lapsed(self.now);
+                    self.put_key(&s3_key, &state)?;
+                }
+            }
+        }
+        self.reconsider(&s3_key)
+    }
+
+    /// Length of the expected object at a key, if the key's owner has it.
+    fn expected_length(&self, s3_key: &str, state: &KeyState) -> FsResult<Option<u64>> {
+        let Expected::Etag(etag) = &state.expected else { return Ok(None) };
+        let Some(owner) = self.read().owner_of(s3_key)? else { return Ok(None) };
+        let backing = self.read().find_inode(owner)?.and_then(|n| n.view.backing.clone());
+        Ok(backing.filter(|b| b.etag == *etag).map(|b| b.length))
+    }
+
+    /// Remembers a delete, so that an older listing doesn't bring the name back.
+    fn bury(&mut self, s3_key: &str) -> FsResult<()> {
+        let k = key(TOMBSTONE, &[s3_key.as_bytes()]);
+        let mut count = self.read().counter(Counter::Tombstones)?;
+        if let Some(old) = self.read().tombstone(s3_key)? {
+            self.kv.delete(&key(TOMBSTONE_AGE, &[&be(old), s3_key.as_bytes()]));
+            count -= 1;
+        }
+        self.kv.put(&k, &be(self.sequence));
+        self.kv
+            .put(&key(TOMBSTONE_AGE, &[&be(self.sequence), s3_key.as_bytes()]), &be_time(self.now));
+        count += 1;
+        // Each delete also deletes up to two old records.
+        for (age_key, stamp) in self.read().scan_prefix(&[TOMBSTONE_AGE], None, 2) {
+            let old = time_at(&stamp, 0)?.0 < self.now.0.saturating_sub(TOMBSTONE_TTL_NS);
+            if !old && count <= TOMBSTONES_MAX {
+                break;
+            }
+            let sequence = u64_at(&age_key, 1)?;
+            self.kv.delete(&key(TOMBSTONE, &[&age_key[9..]]));
+            self.kv.delete(&age_key);
+            // From now on, listings from before this delete are refused.
+            self.kv.set_counter(Counter::TombstoneFloor, sequence);
+            count -= 1;
+        }
+        self.kv.set_counter(Counter::Tombstones, count);
+        Ok(())
+    }
+
+    /// Removes an inode's name, whose entry is deleted or changed already. The inode is deleted,
+    /// unless it has another name or is open. `old_key`: the key of the name.
+    pub(crate) fn drop_name(&mut self, id: InodeId, old_key: Option<&str>) -> FsResult<()> {
+        let mut n = self.read().inode(id)?;
+        if let Some(file) = n.link_of() {
+            self.drop_link(n, file)?;
+        } else if !n.has_links() || !self.take_other_name(n.clone())? {
+            // The pass can't find the volume of a file without a name.
+            n.volume = self.read().volume_of(&n)?;
+            n.nlink = 0;
+            n.touch(self.now);
+            if n.is_file() && self.lingers(id)? {
+                self.save(n)?;
+            } else {
+                self.remove_inode(n)?;
+            }
+        }
+        match old_key {
+            Some(k) => self.reconsider(k),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes an inode without name and handle, with its object and its data on the nodes.
+    pub(crate) fn remove_inode(&mut self, n: Loaded) -> FsResult<()> {
+        let (inode, alloc_limit, file) = (n.id, n.reach(), n.is_file());
+        if let Some(b) = &n.view.backing {
+            // Must come before the record with the etag is deleted.
+            let s3_key = b.key.clone();
+            self.retire(&s3_key, inode)?;
+        }
+        self.erase(n)?;
+        if file {
+            self.notify(Notice::Drop { inode, alloc_limit })?;
+        }
+        Ok(())
+    }
+}

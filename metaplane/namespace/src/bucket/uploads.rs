@@ -1,0 +1,33 @@
+//! The multipart uploads that this cluster has begun and not ended (PROTOCOL R97, I13).
+//!
+//! S3 doesn't say who began an upload. So this table is the only proof that an upload is ours, and
+//! only its uploads are aborted. A record lasts from before the first part until the upload is
+//! complete or aborted, so the flushes in flight bound the table.
+
+use crate::Reader;
+use crate::state::tables::{Ctx, UPLOAD, corrupt, key};
+use ebb_dataplane_protocol::codec;
+use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::flush::Upload;
+
+fn place(upload: &Upload) -> Vec<u8> {
+    key(UPLOAD, &[upload.id.as_bytes(), upload.key.as_bytes()])
+}
+
+impl Reader<'_> {
+    /// Uploads that have not ended; at most `limit`.
+    pub fn uploads(&self, limit: usize) -> FsResult<Vec<Upload>> {
+        let records = self.scan_prefix(&[UPLOAD], None, limit);
+        records.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("upload"))).collect()
+    }
+}
+
+impl Ctx<'_> {
+    pub(crate) fn upload_begun(&mut self, upload: &Upload) {
+        self.kv.put(&place(upload), &codec::encode(upload));
+    }
+
+    pub(crate) fn upload_ended(&mut self, upload: &Upload) {
+        self.kv.delete(&place(upload));
+    }
+}

@@ -1,0 +1,324 @@
+//! Delegated directories (PROTOCOL R49). Their holder makes changes without a request, and reports
+//! them in batches ([`crate::clients::batch`]).
+//!
+//! A delegation is in the log, and depends on no clock. It ends when its session returns it, or
+//! ends. It *covers* the directory, and each other inode that has its only name there. No operation
+//! of another session uses these.
+
+use crate::Reader;
+use crate::clients::batch::RECALLED_BATCHES_MAX;
+use crate::limits::KEY_BYTES_MAX;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::Ctx;
+use crate::users::quota::{Reservation, Reserved, quota_account};
+use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
+use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::batch::{
+    ALL, KEY_ROOM, LISTED_MAX, Listing, Numbers, TOKEN_BYTES_MAX, WANTED_MAX, Wanted,
+};
+use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::shards::of_inode;
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
+pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;
+
+/// Most volumes that a tenure names.
+const VOLUMES_MAX: usize = 16;
+
+/// What a session has for its batches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Tenure {
+    /// Only delegations with this stamp count, so a step of it ends all of them.
+    pub(crate) stamp: u64,
+    /// The volumes in which directories have got that stamp. [`VolumeId::NONE`] stands for any.
+    pub(crate) volumes: Vec<VolumeId>,
+    /// All are recalled, and batches of so many bytes have come since.
+    pub(crate) recalled_bytes: Option<u64>,
+    /// The number of the last batch.
+    pub(crate) batch: u64,
+    pub(crate) numbers: Numbers,
+}
+
+impl Reader<'_> {
+    /// The session that has the delegation of a directory.
+    pub(crate) fn delegate_of(&self, dir: &Inode) -> FsResult<Option<SessionId>> {
+        let Some((holder, stamp)) = dir.dir.as_ref().and_then(|d| d.delegation) else {
+            return Ok(None);
+        };
+        Ok(self.session(holder)?.filter(|s| s.tenure.stamp == stamp).map(|_| holder))
+    }
+
+    pub(crate) fn holder_besides(
+        &self,
+        dir: &Inode,
+        session: SessionId,
+    ) -> FsResult<Option<SessionId>> {
+        Ok(self.delegate_of(dir)?.filter(|holder| *holder != session))
+    }
+
+    /// The session that has the delegation of a directory, if it isn't `session`.
+    pub fn delegated_to_another(
+        &self,
+        dir: InodeId,
+        session: SessionId,
+    ) -> FsResult<Option<SessionId>> {
+        self.find_inode(dir)?.map_or(Ok(None), |n| self.holder_besides(&n, session))
+    }
+
+    /// The directory whose delegation to another session than `session` covers an inode.
+    pub fn covering(&self, inode: InodeId, session: SessionId) -> FsResult<Option<InodeId>> {
+        self.find_inode(inode)?.map_or(Ok(None), |n| self.covering_of(&n, session))
+    }
+
+    pub(crate) fn covering_of(&self, n: &Inode, session: SessionId) -> FsResult<Option<InodeId>> {
+        Ok(match n.nlink {
+            _ if n.is_dir() => self.holder_besides(n, session)?.map(|_| n.id),
+            1 if n.parent != InodeId::ROOT => {
+                // An open file has come there by a request, so the holder leaves it to the leader.
+                let holder = self.delegated_to_another(n.parent, session)?;
+                holder.filter(|_| !self.session_has_open(session, n.id)).map(|_| n.parent)
+            }
+            _ => None,
+        })
+    }
+
+    /// Whether the holder of a directory also has its parent. Only then does it set the
+    /// directory's mode and owner by itself.
+    pub fn is_delegated_with_parent(&self, dir: InodeId) -> FsResult<bool> {
+        let n = self.inode(dir)?;
+        Ok(self.delegate_of(&n)? == self.delegated_to_another(n.parent, SessionId(0))?)
+    }
+
+    /// The stamp of a session's delegation of a directory, or of any ([`ALL`]).
+    pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
+        let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
+        let tenure = self.session(session)?.map(|s| s.tenure);
+        Ok(tenure.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
+    }
+
+    /// The sessions that may have delegations in a volume, with their stamps. For
+    /// [`VolumeId::NONE`]: anywhere. For the account of a user's jobs: in any of them.
+    pub fn delegates(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
+        let meets = |own: VolumeId| {
+            [own, quota_account(own)].contains(&volume) || [own, volume].contains(&VolumeId::NONE)
+        };
+        let all = self
+            .all_sessions()?
+            .into_iter()
+            .filter(|s| s.1.tenure.volumes.iter().copied().any(meets));
+        Ok(all.map(|(id, s)| (id, s.tenure.stamp)).collect())
+    }
+
+    /// Refuses for now to remove a directory that is delegated.
+    pub(crate) fn check_undelegated(&self, dir: &Inode) -> FsResult<()> {
+        self.check_names(dir, SessionId(0))
+    }
+
+    /// Checks that a session may remove a directory. The holder's request comes after its queue, so
+    /// the holder hears of entries without a return.
+    pub(crate) fn check_removable(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
+        self.check_names(dir, session)?;
+        self.check_empty(dir)?;
+        self.check_undelegated(dir)
+    }
+
+    /// Refuses for now to use names that are delegated to another session.
+    pub(crate) fn check_names(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
+        match self.holder_besides(dir, session)? {
+            Some(_) => Err(crate::again(crate::why::DELEGATED)),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether a client may go on making changes in a directory by itself: a request would neither
+    /// be refused nor wait for S3.
+    pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
+        Ok(self.refuse_in_shutdown().is_ok()
+            && self.check_room_for_bodies(1, dir).is_ok()
+            && !self.is_tight(dir.volume)
+            && !self.is_through(dir.id)?)
+    }
+
+    /// Whether a tenure may be extended to a volume: the names that it can make there are reserved,
+    /// or can be.
+    fn may_reserve(&self, tenure: &Tenure, volume: VolumeId) -> FsResult<bool> {
+        let Some(room) = self.reservable_names(quota_account(volume))? else { return Ok(true) };
+        let has_place = tenure.volumes.contains(&volume) || tenure.volumes.len() < VOLUMES_MAX;
+        Ok(has_place && (tenure.reserves_in(volume) || tenure.numbers.count() <= room))
+    }
+
+    /// Whether a batch can make inodes in a directory as a request would.
+    pub(crate) fn takes_batches(&self, dir: &Inode) -> FsResult<bool> {
+        let shard = self.shard()?;
+        Ok(dir.id != InodeId::ROOT
+            && dir.nlink > 0
+            // New inodes get the metadata shard and the pool of the directory's own number.
+            && of_inode(dir.id, shard.count) == shard.own
+            && self.policy(dir)?.is_none()
+            && dir.attrs_complete
+            && dir.dir.as_ref().is_some_and(|d| d.is_complete())
+            && (dir.is_in_job() || !self.is_read_only()?))
+    }
+
+    /// A directory and the inodes in it, if it can be delegated to a session and has at most
+    /// `names_max` names.
+    fn delegable(
+        &self,
+        session: SessionId,
+        dir: InodeId,
+        names_max: u32,
+    ) -> FsResult<Option<(Loaded, Vec<Loaded>)>> {
+        let Ok(n) = self.dir_inode(dir) else { return Ok(None) };
+        let may_be = self.takes_batches(&n)?
+            && self.holder_besides(&n, session)?.is_none()
+            && self.check_job_is_open(&n).is_ok()
+            && self.may_stay_delegated(&n)?
+            && self.prefix_of(dir)?.len() <= PREFIX_BYTES_MAX
+            // An rmdir of it, or in it, might fail.
+            && self.check_all_shown(dir).is_ok()
+            && (self.volume_of(&n)? != VolumeId::NONE
+                || self.check_unpinned(&*self.inode(n.parent)?, &n.name).is_ok());
+        let names = if may_be { self.entries(dir, b"", names_max as usize + 1)? } else { vec![] };
+        if !may_be || names.len() > names_max as usize {
+            return Ok(None);
+        }
+        let mut inodes = Vec::with_capacity(names.len());
+        for (_, inode) in names {
+            match self.inode(inode) {
+                Ok(below) if !self.is_open_besides(inode, session) => inodes.push(below),
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some((n, inodes)))
+    }
+
+    /// The directories that a session would get, as far as `is_free` allows them.
+    pub fn choose_delegations(
+        &self,
+        session: SessionId,
+        wanted: &Wanted,
+        is_free: impl Fn(InodeId) -> bool,
+    ) -> FsResult<Vec<InodeId>> {
+        let mut next: Vec<InodeId> = wanted.dirs.iter().take(WANTED_MAX).rev().copied().collect();
+        let (mut chosen, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
+        while let Some(dir) = next.pop().filter(|dir| chosen.len() < WANTED_MAX && is_free(*dir))
+            && let Some((_, inodes)) = self.delegable(session, dir, room)?
+        {
+            chosen.push(dir);
+            room -= inodes.len() as u32;
+            next.extend(inodes.iter().rev().filter(|n| wanted.is_deep && n.is_dir()).map(|n| n.id));
+        }
+        Ok(chosen)
+    }
+
+    /// The listing of a directory that was just delegated to a session. `None`: the session doesn't
+    /// have it any more, it has grown too much, or another session has opened a file in it.
+    pub fn listing(&self, session: SessionId, dir: InodeId) -> FsResult<Option<Listing>> {
+        if self.delegated_to_another(dir, SessionId(0))? != Some(session) {
+            return Ok(None);
+        }
+        let mut listing = Listing { attr: self.inode(dir)?.attr(), entries: Vec::new() };
+        while listing.entries.len() <= LISTED_MAX as usize {
+            let after = listing.entries.last().map_or(&[][..], |entry| &entry.name);
+            let page = self.page(dir, after, PAGE_ENTRIES_MAX)?;
+            if page.entries.iter().any(|entry| self.is_open_besides(entry.attr.inode, session)) {
+                break;
+            }
+            listing.entries.extend(page.entries);
+            if page.end {
+                return Ok(Some(listing));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Ctx<'_> {
+    /// Delegates directories to a session, up to the first that can't be. Returns them.
+    pub(crate) fn delegate(
+        &mut self,
+        (session, tenure): (SessionId, &mut Tenure),
+        wanted: &Wanted,
+    ) -> FsResult<Vec<InodeId>> {
+        let (mut given, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
+        for dir in wanted.dirs.iter().take(WANTED_MAX) {
+            let Some((mut n, inodes)) = self.read().delegable(session, *dir, room)? else { break };
+            if !self.read().may_reserve(tenure, n.volume)? {
+                break;
+            }
+            room -= inodes.len() as u32;
+            // The reply waits until other clients have forgotten what it covers (R53).
+            inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
+            self.kv.recall(*dir);
+            // Only the delegation in which a file was made can bring its body.
+            let is_new = !n.is_marked(session, tenure);
+            for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_body()) {
+                file.set_awaits_body(false);
+                self.save(file)?;
+            }
+            let volume = if tenure.volumes.len() < VOLUMES_MAX { n.volume } else { VolumeId::NONE };
+            if !tenure.volumes.contains(&n.volume) && !tenure.volumes.contains(&volume) {
+                self.change_tenure(session, tenure, |tenure| tenure.volumes.push(volume))?;
+            }
+            n.set_delegation(Some((session, tenure.stamp)));
+            self.save(n)?;
+            given.push(*dir);
+        }
+        Ok(given)
+    }
+
+    /// Changes the tenure of a live session, and its reservation with it.
+    pub(crate) fn change_tenure(
+        &mut self,
+        session: SessionId,
+        tenure: &mut Tenure,
+        change: impl FnOnce(&mut Tenure),
+    ) -> FsResult<()> {
+        let before = tenure.reservation(session);
+        change(tenure);
+        self.accounts().reserve(&before, &tenure.reservation(session))
+    }
+
+    /// Notes a name that no client has added. The holder of the directory doesn't know it, so the
+    /// reply to its next batch has a recall.
+    pub(crate) fn brought(&mut self, dir: InodeId) -> FsResult<()> {
+        match self.read().delegated_to_another(dir, SessionId(0))? {
+            Some(holder) => self.update_session(holder, |s| s.tenure.recall()),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Tenure {
+    /// What the session may still add in its volumes: a name for each number, and the bodies of the
+    /// batch that gets a recall and of those after it. Only tokens are held to a share of bodies.
+    pub(crate) fn reservation(&self, session: SessionId) -> Reservation {
+        let volumes = self.volumes.iter().filter(|volume| **volume != VolumeId::NONE);
+        let batches = if session.is_of_token() { RECALLED_BATCHES_MAX + 1 } else { 0 };
+        let body_bytes = (batches * TOKEN_BYTES_MAX) as u64;
+        Reservation {
+            accounts: volumes.copied().map(quota_account).collect(),
+            each: Reserved { names: self.numbers.count(), body_bytes },
+        }
+    }
+
+    pub(crate) fn reserves_in(&self, volume: VolumeId) -> bool {
+        self.volumes.iter().any(|own| quota_account(*own) == quota_account(volume))
+    }
+
+    pub(crate) fn recall(&mut self) {
+        self.recalled_bytes = self.recalled_bytes.or(self.volumes.first().map(|_| 0));
+    }
+}
+
+impl Inode {
+    /// Whether this is a directory that was last delegated in this tenure of a session.
+    pub(crate) fn is_marked(&self, session: SessionId, tenure: &Tenure) -> bool {
+        self.dir.as_ref().is_some_and(|dir| dir.delegation == Some((session, tenure.stamp)))
+    }
+
+    pub(crate) fn set_delegation(&mut self, delegation: Option<(SessionId, u64)>) {
+        self.dir.iter_mut().for_each(|dir| dir.delegation = delegation);
+    }
+}

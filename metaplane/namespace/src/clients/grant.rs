@@ -1,0 +1,81 @@
+//! Grants (PROTOCOL §2): a committed write grant makes the inode dirty (I2).
+
+use crate::Reader;
+use crate::state::counters::Counter;
+use crate::state::inode::Inode;
+use ebb_dataplane_protocol::*;
+use ebb_metaplane_protocol::{FsError, FsResult, Time};
+
+impl Inode {
+    /// Checks whether a write grant is allowed, without a change.
+    pub(crate) fn check_grant_write(&self, write_end: u64) -> FsResult<()> {
+        self.refuse_while_sealing()?;
+        if !self.attrs_complete {
+            return Err(crate::again(crate::why::ATTRIBUTES));
+        }
+        if self.size.max(write_end) > FILE_BYTES_MAX {
+            return Err(FsError::TooLarge);
+        }
+        Ok(())
+    }
+
+    /// Prepares the inode for a write grant: dirty, in a generation that isn't sealed.
+    pub(crate) fn grant_write(&mut self, write_end: u64, now: Time) -> FsResult<()> {
+        self.check_grant_write(write_end)?;
+        self.reserve(self.size.max(write_end))?;
+        self.step_above_floor();
+        // Readers may get the new bytes before a commit reports them (R128).
+        if self.etag.is_md5() {
+            self.renew_etag();
+        }
+        self.mark_dirty(now);
+        Ok(())
+    }
+}
+
+impl Reader<'_> {
+    pub(crate) fn make_grant(
+        &self,
+        n: &Inode,
+        session: SessionId,
+        mode: GrantMode,
+    ) -> FsResult<Grant> {
+        Ok(Grant {
+            cluster: self.cluster()?,
+            inode: n.id,
+            mode,
+            generation: n.generation,
+            session,
+            view: n.view.clone(),
+            least_map_version: self.map_version()?,
+            alloc_limit: n.alloc_limit,
+        })
+    }
+
+    /// A grant to read, with the file's body. For a reply that the log doesn't remember.
+    pub(crate) fn read_grant(&self, n: &Inode, session: SessionId) -> FsResult<Grant> {
+        Ok(Grant { view: self.view_of(n)?, ..self.make_grant(n, session, GrantMode::Read)? })
+    }
+
+    /// The cluster's identity.
+    pub fn cluster(&self) -> FsResult<ClusterId> {
+        let high = u128::from(self.counter(Counter::ClusterHigh)?);
+        let low = u128::from(self.counter(Counter::ClusterLow)?);
+        Ok(ClusterId(high << 64 | low))
+    }
+
+    /// Whether some primaries haven't journaled all truncates of the inode yet. The client gets the
+    /// reply to its truncate only after that. Until then, a write under an older grant counts as
+    /// before the truncate.
+    pub fn cuts_pending(&self, inode: InodeId) -> FsResult<bool> {
+        Ok(self.find_inode(inode)?.is_some_and(|n| !n.view.cuts.is_empty()))
+    }
+
+    /// An unsigned read grant with the current view, for the leader's control requests. Also for an
+    /// inode that is moving to another metadata shard: the move waits for these requests. `Stale`
+    /// if this shard doesn't have the inode, whichever shard made it.
+    pub fn grant_view(&self, inode: InodeId) -> FsResult<Grant> {
+        let n = self.find_inode(inode)?.ok_or(FsError::Stale)?;
+        self.read_grant(&n, SessionId(0))
+    }
+}

@@ -1,0 +1,140 @@
+//! Open handles: which session may commit to an inode, and which inodes are fenced at its end.
+
+use crate::Reader;
+use crate::limits::HANDLES_PER_SESSION_MAX;
+use crate::state::counters::Counter;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{HandleId, InodeId, Lineage, SessionId, codec};
+use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
+use ebb_metaplane_protocol::{FsError, FsResult};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// An open file description.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Handle {
+    pub(crate) session: SessionId,
+    pub(crate) inode: InodeId,
+    /// The lineage at the open: after an outside change the handle is stale (§7).
+    pub(crate) lineage: Lineage,
+    /// Whether it ever got a write grant: then the end of its session fences the inode.
+    pub(crate) write: bool,
+}
+
+/// The records of a handle.
+fn rows(id: HandleId, h: &Handle) -> [(Vec<u8>, Vec<u8>); 2] {
+    let by_session = key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
+    [(key(HANDLE, &[&be(id.0)]), codec::encode(h)), (by_session, vec![u8::from(h.write)])]
+}
+
+impl Reader<'_> {
+    /// A handle of a session.
+    pub(crate) fn handle(&self, session: SessionId, id: HandleId) -> FsResult<Option<Handle>> {
+        let Some(bytes) = self.0.get(&key(HANDLE, &[&be(id.0)])) else { return Ok(None) };
+        let handle: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
+        Ok((handle.session == session).then_some(handle))
+    }
+    /// A page of a session's handles.
+    pub fn handles(
+        &self,
+        session: SessionId,
+        last: Option<(InodeId, HandleId)>,
+    ) -> FsResult<Vec<OpenHandle>> {
+        let prefix = key(SESSION_HANDLE, &[&be(session.0)]);
+        let from = last.map(|(inode, handle)| {
+            after(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0), &be(handle.0)]))
+        });
+        let page = self.scan_prefix(&prefix, from.as_deref(), PAGE_ENTRIES_MAX as usize);
+        let open = |(k, _): &(Vec<u8>, Vec<u8>)| {
+            let handle = HandleId(u64_at(k, 17)?);
+            let h = self.handle(session, handle)?.ok_or_else(|| corrupt("handle"))?;
+            Ok(OpenHandle { inode: h.inode, handle, lineage: h.lineage, write: h.write })
+        };
+        page.iter().map(open).collect()
+    }
+    /// Whether any session has the inode open.
+    pub(crate) fn is_open(&self, inode: InodeId) -> bool {
+        self.any_with_prefix(&key(OPEN, &[&be(inode.0)]))
+    }
+    /// Whether another session may have the inode open.
+    pub(crate) fn is_open_besides(&self, inode: InodeId, session: SessionId) -> bool {
+        const LOOKED_AT_MAX: usize = 64;
+        let some = self.scan_prefix(&key(OPEN, &[&be(inode.0)]), None, LOOKED_AT_MAX);
+        some.len() == LOOKED_AT_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
+    }
+    /// Whether this session has the inode open.
+    pub(crate) fn session_has_open(&self, session: SessionId, inode: InodeId) -> bool {
+        self.any_with_prefix(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0)]))
+    }
+    /// Whether another session than `session` may have a write grant for the inode: it has an open
+    /// handle, or it has ended and its fence may not be at every primary yet. Then a truncate by
+    /// `session` is answered only when no cut is pending (R14).
+    pub fn another_session_writes(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
+        let Some(n) = self.find_inode(inode)? else { return Ok(false) };
+        Ok(n.may_be_fenced() || self.has_writer(inode, Some(session))?)
+    }
+    /// Whether an open handle of the inode has got a write grant.
+    pub fn is_open_for_writing(&self, inode: InodeId) -> FsResult<bool> {
+        self.has_writer(inode, None)
+    }
+    fn has_writer(&self, inode: InodeId, besides: Option<SessionId>) -> FsResult<bool> {
+        let prefix = key(OPEN, &[&be(inode.0)]);
+        let mut from = prefix.clone();
+        loop {
+            let page = self.scan_prefix(&prefix, Some(&from), 256);
+            let Some((last, _)) = page.last() else { return Ok(false) };
+            from = after(last);
+            for (k, v) in page {
+                let (handle, holder) = (u64_at(&k, 9)?, u64_at(&v, 0)?);
+                let mode = key(SESSION_HANDLE, &[&be(holder), &be(inode.0), &be(handle)]);
+                if besides != Some(SessionId(holder)) && self.0.get(&mode).is_some_and(|m| m == [1])
+                {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+    pub(crate) fn check_handle_room(&self, session: SessionId) -> FsResult<()> {
+        match self.session(session)? {
+            None => Err(FsError::SessionExpired),
+            Some(s) if s.handles >= HANDLES_PER_SESSION_MAX => {
+                Err(FsError::NotPermitted("too many open files in this session".into()))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+}
+
+impl Ctx<'_> {
+    pub(crate) fn open_handle(&mut self, h: &Handle) -> FsResult<HandleId> {
+        let id = HandleId(self.kv.next(Counter::NextHandle)?);
+        for (place, row) in rows(id, h) {
+            self.kv.put_new(&place, &row);
+        }
+        self.kv.put_new(&key(OPEN, &[&be(h.inode.0), &be(id.0)]), &be(h.session.0));
+        self.update_session(h.session, |s| s.handles += 1)?;
+        Ok(id)
+    }
+
+    pub(crate) fn put_handle(&mut self, id: HandleId, h: &Handle) {
+        for (place, row) in rows(id, h) {
+            self.kv.put(&place, &row);
+        }
+    }
+
+    /// Deletes a handle. If it is the last one of an unlinked inode, deletes the inode too.
+    pub(crate) fn close_handle(&mut self, id: HandleId, h: &Handle) -> FsResult<()> {
+        self.kv.delete(&key(HANDLE, &[&be(id.0)]));
+        self.kv.delete(&key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]));
+        self.kv.delete(&key(OPEN, &[&be(h.inode.0), &be(id.0)]));
+        self.update_session(h.session, |s| s.handles = s.handles.saturating_sub(1))?;
+        if self.read().has_locks(h.session, h.inode)
+            && !self.read().session_has_open(h.session, h.inode)
+        {
+            self.drop_locks(h.session, h.inode)?;
+        }
+        match self.read().find_inode(h.inode)? {
+            Some(n) if !self.read().may_stay_unnamed(&n) => self.remove_inode(n),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Late batches: those that a client sends in a new session, because the session of their changes
+//! has ended (PROTOCOL R143).
+//!
+//! The state keeps the tenure of an ended session. So a late batch, too, is applied once, and its
+//! inodes get the numbers that programs know. Other clients may have used the directories since.
+//! What they have changed or have open stays.
+//!
+//! The log's order decides what "since" means, and no clock does. A delegation lasts until its
+//! session ends. So a late change counts as made by the command that ended the session, and each
+//! use by another client has a higher sequence ([`LastUse`]).
+
+use crate::Reader;
+use crate::clients::delegation::Tenure;
+use crate::clients::session::Session;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::*;
+use crate::tree::inline_data::weight_of;
+use ebb_dataplane_protocol::{Body, InodeId, SessionId, UserId, VolumeId, codec};
+use ebb_metaplane_protocol::batch::{Act, Applied, Batch, CHANGES_MAX, Change};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::op::{Publish, Replace, Source};
+use ebb_metaplane_protocol::rights::Holder;
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// The tenures of so many ended sessions of each user are kept.
+const ENDED_MAX: u64 = 16_384;
+/// Limit of [`Late::replaced`].
+const REPLACED_MAX: usize = 64;
+
+/// What late batches need to know of their session, beside its tenure.
+#[derive(Clone, Debug, Archive, Serialize, Deserialize)]
+pub(crate) struct Late {
+    holder: Option<Holder>,
+    /// The sequence of the command that ended the session.
+    ended: u64,
+    /// A change was dropped, so all later ones are.
+    is_cut: bool,
+    /// The first directory in which the last batch was dropped.
+    dropped_in: Option<InodeId>,
+    /// Files that could take no body any more, each with the new file that has it.
+    replaced: Vec<(InodeId, InodeId)>,
+}
+
+#[derive(Archive, Serialize, Deserialize)]
+struct Ended {
+    tenure: Tenure,
+    late: Late,
+}
+
+impl Late {
+    /// The inode that the client means by this number.
+    pub(crate) fn inode(&self, known_as: InodeId) -> InodeId {
+        self.replaced.iter().find(|(old, _)| *old == known_as).map_or(known_as, |(_, new)| *new)
+    }
+
+    /// Whether another client has changed an inode since the session ended.
+    pub(crate) fn is_changed(&self, n: &Inode) -> bool {
+        n.last.changed > self.ended
+    }
+
+    /// Whether another client has changed an inode, opened it for writing, or locked it since.
+    pub(crate) fn is_used(&self, n: &Inode) -> bool {
+        n.last.used > self.ended
+    }
+}
+
+/// The sequences of the last commands that have used an inode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct LastUse {
+    /// The last change of its content, its attributes or its names.
+    changed: u64,
+    /// The last change, open for writing, or lock.
+    used: u64,
+}
+
+impl LastUse {
+    pub(crate) fn note_change(&mut self, sequence: u64) {
+        self.changed = self.changed.max(sequence);
+        self.note_use(sequence);
+    }
+
+    pub(crate) fn note_use(&mut self, sequence: u64) {
+        self.used = self.used.max(sequence);
+    }
+}
+
+fn changes_of(batch: &Batch) -> impl Iterator<Item = &[Change]> {
+    batch.runs().filter(|run| run[0].act != Act::Return)
+}
+
+fn names(changes: &[Change]) -> u64 {
+    changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count() as u64
+}
+
+fn weight(changes: &[Change]) -> u64 {
+    changes.iter().filter_map(Change::body).map(|body| weight_of(body.0.len())).sum()
+}
+
+impl Reader<'_> {
+    /// Whether changes are within a directory's quota, and near its owner's share of bodies. A
+    /// token could otherwise collect ended sessions, and use them when there is no room.
+    fn has_room_for(&self, of: SessionId, dir: &Inode, run: &[Change]) -> bool {
+        let bytes = run.iter().filter_map(Change::body).map(|body| body.0.len() as u64).sum();
+        self.check_quota(dir, names(run), bytes) != Err(FsError::QuotaExceeded)
+            && (!of.is_of_token() || self.has_room_for_late_bodies(weight(run), dir) == Ok(true))
+    }
+
+    /// The record of a late batch's session, if `sender` has the same token.
+    /// `Again` while that session still lives in this metadata shard.
+    fn ended(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Ended>> {
+        let own = self.holder_of(sender)?.map(|h| h.principal);
+        let is_own = |holder: Option<Holder>| holder.map(|h| h.principal) == own;
+        if self.session(batch.session)?.is_some_and(|s| is_own(s.holder)) {
+            return Err(crate::again("the session of the batch is about to end"));
+        }
+        let record = self.0.get(&key(ENDED, &[&be(batch.session.0)]));
+        let decode = |bytes: Vec<u8>| codec::decode::<Ended>(&bytes).map_err(|_| corrupt("tenure"));
+        Ok(record
+            .map(decode)
+            .transpose()?
+            .filter(|ended| is_own(ended.late.holder) && !ended.late.is_cut))
+    }
+
+    /// A directory, if the ended session may have had its delegation, and it can take names.
+    fn late_dir(&self, of: SessionId, ended: &Ended, id: InodeId) -> FsResult<Option<Loaded>> {
+        let (Ok(n), volumes @ [_, ..]) = (self.dir_inode(id), &ended.tenure.volumes[..]) else {
+            return Ok(None);
+        };
+        // The leader has checked the token's present right in each directory that existed.
+        let may_write = match ended.late.holder.filter(|_| !n.is_marked(of, &ended.tenure)) {
+            Some(holder) => {
+                let volume = self.volume_of(&n)?;
+                let is_same = volume != VolumeId::NONE && volumes.contains(&volume);
+                is_same && !self.roster()?.has_lost(&holder)
+            }
+            None => true,
+        };
+        Ok((may_write && !n.is_moving() && self.takes_batches(&n)?).then_some(n))
+    }
+
+    /// The delegated directories for whose return a late batch waits. `None`: it changes nothing.
+    /// `Again` or `ShuttingDown` if it waits for something else.
+    pub fn awaited_by(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Vec<InodeId>>> {
+        let is_new = |ended: &Ended| batch.number > ended.tenure.batch;
+        let Some(ended) = self.ended(sender, batch)?.filter(is_new) else { return Ok(None) };
+        self.refuse_in_shutdown()?;
+        let (mut dirs, mut made) = (Vec::new(), 0);
+        for run in changes_of(batch) {
+            made += names(run);
+            if let Some(dir) = self.late_dir(batch.session, &ended, run[0].dir)? {
+                self.check_unreserved(dir.volume, made)?;
+            }
+            for id in run.iter().map(|change| change.inode).chain([run[0].dir]) {
+                if let Some(dir) = self.late_dir(batch.session, &ended, id)? {
+                    dirs.extend(self.delegate_of(&dir)?.map(|_| id));
+                }
+            }
+        }
+        Ok(Some(dirs))
+    }
+
+    /// The files that a batch removes.
+    pub fn removed_by(&self, batch: &Batch) -> Vec<InodeId> {
+        // The leader has checked a token's right in the directory, but not the inode.
+        let is_there = |change: &&Change| {
+            matches!(change.act, Act::Remove { .. })
+                && change.dir != InodeId::ROOT
+                && self.file_inode(change.inode).is_ok_and(|n| n.parent == change.dir)
+        };
+        batch.changes.iter().take(CHANGES_MAX).filter(is_there).map(|change| change.inode).collect()
+    }
+}
+
+impl Ctx<'_> {
+    /// Keeps the tenure of a session that ends, in the place of its user's oldest one.
+    pub(crate) fn keep_tenure(&mut self, id: SessionId, s: Session) -> FsResult<()> {
+        if s.tenure.batch == 0 {
+            return Ok(());
+        }
+        let user = be(s.holder.map_or(UserId::OPERATOR, |holder| holder.user).0.into());
+        let counter = key(ENDED_SLOT, &[&user]);
+        let count = self.kv.get(&counter).map_or(Ok(0), |bytes| u64_at(&bytes, 0))?;
+        self.kv.put(&counter, &be(count + 1));
+        let slot = key(ENDED_SLOT, &[&user, &be(count % ENDED_MAX)]);
+        if let Some(oldest) = self.kv.get(&slot) {
+            self.kv.delete(&key(ENDED, &[&oldest]));
+        }
+        self.kv.put(&slot, &be(id.0));
+        let late = Late {
+            holder: s.holder,
+            ended: self.sequence,
+            is_cut: false,
+            dropped_in: None,
+            replaced: Vec::new(),
+        };
+        let mut ended = Ended { tenure: s.tenure, late };
+        ended.tenure.recall();
+        self.kv.put(&key(ENDED, &[&be(id.0)]), &codec::encode(&ended));
+        Ok(())
+    }
+
+    pub(crate) fn late_batch(&mut self, sender: SessionId, batch: &Batch) -> FsResult<Applied> {
+        let (of, mut applied) = (batch.session, Applied::default());
+        let Some(mut ended) = self.read().ended(sender, batch)? else {
+            applied.dropped_in.extend(changes_of(batch).map(|run| run[0].dir));
+            return Ok(Applied { is_lost: true, ..applied });
+        };
+        match self.read().awaited_by(sender, batch)? {
+            None => {
+                return Ok(Applied {
+                    dropped_in: Vec::from_iter(ended.late.dropped_in),
+                    ..applied
+                });
+            }
+            Some(dirs) if dirs.is_empty() => ended.tenure.batch = batch.number,
+            Some(_) => return Err(crate::again(crate::why::DELEGATED)),
+        }
+        self.made_at = ended.late.ended;
+        for run in changes_of(batch) {
+            let dir = self.read().late_dir(of, &ended, run[0].dir)?;
+            let dir =
+                dir.filter(|dir| !ended.late.is_cut && self.read().has_room_for(of, dir, run));
+            if !self.run((of, &mut ended.tenure, Some(&mut ended.late)), dir, run)? {
+                applied.dropped_in.push(run[0].dir);
+                // The removal of a directory, or the end of its job, would have taken them anyway.
+                ended.late.is_cut |= match self.read().dir_inode(run[0].dir) {
+                    Ok(dir) => self.read().check_job_is_open(&dir).is_ok(),
+                    Err(e) => e != FsError::Stale,
+                };
+            }
+        }
+        (ended.late.dropped_in, applied.is_lost) =
+            (applied.dropped_in.first().copied(), ended.late.is_cut);
+        self.kv.put(&key(ENDED, &[&be(of.0)]), &codec::encode(&ended));
+        Ok(applied)
+    }
+
+    /// Makes a new file for a late body, because its own file was flushed or opened since. The new
+    /// file replaces that one, unless another client has used it. Then it gets a name beside it.
+    pub(crate) fn file_for_body(
+        &mut self,
+        late: &mut Late,
+        old: &Inode,
+    ) -> FsResult<Option<Loaded>> {
+        if old.kind != FileKind::File || late.replaced.len() >= REPLACED_MAX {
+            return Ok(None);
+        }
+        let is_unchanged = old.is_untouched() && !late.is_used(old);
+        let name = match is_unchanged {
+            true => old.name.clone(),
+            false => self.conflict_name(old.parent, &old.name, old.id)?,
+        };
+        let (parent, source) = (old.parent, Source::Body(Body::default()));
+        let file = Publish { replace: Replace::Any, parent, name, mode: 0, uid: 0, gid: 0, source };
+        let before = self.read().inode(parent)?;
+        let Ok(OpOutcome::Attr(made)) = self.publish(SessionId(0), &file) else { return Ok(None) };
+        // The client has added no name, so the directory keeps the times that programs have seen.
+        self.update(parent, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
+        late.replaced.push((old.id, made.inode));
+        let mut new = self.read().inode(made.inode)?;
+        // The body brings the ctime that the client has shown.
+        new.ctime = Time(0);
+        new.set_awaits_body(true);
+        Ok(Some(new))
+    }
+}

@@ -1,0 +1,369 @@
+//! Advisory locks on ranges of files: fcntl's and flock's, for programs on all clients
+//! (docs/PROTOCOL.md, R57).
+//!
+//! A lock is in the log, so a new leader doesn't end it. It ends with an unlock, with the open file
+//! through which it was made (R74), with its session's last handle of the file, or with the
+//! session. The end of a session also fences the files that it had open for writing: a client
+//! without its locks can't write any more.
+//!
+//! Ranges follow POSIX: a later lock of an owner replaces what it covers of the owner's earlier
+//! ones. Both kinds share one space, as with NFS: a program that uses both on one file can block
+//! itself.
+
+use crate::Reader;
+use crate::limits::LOCKS_PER_INODE_MAX;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::lock::{END_OWNER, Lock, LockMode, Locked, NO_FILE, end};
+use ebb_metaplane_protocol::op::OpenMode;
+use ebb_metaplane_protocol::{FsError, FsResult};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A locked range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
+pub(crate) struct Held {
+    pub(crate) start: u64,
+    /// The last byte.
+    pub(crate) end: u64,
+    pub(crate) session: SessionId,
+    pub(crate) owner: u64,
+    /// The client's number of the open file through which the range was last locked.
+    pub(crate) file: u64,
+    pub(crate) exclusive: bool,
+    pub(crate) pid: u32,
+}
+
+impl Held {
+    fn is_of(&self, session: SessionId, owner: u64) -> bool {
+        self.session == session && self.owner == owner
+    }
+}
+
+/// The locks that conflict with `lock`.
+fn all_in_the_way(held: &[Held], session: SessionId, lock: Lock) -> impl Iterator<Item = &Held> {
+    let exclusive = lock.mode == LockMode::Exclusive;
+    held.iter().filter(move |h| {
+        lock.mode != LockMode::Unlock
+            && !h.is_of(session, lock.owner)
+            && (h.owner == END_OWNER) == (lock.owner == END_OWNER)
+            && h.start <= lock.end
+            && lock.start <= h.end
+            && (h.exclusive || exclusive)
+    })
+}
+
+/// The first conflicting lock.
+fn in_the_way<'h>(held: &'h [Held], session: SessionId, lock: &Lock) -> Option<&'h Held> {
+    all_in_the_way(held, session, *lock).next()
+}
+
+/// A range as programs see it: joined with the adjacent ones of the same owner and kind, which were
+/// locked through other open files.
+fn joined(held: &[Held], mut range: Held) -> Held {
+    let Held { session, owner, exclusive, .. } = range;
+    let alike = held.iter().filter(|h| h.is_of(session, owner) && h.exclusive == exclusive);
+    for h in alike.clone() {
+        if range.end.checked_add(1) == Some(h.start) {
+            range.end = h.end;
+        }
+    }
+    for h in alike.rev() {
+        if h.end.checked_add(1) == Some(range.start) {
+            range.start = h.start;
+        }
+    }
+    range
+}
+
+/// Applies `lock` to a file's locks. They stay sorted. Adjacent ranges of an owner are joined if
+/// they were locked through the same open file.
+fn change(held: &mut Vec<Held>, session: SessionId, file: u64, lock: &Lock) {
+    let (own, mut rest): (Vec<Held>, Vec<Held>) =
+        held.iter().partition(|h| h.is_of(session, lock.owner));
+    let mut after = Vec::with_capacity(own.len() + 2);
+    for h in own {
+        if h.end < lock.start || lock.end < h.start {
+            after.push(h);
+            continue;
+        }
+        if let Some(end) = lock.start.checked_sub(1).filter(|end| h.start <= *end) {
+            after.push(Held { end, ..h });
+        }
+        if let Some(start) = lock.end.checked_add(1).filter(|start| *start <= h.end) {
+            after.push(Held { start, ..h });
+        }
+    }
+    let exclusive = lock.mode == LockMode::Exclusive;
+    let (Lock { start, end, owner, pid, .. }, mode) = (*lock, lock.mode);
+    if mode != LockMode::Unlock {
+        after.push(Held { start, end, session, owner, file, exclusive, pid });
+    }
+    after.sort_unstable();
+    for h in after {
+        match rest.last_mut() {
+            Some(last)
+                if last.is_of(session, owner)
+                    && (last.file, last.exclusive) == (h.file, h.exclusive)
+                    && last.end.checked_add(1) == Some(h.start) =>
+            {
+                last.end = h.end;
+            }
+            _ => rest.push(h),
+        }
+    }
+    rest.sort_unstable();
+    *held = rest;
+}
+
+impl Reader<'_> {
+    pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<Held>> {
+        match self.0.get(&key(LOCK, &[&be(inode.0)])) {
+            None => Ok(Vec::new()),
+            Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt("locks")),
+        }
+    }
+
+    /// Whether a session has locks on a file.
+    pub(crate) fn has_locks(&self, session: SessionId, inode: InodeId) -> bool {
+        self.0.get(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)])).is_some()
+    }
+
+    /// Refuses for now to change the end of a file that another session has claimed (R71).
+    pub(crate) fn check_end(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
+        match in_the_way(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
+            Some(_) => Err(crate::again(crate::why::LOCKED)),
+            None => Ok(()),
+        }
+    }
+
+    /// The sessions and owners whose locks conflict with `lock`.
+    pub fn lockers(
+        &self,
+        session: SessionId,
+        inode: InodeId,
+        lock: &Lock,
+    ) -> FsResult<Vec<(SessionId, u64)>> {
+        let held = self.locks(inode)?;
+        Ok(all_in_the_way(&held, session, *lock).map(|h| (h.session, h.owner)).collect())
+    }
+
+    /// The first lock that conflicts with `lock`.
+    pub fn locked(
+        &self,
+        session: SessionId,
+        inode: InodeId,
+        lock: &Lock,
+    ) -> FsResult<Option<Locked>> {
+        let held = self.locks(inode)?;
+        Ok(in_the_way(&held, session, lock).map(|h| joined(&held, *h)).map(|h| Locked {
+            start: h.start,
+            end: h.end,
+            exclusive: h.exclusive,
+            // A process number of another machine means nothing here.
+            pid: if h.session == session { h.pid } else { 0 },
+        }))
+    }
+}
+
+impl Ctx<'_> {
+    /// Locks or unlocks a range of a file that the session has open.
+    pub(crate) fn lock(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        file: u64,
+        lock: &Lock,
+        wait: bool,
+    ) -> FsResult<()> {
+        if lock.start > lock.end {
+            return Err(FsError::Invalid("the lock ends before it begins".into()));
+        }
+        if !self.read().session_has_open(session, inode) {
+            return Err(FsError::Stale);
+        }
+        let mut held = self.read().locks(inode)?;
+        if in_the_way(&held, session, lock).is_some() {
+            return Err(match wait {
+                true => crate::again(crate::why::LOCKED),
+                false => FsError::Locked,
+            });
+        }
+        let before = held.len();
+        change(&mut held, session, file, lock);
+        // An unlock in the middle of a range makes two of it.
+        let adds = lock.mode != LockMode::Unlock || held.len() > before;
+        let is_bounded = adds && lock.owner != END_OWNER;
+        if held.len() > LOCKS_PER_INODE_MAX && is_bounded {
+            return Err(FsError::NoLocks);
+        }
+        if lock.mode != LockMode::Unlock && lock.owner != END_OWNER {
+            let made_at = self.made_at;
+            self.update(inode, |n| n.last.note_use(made_at))?;
+        }
+        self.put_locks_of(session, inode, &held)
+    }
+
+    /// Unlocks the ranges that were locked through an open file of a session.
+    pub(crate) fn release_locks(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        file: u64,
+    ) -> FsResult<()> {
+        let mut held = self.read().locks(inode)?;
+        held.retain(|h| h.session != session || h.file != file);
+        self.put_locks_of(session, inode, &held)
+    }
+
+    /// Stores a file's locks after a change by `session`.
+    fn put_locks_of(&mut self, session: SessionId, inode: InodeId, held: &[Held]) -> FsResult<()> {
+        self.put_locks(inode, held)?;
+        let place = key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]);
+        match held.iter().any(|h| h.session == session) {
+            true => self.kv.put(&place, &[]),
+            false => self.kv.delete(&place),
+        }
+        Ok(())
+    }
+
+    /// Claims the end of a file. Opens the file, unless `handle` has it open.
+    pub(crate) fn append(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        handle: Option<HandleId>,
+    ) -> FsResult<OpOutcome> {
+        self.read().check_end(session, inode)?;
+        if let Some(handle) = handle {
+            self.read().check_handle_here(session, handle)?;
+            if self.read().handle(session, handle)?.is_none_or(|h| h.inode != inode) {
+                return Err(FsError::Stale);
+            }
+        }
+        let opened = match handle {
+            None => self.open(session, inode, OpenMode { write: true, truncate: false })?,
+            Some(handle) => self.regrant(session, handle, true, 0)?,
+        };
+        self.lock(session, inode, NO_FILE, &end(LockMode::Exclusive), false)?;
+        Ok(opened)
+    }
+
+    /// Replaces a file's locks, and updates the counts of their sessions.
+    pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[Held]) -> FsResult<()> {
+        let mut added: BTreeMap<SessionId, i32> = BTreeMap::new();
+        // A repair replaces a record that can't be read.
+        for (locks, each) in [(&self.read().locks(inode).unwrap_or_default()[..], -1), (held, 1)] {
+            locks.iter().for_each(|lock| *added.entry(lock.session).or_default() += each);
+        }
+        for (session, added) in added.into_iter().filter(|(_, added)| *added != 0) {
+            self.update_session(session, |s| s.locks = s.locks.saturating_add_signed(added))?;
+        }
+        let place = key(LOCK, &[&be(inode.0)]);
+        match held.is_empty() {
+            true => self.kv.delete(&place),
+            false => self.kv.put(&place, &codec::encode(&held.to_vec())),
+        }
+        Ok(())
+    }
+
+    /// Ends a session's locks on a file.
+    pub(crate) fn drop_locks(&mut self, session: SessionId, inode: InodeId) -> FsResult<()> {
+        self.kv.delete(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]));
+        let mut held = self.read().locks(inode)?;
+        held.retain(|h| h.session != session);
+        self.put_locks(inode, &held)
+    }
+
+    /// Repair: deletes locks of sessions that have no record of them.
+    pub(crate) fn mend_locks(&mut self, inode: InodeId) -> FsResult<()> {
+        let mut held = self.read().locks(inode)?;
+        let r = self.read();
+        held.retain(|h| r.has_locks(h.session, inode));
+        self.put_locks(inode, &held)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    const BYTES: usize = 24;
+
+    /// Compares the locks with an array that has the owners and the kind for each byte.
+    #[test]
+    fn ranges_are_as_posix_has_them() {
+        for seed in 0..300 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let mut held = Vec::new();
+            // The last element stands for all bytes behind these.
+            let mut bytes = vec![Vec::<(u64, u64, bool)>::new(); BYTES + 1];
+            for _ in 0..200 {
+                let (session, owner) = (rng.random_range(1..3), rng.random_range(0..2));
+                let start = rng.random_range(0..BYTES as u64);
+                let end = match rng.random_range(0..8) {
+                    0 => u64::MAX,
+                    _ => rng.random_range(start..BYTES as u64),
+                };
+                let mode = match rng.random_range(0..4) {
+                    0 => LockMode::Exclusive,
+                    1 | 2 => LockMode::Shared,
+                    _ => LockMode::Unlock,
+                };
+                let lock = Lock { owner, start, end, mode, pid: 7 };
+                let upto = end.min(BYTES as u64) as usize;
+                let covered = &mut bytes[start as usize..=upto];
+                let exclusive = mode == LockMode::Exclusive;
+                let clash = mode != LockMode::Unlock
+                    && covered
+                        .iter()
+                        .flatten()
+                        .any(|(s, o, x)| (*s, *o) != (session, owner) && (*x || exclusive));
+                let found = in_the_way(&held, SessionId(session), &lock);
+                assert_eq!(found.is_some(), clash, "seed {seed}: {lock:?}, {held:?}");
+                if clash {
+                    continue;
+                }
+                let file = rng.random_range(1..3);
+                change(&mut held, SessionId(session), file, &lock);
+                for byte in covered {
+                    byte.retain(|(s, o, _)| (*s, *o) != (session, owner));
+                    if mode != LockMode::Unlock {
+                        byte.push((session, owner, exclusive));
+                    }
+                }
+                for (at, byte) in bytes.iter_mut().enumerate() {
+                    let at = if at == BYTES { u64::MAX } else { at as u64 };
+                    let here = held.iter().filter(|h| h.start <= at && at <= h.end);
+                    let mut here: Vec<_> =
+                        here.map(|h| (h.session.0, h.owner, h.exclusive)).collect();
+                    here.sort_unstable();
+                    byte.sort_unstable();
+                    assert_eq!(here, *byte, "seed {seed}, byte {at}");
+                }
+                let most = 4 * (BYTES + 1);
+                assert!(held.len() <= most && held.is_sorted(), "seed {seed}: {held:?}");
+                let is_joined = held.iter().all(|a| {
+                    let a = joined(&held, *a);
+                    let next = |b: &&Held| {
+                        a.end.checked_add(1) == Some(b.start)
+                            || b.end.checked_add(1) == Some(a.start)
+                    };
+                    let alike =
+                        |b: &Held| b.is_of(a.session, a.owner) && b.exclusive == a.exclusive;
+                    !held.iter().filter(next).any(alike)
+                });
+                assert!(is_joined, "seed {seed}: as shown, {held:?}");
+                let is_joined = held.iter().all(|a| {
+                    let next = |b: &&Held| a.end.checked_add(1) == Some(b.start);
+                    let alike = |b: &Held| *b == Held { start: b.start, end: b.end, ..*a };
+                    !held.iter().filter(next).any(alike)
+                });
+                assert!(is_joined, "seed {seed}: {held:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Files that a session may have open without a handle in the log (docs/PROTOCOL.md, R59). The
+//! leader knows the files, and the log knows the sessions. While there is such a session, a file
+//! without a name stays until the leader reports that no session has it on loan.
+
+use crate::Reader;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::Inode;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{Grant, InodeId, SessionId};
+use ebb_metaplane_protocol::{Attr, FsError, FsResult};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Inode {
+    /// The key outside `.ebb/` at which this inode has an object, or is getting one.
+    fn old_key(&self) -> Option<&str> {
+        let stored = self.view.backing.as_ref().filter(|_| !self.base_lost).map(|b| &b.key);
+        let coming = match &self.phase {
+            Phase::Flushing(flush) => Some(&flush.key),
+            _ => None,
+        };
+        stored.into_iter().chain(coming).map(String::as_str).find(|key| !key.starts_with(".ebb/"))
+    }
+}
+
+impl Reader<'_> {
+    /// Whether files may be lent to a session.
+    pub fn is_borrower(&self, session: SessionId) -> bool {
+        self.0.get(&key(BORROWER, &[&be(session.0)])).is_some()
+    }
+
+    /// Sessions to which files may have been lent.
+    pub fn borrowers(&self) -> FsResult<Vec<SessionId>> {
+        let all = self.scan_prefix(&[BORROWER], None, usize::MAX);
+        all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
+    }
+
+    /// Files that lost their last name while there were such sessions: `limit` of them, after
+    /// `after`.
+    pub fn lingering(&self, after: Option<InodeId>, limit: usize) -> FsResult<Vec<InodeId>> {
+        let from = after.map(|last| key(LINGERING, &[&be(last.0), &[0]]));
+        let some = self.scan_prefix(&[LINGERING], from.as_deref(), limit);
+        some.into_iter().map(|(k, _)| Ok(InodeId(u64_at(&k, 1)?))).collect()
+    }
+
+    pub(crate) fn is_lingering(&self, inode: InodeId) -> bool {
+        self.0.get(&key(LINGERING, &[&be(inode.0)])).is_some()
+    }
+
+    /// Sessions that have unlinked files open whose objects are still in the bucket.
+    pub fn holders_of_unlinked(&self) -> FsResult<Vec<SessionId>> {
+        let mut holders = BTreeSet::new();
+        self.each_unlinked(OPEN, |n, holder| {
+            if n.view.backing.is_some() {
+                holders.insert(SessionId(u64_at(holder, 0)?));
+            }
+            Ok(())
+        })?;
+        Ok(holders.into_iter().collect())
+    }
+
+    /// Unlinked files, open or lent, whose objects are still at the keys of their old names.
+    pub fn unlinked_at_old_keys(&self) -> FsResult<BTreeMap<InodeId, String>> {
+        let mut found = BTreeMap::new();
+        for table in [OPEN, LINGERING] {
+            self.each_unlinked(table, |n, _| {
+                found.extend(n.old_key().map(|key| (n.id, key.to_owned())));
+                Ok(())
+            })?;
+        }
+        Ok(found)
+    }
+
+    /// Whether a file of [`Self::unlinked_at_old_keys`] still has its old key.
+    pub fn is_at_old_key(&self, inode: InodeId) -> FsResult<bool> {
+        Ok(self.find_inode(inode)?.is_some_and(|n| n.old_key().is_some()))
+    }
+
+    /// Visits the rows of unlinked files in a table whose keys begin with an inode.
+    fn each_unlinked(
+        &self,
+        table: u8,
+        mut visit: impl FnMut(&Inode, &[u8]) -> FsResult<()>,
+    ) -> FsResult<()> {
+        let mut from = None;
+        loop {
+            let page = self.scan_prefix(&[table], from.as_deref(), 1_024);
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            from = Some(after(last));
+            for (k, v) in page {
+                if let Some(n) = self.find_inode(InodeId(u64_at(&k, 1)?))?.filter(|n| n.nlink == 0)
+                {
+                    visit(&n, &v)?;
+                }
+            }
+        }
+    }
+
+    /// Attributes and an unsigned grant for an open for reading; `None`: the file can't be lent.
+    pub fn lend(&self, session: SessionId, inode: InodeId) -> FsResult<Option<(Attr, Grant)>> {
+        let n = match self.file_inode(inode) {
+            Ok(n) => n,
+            // For a further name of a file, the open itself returns the right error.
+            Err(FsError::Stale) => return Ok(None),
+            Err(e) => return Err(e),
+        };
+        if n.nlink == 0
+            || n.lost
+            || !self.is_borrower(session)
+            || self.covering_of(&n, session)?.is_some()
+        {
+            return Ok(None);
+        }
+        Ok(Some((n.attr(), self.read_grant(&n, session)?)))
+    }
+}
+
+impl Ctx<'_> {
+    /// Allows loans of files to a session.
+    pub(crate) fn borrow(&mut self, session: SessionId) -> FsResult<()> {
+        if self.read().session(session)?.is_none() {
+            return Err(FsError::SessionExpired);
+        }
+        self.kv.put(&key(BORROWER, &[&be(session.0)]), &[]);
+        Ok(())
+    }
+
+    /// Notes that a file lost its last name. `true`: it may still be open, so it stays.
+    pub(crate) fn lingers(&mut self, inode: InodeId) -> FsResult<bool> {
+        let r = self.read();
+        if !r.any_with_prefix(&[BORROWER]) && r.earlier_shards(inode)?.is_empty() {
+            return Ok(r.is_open(inode));
+        }
+        self.kv.put(&key(LINGERING, &[&be(inode.0)]), &[]);
+        Ok(true)
+    }
+
+    /// Deletes these nameless files, which no session has on loan, unless they have handles.
+    pub(crate) fn reap(&mut self, inodes: &[InodeId]) -> FsResult<()> {
+        for &inode in inodes {
+            let place = key(LINGERING, &[&be(inode.0)]);
+            if self.kv.get(&place).is_none() {
+                continue;
+            }
+            self.kv.delete(&place);
+            match self.read().find_inode(inode)? {
+                Some(n) if !self.read().may_stay_unnamed(&n) => self.remove_inode(n)?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,424 @@
+//! Sessions: leases of clients, remembered replies (I7), and the fence at their end (PROTOCOL §5).
+
+use crate::Reader;
+use crate::clients::delegation::Tenure;
+use crate::clients::handle::Handle;
+use crate::limits::*;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::auth::LiveSessions;
+use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::flush::{Notice, SealedInode};
+use ebb_metaplane_protocol::rights::Holder;
+use ebb_metaplane_protocol::{FsError, FsResult};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Up to this many sequences are looked up one by one.
+const FORGET_SINGLY_MAX: u64 = 8;
+
+/// Handles that are closed at a time.
+const END_STEP: usize = 1_024;
+
+/// A client's session. Only the leader knows when it was last renewed.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Session {
+    pub(crate) client: u128,
+    pub(crate) label: String,
+    /// `None`: its client has the cluster key.
+    pub(crate) holder: Option<Holder>,
+    /// All replies below were received, and are deleted.
+    pub(crate) answered_below: Sequence,
+    /// Number of remembered replies.
+    pub(crate) replies: u64,
+    /// Number of open handles.
+    pub(crate) handles: u32,
+    /// Number of locked ranges.
+    pub(crate) locks: u32,
+    pub(crate) tenure: Tenure,
+}
+
+/// The numbers of a session's records in the state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SessionRecords {
+    /// Open handles.
+    pub handles: u64,
+    /// Locked ranges.
+    pub locks: u64,
+    /// Remembered replies.
+    pub replies: u64,
+}
+
+impl Session {
+    fn records(&self) -> SessionRecords {
+        let (handles, locks) = (self.handles.into(), self.locks.into());
+        SessionRecords { handles, locks, replies: self.replies }
+    }
+
+    fn replies_max(&self) -> u64 {
+        if self.holder.is_some() { REPLIES_PER_TOKEN_SESSION_MAX } else { REPLIES_PER_SESSION_MAX }
+    }
+}
+
+/// A label as operators read it, in a terminal.
+fn shown(label: &str) -> String {
+    label[..label.floor_char_boundary(LABEL_BYTES_MAX)].replace(char::is_control, "?")
+}
+
+impl Reader<'_> {
+    pub(crate) fn session(&self, id: SessionId) -> FsResult<Option<Session>> {
+        let memo = self.0.memo();
+        if let Some(known) = memo.and_then(|m| m.session(id)) {
+            return Ok(Some(known));
+        }
+        let Some(bytes) = self.0.get(&key(SESSION, &[&be(id.0)])) else { return Ok(None) };
+        let session: Session = codec::decode(&bytes).map_err(|_| corrupt("session"))?;
+        if let Some(memo) = memo {
+            memo.keep_session(id, session.clone());
+        }
+        Ok(Some(session))
+    }
+
+    /// Whether a session exists in the log, whatever the clock says.
+    pub fn session_exists(&self, id: SessionId) -> FsResult<bool> {
+        Ok(self.session(id)?.is_some())
+    }
+
+    /// The identity, label and token of a session's client.
+    pub fn client_of(&self, id: SessionId) -> FsResult<Option<(u128, String, Option<Holder>)>> {
+        Ok(self.session(id)?.map(|s| (s.client, s.label, s.holder)))
+    }
+
+    /// The token of a session; `None`: the session doesn't exist, or its client has the key.
+    pub fn holder_of(&self, id: SessionId) -> FsResult<Option<Holder>> {
+        Ok(self.session(id)?.and_then(|s| s.holder))
+    }
+
+    pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
+        let all = self.scan_prefix(&[SESSION], None, SESSIONS_MAX as usize);
+        let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("session"));
+        all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
+    }
+
+    /// All sessions in order, each with its label.
+    pub fn sessions(&self) -> FsResult<Vec<(SessionId, String)>> {
+        Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label)).collect())
+    }
+
+    /// The labels that begin with `start`, of the sessions whose clients have the cluster's key.
+    pub fn labels_with_key(&self, start: &str) -> FsResult<Vec<String>> {
+        let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
+        let wanted = all.filter(|s| s.holder.is_none() && s.label.starts_with(start));
+        Ok(wanted.map(|session| session.label).collect())
+    }
+
+    /// Number of a session's handles.
+    pub fn handle_count(&self, id: SessionId) -> FsResult<Option<u32>> {
+        Ok(self.session(id)?.map(|s| s.handles))
+    }
+
+    /// Number of sessions.
+    pub fn session_count(&self) -> FsResult<u64> {
+        self.counter(Counter::Sessions)
+    }
+
+    /// All sessions of tokens in order, each with the numbers of its records.
+    pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder, SessionRecords)>> {
+        let all = self.all_sessions()?.into_iter();
+        Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
+    }
+
+    /// Those that a data node may serve, unless it has this version. One whose user has lost a
+    /// right is left out at once: its end may take a while (R118).
+    pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
+        let changes = self.counter(Counter::SessionsEnded)? + self.roster_version()?;
+        let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
+        if have == Some(version) {
+            return Ok(None);
+        }
+        let (roster, newest) = (self.roster()?, self.counter(Counter::NextSession)?);
+        let all = self.holders()?.into_iter();
+        let live =
+            all.filter(|(_, holder, _)| !roster.has_lost(holder)).map(|(id, ..)| id).collect();
+        Ok(Some(LiveSessions { version, newest, live }))
+    }
+
+    /// Whether a session has an inode open that is on its way to another metadata shard.
+    fn has_moving(&self, handles: &[u8]) -> FsResult<bool> {
+        for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
+            if self.check_still(InodeId(u64_at(&k, 9)?)).is_err() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The remembered reply of a request; also if the reply named another metadata shard
+    /// (PROTOCOL R70).
+    pub fn remembered(
+        &self,
+        session: SessionId,
+        sequence: Sequence,
+    ) -> FsResult<Option<FsResult<OpOutcome>>> {
+        match self.0.get(&key(REPLY, &[&be(session.0), &be(sequence.0)])) {
+            None => Ok(None),
+            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("reply"))?)),
+        }
+    }
+}
+
+impl Ctx<'_> {
+    fn put_session(&mut self, id: SessionId, s: &Session) {
+        self.kv.put(&key(SESSION, &[&be(id.0)]), &codec::encode(s));
+        if let Some(memo) = self.kv.memo() {
+            memo.keep_session(id, s.clone());
+        }
+    }
+
+    pub(crate) fn update_session(
+        &mut self,
+        id: SessionId,
+        change: impl FnOnce(&mut Session),
+    ) -> FsResult<()> {
+        if let Some(mut s) = self.read().session(id)? {
+            change(&mut s);
+            self.put_session(id, &s);
+        }
+        Ok(())
+    }
+
+    /// Opens a session for a client. A retry finds the session that it opened, and so does a
+    /// process that takes the session over.
+    pub(crate) fn open_session(
+        &mut self,
+        client: u128,
+        label: &str,
+        holder: Option<Holder>,
+    ) -> FsResult<SessionId> {
+        let client_key = key(CLIENT, &[&client.to_be_bytes()]);
+        if let Some(v) = self.kv.get(&client_key) {
+            let id = SessionId(u64_at(&v, 0)?);
+            let principal = |holder: Option<Holder>| holder.map(|h| h.principal);
+            if principal(self.read().holder_of(id)?) != principal(holder) {
+                return Err(FsError::Denied("this client has a session of another token".into()));
+            }
+            self.update_session(id, |s| s.label = shown(label))?;
+            return Ok(id);
+        }
+        if self.read().counter(Counter::ShuttingDown)? != 0 {
+            return Err(FsError::ShuttingDown);
+        }
+        self.read().refuse_while_loading()?;
+        if self.read().counter(Counter::Sessions)? >= SESSIONS_MAX {
+            return Err(FsError::NotPermitted("too many sessions".into()));
+        }
+        let number = self.kv.next(Counter::NextSession)?;
+        let id = if holder.is_some() { SessionId::of_token(number) } else { SessionId(number) };
+        self.begin_session(id, client, label, holder)?;
+        Ok(id)
+    }
+
+    pub(crate) fn begin_session(
+        &mut self,
+        id: SessionId,
+        client: u128,
+        label: &str,
+        holder: Option<Holder>,
+    ) -> FsResult<()> {
+        let session = Session {
+            client,
+            label: shown(label),
+            holder,
+            answered_below: Sequence(0),
+            replies: 0,
+            handles: 0,
+            locks: 0,
+            tenure: Tenure::default(),
+        };
+        self.put_session(id, &session);
+        self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));
+        self.kv.add(Counter::Sessions, 1)?;
+        Ok(())
+    }
+
+    /// Applies a client's operation exactly once. A reply that asks for a retry isn't remembered:
+    /// nothing has changed, and the retry has the same sequence.
+    pub(crate) fn client_op(
+        &mut self,
+        session: SessionId,
+        sequence: Sequence,
+        answered_below: Sequence,
+        op: impl FnOnce(&mut Self) -> FsResult<OpOutcome>,
+    ) -> FsResult<OpOutcome> {
+        let Some(mut s) = self.read().session(session)? else {
+            return Err(FsError::SessionExpired);
+        };
+        let has_moved = answered_below > s.answered_below;
+        if has_moved {
+            s.replies -= self.forget_replies(session, &s, answered_below);
+            s.answered_below = answered_below;
+        }
+        let known = if sequence < s.answered_below {
+            Some(Err(FsError::TooOld))
+        } else if s.replies > 0
+            && let Some(reply) = self.read().remembered(session, sequence)?
+        {
+            Some(reply)
+        } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
+            // The oldest request is taken: the client can confirm nothing before it has that reply.
+            Some(Err(crate::again(crate::why::REPLIES)))
+        } else {
+            None
+        };
+        if let Some(reply) = known {
+            if has_moved {
+                self.put_session(session, &s);
+            }
+            return reply;
+        }
+        let reply = op(self);
+        let is_final = !matches!(reply, Err(FsError::Again { .. } | FsError::ShuttingDown));
+        if is_final {
+            let place = key(REPLY, &[&be(session.0), &be(sequence.0)]);
+            self.kv.put_new(&place, &codec::encode(&reply));
+        }
+        if is_final || has_moved {
+            self.update_session(session, |now| {
+                now.answered_below = s.answered_below;
+                now.replies = s.replies + u64::from(is_final);
+            })?;
+        }
+        reply
+    }
+
+    /// Deletes remembered replies below `answered_below`. Returns how many.
+    fn forget_replies(&mut self, id: SessionId, s: &Session, answered_below: Sequence) -> u64 {
+        if s.replies == 0 {
+            return 0;
+        }
+        let place = |sequence: Sequence| key(REPLY, &[&be(id.0), &be(sequence.0)]);
+        // Usually the last one or a few: that needs no scan.
+        let forgotten: Vec<Vec<u8>> = if answered_below.0 - s.answered_below.0 <= FORGET_SINGLY_MAX
+        {
+            let few = (s.answered_below.0..answered_below.0).map(|n| place(Sequence(n)));
+            few.filter(|k| self.kv.get(k).is_some()).collect()
+        } else {
+            let (start, end) = (place(s.answered_below), place(answered_below));
+            let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize + 1, false);
+            page.into_iter().map(|(k, _)| k).collect()
+        };
+        for k in &forgotten {
+            self.kv.delete(k);
+        }
+        (forgotten.len() as u64).min(s.replies)
+    }
+
+    pub(crate) fn end_sessions(&mut self, ids: &[SessionId]) -> FsResult<()> {
+        for &id in ids {
+            let Some(s) = self.read().session(id)? else { continue };
+            let prefix = key(SESSION_HANDLE, &[&be(id.0)]);
+            if self.read().any_with_prefix(&[PREPARED]) && self.read().has_moving(&prefix)? {
+                // The leader repeats the command.
+                continue;
+            }
+            // A token's session with more handles ends in steps, between which others are served.
+            let is_step = s.holder.is_some() && s.handles as usize > END_STEP;
+            let mut written = BTreeSet::new();
+            loop {
+                let page = self.read().scan_prefix(&prefix, None, END_STEP);
+                if page.is_empty() {
+                    break;
+                }
+                for (k, write) in page {
+                    let handle = HandleId(u64_at(&k, 17)?);
+                    let inode = InodeId(u64_at(&k, 9)?);
+                    let write = write.first() == Some(&1);
+                    if write {
+                        written.insert(inode);
+                    }
+                    let h = Handle { session: id, inode, lineage: Default::default(), write };
+                    self.close_handle(handle, &h)?;
+                }
+                if is_step {
+                    break;
+                }
+            }
+            for inode in written {
+                self.fence(inode)?;
+            }
+            if is_step {
+                continue;
+            }
+            let replies = key(REPLY, &[&be(id.0)]);
+            loop {
+                let page = self.read().scan_prefix(&replies, None, 1024);
+                if page.is_empty() {
+                    break;
+                }
+                for (k, _) in page {
+                    self.kv.delete(&k);
+                }
+            }
+            for (k, _) in self.read().scan_prefix(&key(GONE_HANDLE, &[&be(id.0)]), None, usize::MAX)
+            {
+                self.kv.delete(&k);
+            }
+            self.kv.delete(&key(CLIENT, &[&s.client.to_be_bytes()]));
+            self.kv.delete(&key(BORROWER, &[&be(id.0)]));
+            self.kv.delete(&key(SESSION, &[&be(id.0)]));
+            self.kv.add(Counter::Sessions, -1)?;
+            self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
+            self.accounts().reserve(&s.tenure.reservation(id), &Default::default())?;
+            self.keep_tenure(id, s)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the generation that a dead client may still write to. The seal reports its size.
+    pub(crate) fn fence(&mut self, inode: InodeId) -> FsResult<()> {
+        let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
+        if let Phase::Sealing(f) = &mut n.phase {
+            // The running seal does the same.
+            f.fence = true;
+            return self.save(n);
+        }
+        if n.generation <= n.floor() {
+            return Ok(());
+        }
+        let generation = n.generation;
+        n.sealed_floor = generation;
+        n.generation = generation.next();
+        let alloc_limit = n.alloc_limit;
+        self.save(n)?;
+        self.notify(Notice::Fence { inode, generation, alloc_limit })
+    }
+
+    /// Takes the results of fences: the sizes that the dead clients wrote.
+    pub(crate) fn fenced(&mut self, seals: &[SealedInode]) -> FsResult<()> {
+        for s in seals {
+            let Some(mut n) = self.read().find_inode(s.inode)? else { continue };
+            let before = n.size;
+            n.merge_end(s.generation, s.high_water);
+            if n.size != before {
+                n.mtime = self.now;
+                n.changed(self.now);
+            }
+            let pins_go = match &n.phase {
+                Phase::Sealing(f) | Phase::Flushing(f) => f.generation > s.generation,
+                _ => true,
+            };
+            let alloc_limit = n.alloc_limit;
+            self.save(n)?;
+            if pins_go && s.generation > Generation(0) {
+                self.notify(Notice::FlushAborted {
+                    inode: s.inode,
+                    generation: s.generation,
+                    alloc_limit,
+                })?;
+            }
+        }
+        Ok(())
+    }
+}

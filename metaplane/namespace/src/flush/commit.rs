@@ -1,0 +1,177 @@
+//! Results of stores (PROTOCOL §3, §8–9). An inode becomes clean only when S3 confirmed the object
+//! that has exactly its generation, at the key of its path (I3).
+
+use crate::bucket::key_state::{Expected, KeyState};
+use crate::state::dirtiness::{Flush, Phase};
+use crate::state::inode::Loaded;
+use crate::state::tables::Ctx;
+use ebb_dataplane_protocol::{Backing, InodeId, ViewVersion};
+use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::flush::{Adopt, AttemptResult, FlushOutcome, Notice};
+
+impl Ctx<'_> {
+    pub(crate) fn flush_commit(&mut self, outcomes: &[FlushOutcome]) -> FsResult<()> {
+        for o in outcomes {
+            self.settle(o.nonce, &o.result)?;
+        }
+        Ok(())
+    }
+
+    /// Settles a store, whose nonce is deleted already. If the inode is gone or in another state,
+    /// only the key's state changes.
+    pub(crate) fn settle_store(
+        &mut self,
+        inode: InodeId,
+        nonce: u128,
+        s3_key: &str,
+        mut state: KeyState,
+        (result, may_be_hit): (&AttemptResult, bool),
+    ) -> FsResult<()> {
+        let flush = match self.read().find_inode(inode)? {
+            Some(n) => match &n.phase {
+                Phase::Flushing(f) if f.nonce == nonce => Some((f.clone(), n)),
+                _ => None,
+            },
+            None => None,
+        };
+        match result {
+            AttemptResult::Stored { etag, length } => {
+                state.expected = Expected::Etag(etag.clone());
+                self.put_key(s3_key, &state)?;
+                match flush {
+                    // A lost request may still overwrite the object: keep the data (R33).
+                    flush if may_be_hit => self.try_again(flush),
+                    Some((f, n)) => self.commit(n, f, etag, *length),
+                    None => Ok(()),
+                }
+            }
+            AttemptResult::Missing | AttemptResult::Deleted => {
+                state.expected = Expected::Absent;
+                self.put_key(s3_key, &state)?;
+                self.try_again(flush)
+            }
+            AttemptResult::Foreign(object) => {
+                // Only we use temporary keys: overwrite what is there. A marker belongs to the
+                // directory with all its metadata, even if another tool wrote it.
+                let marker = s3_key.ends_with('/');
+                let overwrite = marker || s3_key.starts_with(".ebb/");
+                state.expected =
+                    if overwrite { Expected::Etag(object.etag.clone()) } else { Expected::Absent };
+                self.put_key(s3_key, &state)?;
+                let named = flush.is_some();
+                // The flush only changed attributes, over a base at this key. No bytes of ours need
+                // saving, so this is an outside change and no conflict.
+                let outside = flush.as_ref().and_then(|(f, n)| {
+                    let base = n.view.backing.as_ref().filter(|b| b.key == s3_key)?;
+                    (f.copies_base && n.generation == f.generation).then(|| Adopt {
+                        inode,
+                        lineage: n.view.lineage,
+                        old_etag: Some(base.etag.clone()),
+                        object: Some(object.clone()),
+                    })
+                });
+                self.try_again(flush)?;
+                if marker && named {
+                    return self.take_marker(inode, s3_key, &object.etag);
+                }
+                if overwrite {
+                    return Ok(());
+                }
+                if let Some(change) = outside
+                    && self.adopt(&change)?
+                {
+                    return Ok(());
+                }
+                if named {
+                    self.conflict(inode, s3_key, object)
+                } else {
+                    self.adopt_at_key(s3_key, object)
+                }
+            }
+            AttemptResult::LeftOver(found) => {
+                self.put_key(s3_key, &state)?;
+                self.try_again(flush)?;
+                self.take_left_over(s3_key, found)
+            }
+            AttemptResult::Failed(_) | AttemptResult::Ambiguous => {
+                self.put_key(s3_key, &state)?;
+                self.try_again(flush)
+            }
+        }
+    }
+
+    fn try_again(&mut self, flush: Option<(Flush, Loaded)>) -> FsResult<()> {
+        match flush {
+            Some((f, mut n)) => {
+                // The store may still land, with a link tag that the other names don't have. So
+                // another one must follow, even if the next seal finds no data.
+                let is_stored = n.meta_version == n.stored_meta;
+                n.meta_version += u64::from(n.has_links() && is_stored && !f.copies_base);
+                self.give_up(n, f)
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Takes a marker that another program wrote where a directory's marker was to be stored. The
+    /// next marker is a copy of it.
+    fn take_marker(&mut self, dir: InodeId, s3_key: &str, etag: &str) -> FsResult<()> {
+        let mut n = self.read().inode(dir)?;
+        let (etag, key) = (etag.to_owned(), s3_key.to_owned());
+        let old = n.view.backing.replace(Backing { key, etag, length: 0, limit: 0 });
+        n.set_foreign(true);
+        // Its metadata doesn't have the directory's attributes.
+        n.stored_meta = 0;
+        if let Some(old) = old.filter(|old| old.key != s3_key) {
+            self.retire(&old.key, dir)?;
+        }
+        self.save(n)?;
+        self.set_owner(s3_key, dir);
+        Ok(())
+    }
+
+    /// Makes the stored object the inode's backing, and deletes the old object (I6).
+    fn commit(&mut self, mut n: Loaded, f: Flush, etag: &str, length: u64) -> FsResult<()> {
+        let old = n.view.backing.take();
+        let old_content = n.view.content;
+        n.view.body_bytes = 0;
+        n.view.content = n.next_content();
+        n.view.version = ViewVersion(n.view.version.0 + 1);
+        n.view.clean_generation = n.view.clean_generation.max(f.generation);
+        let limit = length.min(f.limit);
+        n.view.backing = Some(Backing { key: f.key.clone(), etag: etag.to_owned(), length, limit });
+        n.base_lost = false;
+        n.set_base_replaced(false);
+        let links_since = n.has_links().then_some(n.dirty_since);
+        n.stored_meta = f.meta_version;
+        n.validated = self.now;
+        let settled = n.generation == f.generation
+            && self.read().target_key(&n)?.is_none_or(|k| n.is_settled_at(&k));
+        n.phase = if settled { Phase::Clean } else { Phase::Dirty };
+        n.dirty_since = self.now;
+        let (id, file) = (n.id, n.is_file());
+        let notice = Notice::FlushDone {
+            inode: id,
+            generation: f.generation,
+            content: n.view.content,
+            old_content,
+            valid_bytes: limit,
+            old_valid_bytes: f.old_valid_bytes,
+            alloc_limit: n.reach(),
+        };
+        // The old key's state follows from the inode's record: write it before the record changes.
+        let moved_from = old.filter(|b| b.key != f.key);
+        if let Some(b) = &moved_from {
+            self.retire(&b.key, id)?;
+        }
+        self.save(n)?;
+        self.set_owner(&f.key, id);
+        if let Some(since) = links_since {
+            self.links_are_old(id, since)?;
+        }
+        if file {
+            self.notify(notice)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,313 @@
+//! The steps of a flush before its first S3 call (PROTOCOL §3, §9): begin, seal, plan, abort.
+
+use crate::bucket::dangling::{Form, Intent, base_at};
+use crate::bucket::key_state::{Attempt, Mutation};
+use crate::bucket::lost_base::needs_lost_base;
+use crate::state::dirtiness::{Flush, Phase};
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::Ctx;
+use crate::tree::link::Source;
+use ebb_dataplane_protocol::control::PutCondition;
+use ebb_dataplane_protocol::{FileView, InodeId};
+use ebb_metaplane_protocol::flush::*;
+use ebb_metaplane_protocol::xattr::Xattrs;
+use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
+
+/// The content of an object that is about to be stored.
+pub(crate) struct Content {
+    pub(crate) attr: Attr,
+    pub(crate) xattrs: Xattrs,
+    /// Where the clean bytes are.
+    pub(crate) view: FileView,
+    /// All bytes, if the state has them.
+    pub(crate) target: Option<Vec<u8>>,
+    pub(crate) length: u64,
+    /// Whether data nodes upload the body.
+    pub(crate) from_nodes: bool,
+    /// Whether S3 copies the clean object.
+    pub(crate) copied: bool,
+    /// For a file with several names: the version that all their objects are marked with.
+    pub(crate) link: Option<LinkVersion>,
+    /// Whether the clean object has headers or metadata of other programs (R76).
+    pub(crate) foreign: bool,
+}
+
+impl Content {
+    pub(crate) fn of(n: &Inode, has_data: bool, xattrs: Xattrs) -> Self {
+        let length = match n.kind {
+            FileKind::File => n.size,
+            FileKind::Directory | FileKind::HardLink => 0,
+            _ => n.target.len() as u64,
+        };
+        // The leader itself writes empty bodies, symbolic links and markers. Data nodes upload a
+        // file's body if some of it is dirty, or if the base isn't exactly the file.
+        let whole_base =
+            n.view.backing.as_ref().is_some_and(|b| b.length == n.size && b.limit >= b.length);
+        let is_long = n.is_file() && n.size > 0;
+        let from_nodes = is_long && (has_data || !whole_base);
+        let foreign = n.is_foreign() && n.view.backing.is_some();
+        Self {
+            attr: n.attr(),
+            xattrs,
+            link: (n.is_file() && n.has_links())
+                .then(|| n.link_version(n.next_content(), n.meta_version)),
+            view: n.view.clone(),
+            target: n.kind.is_inline().then(|| n.target.clone()),
+            length,
+            from_nodes,
+            // A marker of another program may have a body.
+            copied: (is_long && !from_nodes) || (n.is_dir() && foreign),
+            foreign,
+        }
+    }
+}
+
+impl Ctx<'_> {
+    /// Dirty(g) → Sealing(g). Skips inodes that aren't dirty, that have unacknowledged cuts (their
+    /// seal would report bytes that were cut), or whose attributes are unknown.
+    pub(crate) fn flush_begin(
+        &mut self,
+        inodes: &[InodeId],
+        via_temporary: bool,
+    ) -> FsResult<Vec<FlushTicket>> {
+        let mut tickets = Vec::new();
+        for &id in inodes {
+            let Some(mut n) = self.read().find_inode(id)? else { continue };
+            // An inode without a key is stored only to free its old key, or its node (R89).
+            let wanted = match n.phase {
+                _ if n.is_in_job() && !n.may_hold_dirty_data() => false,
+                Phase::Dirty => n.queued().is_some() || via_temporary,
+                Phase::Clean => n.nlink == 0 && via_temporary && n.view.backing.is_some(),
+                _ => false,
+            };
+            if !wanted
+                || n.is_moving()
+                || id == InodeId::ROOT
+                || !n.attrs_complete
+                || !n.view.cuts.is_empty()
+                // The object of the empty file would take the place of its body.
+                || n.awaits_body() && self.read().covering_of(&n, Default::default())?.is_some()
+            {
+                continue;
+            }
+            n.set_awaits_body(false);
+            let needs_seal = n.may_hold_dirty_data();
+            let generation = n.generation;
+            if needs_seal {
+                n.sealed_floor = n.sealed_floor.max(generation);
+            }
+            n.phase = Phase::Sealing(Flush {
+                generation,
+                via_temporary: via_temporary || n.is_in_job(),
+                needs_seal,
+                fence: false,
+                limit: u64::MAX,
+                nonce: 0,
+                key: String::new(),
+                meta_version: 0,
+                old_valid_bytes: 0,
+                copies_base: false,
+            });
+            tickets.push(FlushTicket {
+                inode: id,
+                kind: n.kind,
+                generation,
+                needs_seal,
+                alloc_limit: n.alloc_limit,
+            });
+            self.save(n)?;
+        }
+        Ok(tickets)
+    }
+
+    /// All primaries sealed. Plans the stores, and logs each nonce before its request is sent.
+    pub(crate) fn flush_sealed(&mut self, seals: &[SealedInode]) -> FsResult<Vec<FlushPlan>> {
+        seals.iter().map(|s| self.plan(s)).collect()
+    }
+
+    fn plan(&mut self, s: &SealedInode) -> FsResult<FlushPlan> {
+        let Some(mut n) = self.read().find_inode(s.inode)? else { return Ok(FlushPlan::Gone) };
+        let mut f = match &n.phase {
+            Phase::Sealing(f) if f.generation == s.generation => f.clone(),
+            _ => return Ok(FlushPlan::Gone),
+        };
+        if f.needs_seal {
+            // Acknowledged bytes that no commit reported yet belong to the object: nodes drop clean
+            // data past its end.
+            n.merge_end(s.generation, s.high_water);
+        }
+        f.fence = false;
+        let target = match f.via_temporary {
+            true => Some(self.read().temporary_key(&n)?),
+            false => self.read().target_key(&n)?,
+        };
+        let Some(target) = target else {
+            self.give_up(n, f)?;
+            return Ok(FlushPlan::Gone);
+        };
+        let has_data = f.needs_seal && (s.has_data || n.is_base_replaced());
+        if !has_data && !f.via_temporary && n.is_settled_at(&target) {
+            self.release_pins(&n, &f)?;
+            n.view.clean_generation = f.generation;
+            n.phase = Phase::Clean;
+            self.save(n)?;
+            return Ok(FlushPlan::Clean);
+        }
+        if needs_lost_base(&n) {
+            // The inode stays in Sealing: if the leader dies, the next one aborts the flush.
+            let plan = StorePlan {
+                inode: n.id,
+                generation: f.generation,
+                attr: n.attr(),
+                key: target,
+                condition: PutCondition::None,
+                nonce: s.nonce,
+                view: n.view.clone(),
+                has_data,
+                target: None,
+                xattrs: self.read().xattrs(&n)?,
+                link: None,
+                foreign: false,
+                in_parts: false,
+                expires_s: None,
+            };
+            n.phase = Phase::Sealing(f);
+            self.save(n)?;
+            return Ok(FlushPlan::Rescue(Box::new(plan)));
+        }
+        let body = match n.link_of() {
+            None if n.has_body() => {
+                let mut all = Content::of(&n, has_data, self.read().xattrs(&n)?);
+                all.view = self.read().view_of(&n)?;
+                // R142: without a write and a cut, the body is the file.
+                all.from_nodes = f.needs_seal;
+                all.target = (!f.needs_seal).then(|| all.view.body.0.clone());
+                all
+            }
+            None => Content::of(&n, has_data, self.read().xattrs(&n)?),
+            Some(file) => match self.read().link_source(file)? {
+                Source::Stored(body) => *body,
+                Source::Unstored(file) => {
+                    self.give_up(n, f)?;
+                    return Ok(FlushPlan::Blocked { blocker: Some(file) });
+                }
+                Source::Lost => {
+                    n.lost = true;
+                    n.phase = Phase::Clean;
+                    self.save(n)?;
+                    return Ok(FlushPlan::Clean);
+                }
+            },
+        };
+        let mut state = self.read().key_state_or_owner(&target)?;
+        let blocker = self.read().owner_of(&target)?.filter(|&o| o != n.id);
+        let store = Mutation::Store {
+            inode: n.id,
+            generation: f.generation,
+            length: body.length,
+            meta_version: n.meta_version,
+        };
+        let copied = body.view.backing.as_ref().filter(|_| body.copied);
+        let intent = Intent {
+            what: &store,
+            length: body.length,
+            same_as: copied.map(|b| b.etag.as_str()),
+            base: if body.from_nodes { base_at(&n, &target) } else { None },
+        };
+        let form = state.form_of(&intent).filter(|_| state.attempt.is_none());
+        let free = blocker.is_none() && self.nonce_key(s.nonce)?.is_none();
+        let Some(form) = form.filter(|_| free) else {
+            self.give_up(n, f)?;
+            if let Some(b) = blocker {
+                self.unsettle(b)?;
+            }
+            return Ok(FlushPlan::Blocked { blocker });
+        };
+        self.log_nonce(s.nonce, &target);
+        f.nonce = s.nonce;
+        f.key.clone_from(&target);
+        f.meta_version = n.meta_version;
+        f.copies_base = body.copied;
+        f.old_valid_bytes = n.view.valid_bytes();
+        let mut plan = StorePlan {
+            inode: n.id,
+            generation: f.generation,
+            attr: body.attr,
+            key: target,
+            condition: state.expected.condition(),
+            nonce: s.nonce,
+            view: body.view,
+            has_data: body.from_nodes,
+            target: body.target,
+            xattrs: body.xattrs,
+            link: body.link,
+            foreign: body.foreign,
+            in_parts: form == Form::Parts,
+            expires_s: None,
+        };
+        // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
+        plan.expires_s = s.expires_s.filter(|_| matches!(plan.way(), Way::Own | Way::Put));
+        let is_brief = plan.expires_s.is_some() && body.length <= BRIEF_PUT_BYTES_MAX;
+        state.delete = false;
+        let attempt = Attempt::begin(s.nonce, store.in_form(form));
+        state.attempt = Some(Attempt { way: Some(plan.way()), is_brief, ..attempt });
+        self.put_key(&plan.key, &state)?;
+        n.phase = Phase::Flushing(f);
+        self.save(n)?;
+        Ok(FlushPlan::Store(Box::new(plan)))
+    }
+
+    /// Marks an inode whose object blocks a key as dirty, so that the object moves to its path's
+    /// key even before the walk of a directory rename reaches the inode.
+    fn unsettle(&mut self, id: InodeId) -> FsResult<()> {
+        let now = self.now;
+        let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
+        if n.nlink > 0 {
+            n.mark_dirty(now);
+            self.save(n)?;
+        }
+        Ok(())
+    }
+
+    /// Seals failed or took too long: Sealing(g) → Dirty(g+1).
+    pub(crate) fn flush_abort(&mut self, inodes: &[InodeId]) -> FsResult<()> {
+        for &id in inodes {
+            let Some(n) = self.read().find_inode(id)? else { continue };
+            if let Phase::Sealing(f) = &n.phase {
+                let f = f.clone();
+                self.give_up(n, f)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a flush without a store. The inode is dirty again, above the sealed generation.
+    pub(crate) fn give_up(&mut self, mut n: Loaded, f: Flush) -> FsResult<()> {
+        n.phase = Phase::Dirty;
+        if f.needs_seal {
+            n.generation = n.generation.max(f.generation.next());
+            if f.fence {
+                let notice = Notice::Fence {
+                    inode: n.id,
+                    generation: f.generation,
+                    alloc_limit: n.alloc_limit,
+                };
+                self.notify(notice)?;
+            } else {
+                self.release_pins(&n, &f)?;
+            }
+        }
+        self.save(n)
+    }
+
+    pub(crate) fn release_pins(&mut self, n: &Loaded, f: &Flush) -> FsResult<()> {
+        if !f.needs_seal {
+            return Ok(());
+        }
+        self.notify(Notice::FlushAborted {
+            inode: n.id,
+            generation: f.generation,
+            alloc_limit: n.alloc_limit,
+        })
+    }
+}

@@ -1,0 +1,241 @@
+//! `ebb node abandon`: gives up a node that had the only copy of data (PROTOCOL R24).
+//!
+//! If the node may have had the only copy of a single byte, the file can't be restored completely,
+//! and no data is made up (I4). So the whole file is given up, with its data on other nodes, and a
+//! new inode gets its name. That is the last object that S3 confirmed, or the body. Otherwise the
+//! file is *lost*: every open fails until the file is removed, or truncated to zero by the open.
+//! Handles of the old inode become stale. Objects in S3 stay as they are. When nothing is left to
+//! lose, the node leaves the map, and its store may not come back.
+
+use crate::Reader;
+use crate::clients::handle::Handle;
+use crate::nodes::members::Members;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{
+    HandleId, InodeId, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
+};
+use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject, More, Notice};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+
+/// A file that would be given up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GivenUp {
+    /// The inode.
+    pub inode: InodeId,
+    /// Whether it has a name.
+    pub named: bool,
+    /// Its size, as its writers reported it.
+    pub size: u64,
+    /// Size of its last object in S3, or of its body; `None`: it has neither.
+    pub stored: Option<u64>,
+}
+
+/// The error for an open of a lost file.
+pub(crate) fn lost() -> FsError {
+    FsError::Io("its data is lost: remove or overwrite it".into())
+}
+
+/// The object that a file goes back to. A job's file never goes back to an older version (R91).
+fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
+    n.view.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
+}
+
+fn goes_back_to_body(n: &Inode) -> bool {
+    n.has_body() && !n.is_in_job()
+}
+
+impl Reader<'_> {
+    /// The effect of giving an inode up; `None`: the inode doesn't exist.
+    pub fn given_up(&self, inode: InodeId) -> FsResult<Option<GivenUp>> {
+        Ok(self.find_inode(inode)?.map(|n| GivenUp {
+            inode,
+            named: n.nlink > 0,
+            size: n.size,
+            stored: base_of(&n)
+                .map(|b| b.length)
+                .or(goes_back_to_body(&n).then(|| n.view.valid_bytes())),
+        }))
+    }
+
+    /// If a store belonged to an abandoned node: whether that was the only member of a group.
+    pub(crate) fn abandoned(&self, store: u128) -> Option<bool> {
+        self.0.get(&key(ABANDONED, &[&store.to_be_bytes()])).map(|groups| *groups != be(0))
+    }
+
+    /// Groups whose only in-sync member is on this node.
+    fn groups_held(&self, node: NodeId) -> FsResult<Vec<PgId>> {
+        Ok(self.map()?.only_on(node).map(|(pg, _)| pg).collect())
+    }
+}
+
+impl Ctx<'_> {
+    /// Gives up the inodes of which `node`, cut off at `cut_off`, may have the only copy. Skips an
+    /// inode whose upload to S3 isn't settled yet.
+    pub(crate) fn abandon_inodes(
+        &mut self,
+        node: NodeId,
+        cut_off: u64,
+        inodes: &[InodeId],
+    ) -> FsResult<()> {
+        let groups = self.read().groups_held(node)?;
+        for &id in inodes {
+            let mut held = false;
+            for pg in &groups {
+                held |= self.read().is_held(*pg, id, cut_off)?;
+            }
+            if held {
+                self.give_up_inode(id)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces a file that has lost bytes by its last object, or marks it as *lost*.
+    pub(crate) fn give_up_inode(&mut self, id: InodeId) -> FsResult<()> {
+        let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
+        if matches!(n.phase, Phase::Flushing(_)) || n.is_moving() {
+            return Ok(());
+        }
+        let named = n.nlink > 0;
+        self.close_all(id)?;
+        if !named {
+            // Closing the last handle may have deleted the inode.
+            return match self.read().find_inode(id)? {
+                Some(n) => self.remove_inode(n),
+                None => Ok(()),
+            };
+        }
+        let (parent, name) = (n.parent, n.name.clone());
+        let (owner, size, times) = ((n.mode(), n.uid, n.gid), n.size, (n.atime, n.mtime));
+        let xattrs = self.read().xattrs(&n)?;
+        let base = base_of(&n).cloned();
+        let body = goes_back_to_body(&n).then(|| self.read().view_of(&n).ok()).flatten();
+        let alloc_limit = n.reach();
+        let linked = n.has_links();
+        let elsewhere = self.take_object_elsewhere(id)?;
+        match n.view.backing.take() {
+            Some(b) if n.is_in_job() => self.retire(&b.key, id)?,
+            // The object stays: it belongs to the new inode, or another program wrote it.
+            Some(b) => self.disown(&b.key, id)?,
+            None => {}
+        }
+        self.erase(n)?;
+        self.notify(Notice::Drop { inode: id, alloc_limit })?;
+        let new = match base {
+            Some(b) => {
+                let attrs = IngestAttrs {
+                    kind: FileKind::File,
+                    mode: owner.0,
+                    uid: owner.1,
+                    gid: owner.2,
+                    mtime: times.1,
+                    more: More::None,
+                    // The attributes from when that object was stored: a HEAD returns them.
+                    complete: false,
+                    foreign: false,
+                };
+                let object = IngestObject { key: b.key.clone(), etag: b.etag, size: b.length };
+                let new = self.create_found(parent, &name, Some(&object), &attrs)?;
+                let n = self.read().inode(new)?;
+                if self.read().target_key(&n)?.as_deref() != Some(&b.key) {
+                    let now = self.now;
+                    self.update(new, |n| n.mark_dirty(now))?;
+                }
+                new
+            }
+            None => {
+                let new = self.new_inode_id(parent, FileKind::File)?;
+                let mut n = Inode::new(new, FileKind::File, (parent, &name), owner, self.now);
+                (n.size, n.atime, n.mtime) = (size, times.0, times.1);
+                n.lost = body.is_none();
+                if let Some(view) = body {
+                    self.give_body(&mut n, &view.body);
+                    n.mark_dirty(self.now);
+                }
+                self.put_xattrs(&mut n, &xattrs);
+                self.save(Loaded::created(n))?;
+                self.put_entry(parent, &name, new);
+                self.brought(parent)?;
+                new
+            }
+        };
+        if let Some(object) = elsewhere {
+            self.inherit_object(new, object)?;
+        }
+        if linked {
+            self.relink(id, new)?;
+            if !self.read().inode(new)?.lost {
+                // The objects of its further names may have attributes that were given up.
+                self.links_are_old(new, self.now)?;
+            }
+        }
+        self.touch_dir(parent, 0)
+    }
+
+    /// Ends all handles of an inode, of all sessions.
+    fn close_all(&mut self, inode: InodeId) -> FsResult<()> {
+        let prefix = key(OPEN, &[&be(inode.0)]);
+        loop {
+            let page = self.read().scan_prefix(&prefix, None, 1024);
+            if page.is_empty() {
+                return Ok(());
+            }
+            for (k, v) in page {
+                let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
+                let h = Handle { session, inode, lineage: Lineage::default(), write: false };
+                self.close_handle(handle, &h)?;
+            }
+        }
+    }
+
+    /// Removes a node for good: its groups have no member, and its store is refused from now on.
+    /// Refused while the node may have the only copy of any data.
+    pub(crate) fn remove_node(&mut self, node: NodeId, cut_off: u64) -> FsResult<()> {
+        let mut map = self.read().map()?;
+        let Some(at) = map.nodes.iter().position(|n| n.id == node) else { return Ok(()) };
+        let groups = self.read().groups_held(node)?;
+        for pg in &groups {
+            if !self.read().may_stand_in(*pg, cut_off)? {
+                return Err(FsError::Invalid(format!(
+                    "node {node} may have the only copy of files in group {pg}"
+                )));
+            }
+        }
+        let store = map.nodes.remove(at).store;
+        map.version = MapVersion(map.version.0 + 1);
+        let version = map.version;
+        for pg in &groups {
+            let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else { continue };
+            entry.epoch = PgEpoch(entry.epoch.0 + 1);
+            entry.members.clear();
+            entry.syncing.clear();
+            entry.since_map_version = version;
+            entry.moving = false;
+            entry.windows_since = entry.epoch;
+        }
+        for entry in &mut map.pgs {
+            entry.leave(node, version);
+        }
+        self.maps().put_map(&map);
+        self.kv.put(&key(ABANDONED, &[&store.to_be_bytes()]), &be(groups.len() as u64));
+        self.kv.delete(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
+        Ok(())
+    }
+}
+
+impl Inode {
+    /// Refuses to read the content of a lost file.
+    pub(crate) fn refuse_if_lost(&self) -> FsResult<()> {
+        if self.lost { Err(lost()) } else { Ok(()) }
+    }
+}
+
+impl Reader<'_> {
+    /// Number of files whose data was lost with a node.
+    pub(crate) fn lost_files(&self) -> FsResult<u64> {
+        self.counter(Counter::LostFiles)
+    }
+}

@@ -1,0 +1,272 @@
+//! The cluster map: nodes and placement groups. Every change names the epoch that it was decided in
+//! (I5). A node is removed only when it has no group (I8).
+
+use crate::Reader;
+use crate::state::counters::Counter;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{
+    ClusterId, ClusterMap, CoreRef, Incarnation, MapVersion, NodeId, NodeInfo, NodeState, PgCount,
+    PgEntry, PgEpoch, PgId, codec,
+};
+use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
+
+/// The counter `ShuttingDown` of a shutdown that no leader undoes by itself (R102).
+pub(crate) const SHUTDOWN_FINAL: u64 = 2;
+
+/// The stored form of the map, without the number of groups per pool, which is a setting of the
+/// cluster. Part of the format.
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+struct MapRecord {
+    version: MapVersion,
+    cluster: ClusterId,
+    incarnation: Incarnation,
+    nodes: Vec<NodeInfo>,
+    pgs: Vec<PgEntry>,
+}
+
+impl MapRecord {
+    fn of(map: &ClusterMap) -> Self {
+        let ClusterMap { version, cluster, incarnation, nodes, per_pool: _, pgs } = map.clone();
+        Self { version, cluster, incarnation, nodes, pgs }
+    }
+    fn map(self, count: PgCount) -> ClusterMap {
+        let Self { version, cluster, incarnation, nodes, pgs } = self;
+        let per_pool = if count.is_pooled() { count.per_pool() } else { 0 };
+        ClusterMap { version, cluster, incarnation, nodes, per_pool, pgs }
+    }
+}
+
+impl Reader<'_> {
+    /// The cluster map.
+    pub fn map(&self) -> FsResult<ClusterMap> {
+        match self.0.get(&[MAP]) {
+            None => Ok(ClusterMap::default()),
+            Some(b) => {
+                let record = codec::decode(&b).map_err(|_| corrupt("cluster map"))?;
+                Ok(MapRecord::map(record, self.pg_count()?))
+            }
+        }
+    }
+
+    /// The version of [`Self::map`], without reading the whole map.
+    pub fn map_version(&self) -> FsResult<MapVersion> {
+        match self.counter(Counter::MapVersion)? {
+            0 => Ok(self.map()?.version),
+            version => Ok(MapVersion(version)),
+        }
+    }
+
+    /// The process of a node that registered last; older ones must stop.
+    pub fn node_boot(&self, node: NodeId) -> FsResult<Option<u128>> {
+        let Some(v) = self.0.get(&key(NODE_BOOT, &[&be(u64::from(node.0))])) else {
+            return Ok(None);
+        };
+        let bytes = v.first_chunk().ok_or_else(|| corrupt("boot id"))?;
+        Ok(Some(u128::from_be_bytes(*bytes)))
+    }
+
+    /// The name of that process. It follows the boot id in the record.
+    pub fn node_name(&self, node: NodeId) -> String {
+        let record = self.0.get(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
+        let name = record.as_ref().and_then(|v| v.get(size_of::<u128>()..));
+        String::from_utf8_lossy(name.unwrap_or_default()).into_owned()
+    }
+}
+
+pub(crate) fn refused<T>(why: impl Into<String>) -> FsResult<T> {
+    Err(FsError::Invalid(why.into()))
+}
+
+/// Checks that the map has a core, and that the core may hold a group (R92).
+pub(crate) fn may_hold(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
+    match map.address(core) {
+        Some(_) if map.is_in_memory(core.node) && !map.is_for_memory(pg) => {
+            refused(format!("node {} is a memory node: it can't hold group {pg}", core.node))
+        }
+        Some(_) => Ok(()),
+        None => refused(format!("no core {} on node {}", core.core, core.node)),
+    }
+}
+
+impl Maps<'_> {
+    pub(crate) fn put_map(&mut self, map: &ClusterMap) {
+        self.kv.put(&[MAP], &codec::encode(&MapRecord::of(map)));
+        self.kv.set_counter(Counter::MapVersion, map.version.0);
+    }
+
+    pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
+        let NodeCall::Register { store, known_as, name, host, ports, capacity_bytes, boot } = call
+        else {
+            return refused("not a registration");
+        };
+        if let Some(had_groups) = self.read().abandoned(*store) {
+            if !had_groups {
+                return Err(FsError::Stale);
+            }
+            return Err(FsError::NotPermitted(
+                "this node was abandoned (`ebb node abandon`) and what it held was given up: wipe its \
+                 directory, then it joins as a new one"
+                    .into(),
+            ));
+        }
+        let mut map = self.read().map()?;
+        let found = map.nodes.iter().find(|n| n.store == *store).map(|n| n.id);
+        if let Some(former) = known_as.filter(|id| Some(*id) != found) {
+            // R100: the node couldn't use a new id with this store.
+            return Err(FsError::NotPermitted(format!(
+                "node {former} was removed, or belongs to metadata that was lost: wipe its directory, \
+                 then it joins as a new one"
+            )));
+        }
+        let id = match found {
+            Some(id) => id,
+            None => {
+                if self.read().counter(Counter::ShuttingDown)? != 0 {
+                    return Err(FsError::ShuttingDown);
+                }
+                let id = NodeId(self.kv.next(Counter::NextNode)? as u32);
+                map.nodes.push(NodeInfo {
+                    id,
+                    store: *store,
+                    state: NodeState::Joining,
+                    host: String::new(),
+                    ports: Vec::new(),
+                    capacity_bytes: 0,
+                });
+                id
+            }
+        };
+        if let Some(n) = map.nodes.iter_mut().find(|n| n.id == id)
+            && (n.host != *host || n.ports != *ports || n.capacity_bytes != *capacity_bytes)
+        {
+            n.host.clone_from(host);
+            n.ports.clone_from(ports);
+            n.capacity_bytes = *capacity_bytes;
+            map.version = MapVersion(map.version.0 + 1);
+            self.put_map(&map);
+        }
+        if self.read().node_boot(id)?.is_some_and(|known| known != *boot) {
+            self.restarted(id)?;
+            // R136: the process that was to leave has ended, and the cluster may need this one.
+            if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
+                self.change_node_state(id, NodeState::Draining)?;
+            }
+        }
+        let record = [&boot.to_be_bytes(), name.as_bytes()].concat();
+        self.kv.put(&key(NODE_BOOT, &[&be(u64::from(id.0))]), &record);
+        Ok(id)
+    }
+
+    pub(crate) fn set_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
+        // R136: the planner may have decided before the node was told to leave.
+        let leaves = self.read().map()?.node(node).is_some_and(|n| n.state == NodeState::Leaving);
+        if leaves && state != NodeState::Gone {
+            return Ok(());
+        }
+        self.change_node_state(node, state)
+    }
+
+    fn change_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
+        let mut map = self.read().map()?;
+        if state == NodeState::Gone && map.groups_of(node).next().is_some() {
+            return refused(format!("node {node} still holds placement groups"));
+        }
+        let Some(at) = map.nodes.iter().position(|n| n.id == node) else {
+            // Removed nodes aren't in the map: a repeated command has nothing to do.
+            let is_done = matches!(state, NodeState::Gone | NodeState::Leaving);
+            return if is_done { Ok(()) } else { refused("no such node") };
+        };
+        if state == NodeState::Gone {
+            map.nodes.remove(at);
+            self.kv.delete(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
+        } else if map.nodes[at].state == state {
+            return Ok(());
+        } else {
+            map.nodes[at].state = state;
+        }
+        map.version = MapVersion(map.version.0 + 1);
+        self.put_map(&map);
+        Ok(())
+    }
+
+    pub(crate) fn set_shutdown(&mut self, down: bool) -> FsResult<()> {
+        let state = if down { self.read().counter(Counter::ShuttingDown)?.max(1) } else { 0 };
+        self.kv.set_counter(Counter::ShuttingDown, state);
+        Ok(())
+    }
+
+    pub(crate) fn confirm_shutdown(&mut self) -> FsResult<()> {
+        if self.read().counter(Counter::ShuttingDown)? == 0 {
+            return refused("the shutdown was undone meanwhile: run `ebb down` again");
+        }
+        self.kv.set_counter(Counter::ShuttingDown, SHUTDOWN_FINAL);
+        Ok(())
+    }
+
+    pub(crate) fn set_desired(&mut self, nodes: u32) {
+        self.kv.set_counter(Counter::DesiredNodes, u64::from(nodes));
+        if nodes > 0 {
+            self.kv.set_counter(Counter::WakeNodes, u64::from(nodes));
+        }
+    }
+
+    /// The controller chose a number of nodes.
+    pub(crate) fn resize(&mut self, nodes: u32) -> FsResult<()> {
+        if self.read().counter(Counter::Sizing)? == 0 {
+            return refused("automatic sizing is off");
+        }
+        self.set_desired(nodes);
+        Ok(())
+    }
+
+    pub(crate) fn pg_moving(&mut self, pg: PgId) -> FsResult<()> {
+        let mut map = self.read().map()?;
+        let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
+            return refused("no such group");
+        };
+        // The next map shows that the group moves, whenever it comes.
+        entry.moving = true;
+        self.put_map(&map);
+        Ok(())
+    }
+
+    pub(crate) fn set_pg(&mut self, pg: PgId, from: PgEpoch, members: &[CoreRef]) -> FsResult<()> {
+        self.change_members(pg, from, members, false)
+    }
+
+    /// Sets the members of a group, in a new epoch. `unknown_windows`: they don't know which writes
+    /// were applied (R27).
+    pub(crate) fn change_members(
+        &mut self,
+        pg: PgId,
+        from: PgEpoch,
+        members: &[CoreRef],
+        unknown_windows: bool,
+    ) -> FsResult<()> {
+        let mut map = self.read().map()?;
+        for m in members {
+            may_hold(&map, *m, pg)?;
+        }
+        let version = MapVersion(map.version.0 + 1);
+        let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
+            return refused("no such group");
+        };
+        if entry.epoch != from {
+            return refused(format!("group {pg} is at epoch {}, not {from}", entry.epoch));
+        }
+        entry.epoch = PgEpoch(entry.epoch.0 + 1);
+        entry.members = members.to_vec();
+        entry.syncing.clear();
+        entry.since_map_version = version;
+        entry.moving = false;
+        if unknown_windows {
+            entry.windows_since = entry.epoch;
+        }
+        map.version = version;
+        self.put_map(&map);
+        if !members.is_empty() {
+            self.forget_windows(pg);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,207 @@
+//! Members of placement groups (PROTOCOL R43–R45, R47, R48): which cores have a copy, which of them
+//! are in-sync, and which one is the primary.
+//!
+//! Each change starts a new epoch, and names the epoch that it was decided in: a decision about
+//! other members is refused (I5). A new *lead* (`since_map_version`) begins only with another
+//! primary, with a restart of its process, or at its wish (R96). The primary leaves only by a
+//! take-over, so the last in-sync member is never dropped (I8). The leader knows which nodes are
+//! alive and whose lease has ended.
+
+use crate::Reader;
+use crate::nodes::map::{may_hold, refused};
+use crate::state::counters::Counter;
+use crate::state::tables::Maps;
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
+use ebb_metaplane_protocol::FsResult;
+
+/// Changes of a group's entry.
+pub(crate) trait Members {
+    /// Removes a node from a group that has in-sync members on other nodes.
+    fn leave(&mut self, node: NodeId, version: MapVersion);
+}
+
+/// Starts a new epoch, which ends any move that began in the old one.
+fn step(entry: &mut PgEntry) {
+    entry.epoch = PgEpoch(entry.epoch.0 + 1);
+    entry.moving = false;
+}
+
+impl Members for PgEntry {
+    fn leave(&mut self, node: NodeId, version: MapVersion) {
+        let stays = |m: &CoreRef| m.node != node;
+        if self.holders().all(|m| stays(&m)) || !self.members.iter().any(stays) {
+            return;
+        }
+        if self.primary().is_some_and(|p| p.node == node) {
+            self.since_map_version = version;
+        }
+        self.members.retain(stays);
+        self.syncing.retain(stays);
+        step(self);
+    }
+}
+
+impl Reader<'_> {
+    /// The wanted number of members of each group, and the in-sync ones that writes need.
+    pub fn replication(&self) -> FsResult<(u8, u8)> {
+        let get = |c| Ok(self.counter(c)?.clamp(1, u64::from(u8::MAX)) as u8);
+        Ok((get(Counter::Replicas)?, get(Counter::MinInSync)?))
+    }
+}
+
+impl Maps<'_> {
+    pub(crate) fn set_replication(&mut self, replicas: u8, min_in_sync: u8) -> FsResult<()> {
+        if replicas == 0 || min_in_sync == 0 || min_in_sync > replicas {
+            return refused(format!("{min_in_sync} of {replicas} members can't be in-sync"));
+        }
+        self.kv.set_counter(Counter::Replicas, u64::from(replicas));
+        self.kv.set_counter(Counter::MinInSync, u64::from(min_in_sync));
+        let mut map = self.read().map()?;
+        // Groups of other pools have their own numbers.
+        let own = usize::from(map.pg_count().per_pool());
+        if map.pgs.iter().take(own).any(|e| e.min_in_sync.max(1) != min_in_sync) {
+            map.pgs.iter_mut().take(own).for_each(|e| e.min_in_sync = min_in_sync);
+            map.version = MapVersion(map.version.0 + 1);
+            self.put_map(&map);
+        }
+        Ok(())
+    }
+
+    /// Changes one group, as decided at epoch `from`: new epoch, new map.
+    fn change_group(
+        &mut self,
+        pg: PgId,
+        from: PgEpoch,
+        change: impl FnOnce(&mut PgEntry, MapVersion) -> FsResult<()>,
+    ) -> FsResult<()> {
+        let mut map = self.read().map()?;
+        let version = MapVersion(map.version.0 + 1);
+        let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
+            return refused("no such group");
+        };
+        // R43: a late command was decided for other members.
+        if entry.epoch != from {
+            return refused(format!("group {pg} is at epoch {}, not {from}", entry.epoch));
+        }
+        change(entry, version)?;
+        step(entry);
+        map.version = version;
+        self.put_map(&map);
+        Ok(())
+    }
+
+    /// Cancels a move.
+    pub(crate) fn stay(&mut self, pg: PgId, from: PgEpoch) -> FsResult<()> {
+        self.change_group(pg, from, |_, _| Ok(()))
+    }
+
+    pub(crate) fn add_member(&mut self, pg: PgId, from: PgEpoch, member: CoreRef) -> FsResult<()> {
+        may_hold(&self.read().map()?, member, pg)?;
+        self.change_group(pg, from, |entry, _| {
+            if entry.members.is_empty() {
+                return refused(format!("group {pg} has no member"));
+            }
+            // Two copies on one node would be lost together.
+            if entry.holders().any(|m| m.node == member.node) {
+                return refused(format!("node {} has a member of group {pg}", member.node));
+            }
+            entry.syncing.push(member);
+            Ok(())
+        })
+    }
+
+    pub(crate) fn member_in_sync(
+        &mut self,
+        pg: PgId,
+        from: PgEpoch,
+        member: CoreRef,
+    ) -> FsResult<()> {
+        self.change_group(pg, from, |entry, _| {
+            let Some(at) = entry.syncing.iter().position(|m| *m == member) else {
+                return refused(format!("{member:?} is not syncing in group {pg}"));
+            };
+            entry.syncing.remove(at);
+            entry.members.push(member);
+            Ok(())
+        })
+    }
+
+    pub(crate) fn drop_member(
+        &mut self,
+        pg: PgId,
+        from: PgEpoch,
+        member: CoreRef,
+        planned: bool,
+    ) -> FsResult<()> {
+        self.change_group(pg, from, |entry, _| {
+            if entry.primary() == Some(member) {
+                return refused(format!("{member:?} is the primary of group {pg}"));
+            }
+            if entry.holders().all(|m| m != member) {
+                return refused(format!("{member:?} is no member of group {pg}"));
+            }
+            let left = entry.members.iter().filter(|m| **m != member).count();
+            let fewer = left < entry.members.len();
+            if planned && fewer && left < usize::from(entry.min_in_sync.max(1)) {
+                return refused(format!("group {pg} needs its {} in-sync members", left + 1));
+            }
+            entry.members.retain(|m| *m != member);
+            entry.syncing.retain(|m| *m != member);
+            Ok(())
+        })
+    }
+
+    pub(crate) fn take_over(
+        &mut self,
+        pg: PgId,
+        from: PgEpoch,
+        to: CoreRef,
+        keep_old: bool,
+    ) -> FsResult<()> {
+        self.change_group(pg, from, |entry, version| {
+            let (Some(old), Some(at)) =
+                (entry.primary(), entry.members.iter().skip(1).position(|m| *m == to))
+            else {
+                return refused(format!("{to:?} is not an in-sync backup of group {pg}"));
+            };
+            entry.members.remove(at + 1);
+            entry.members.remove(0);
+            entry.members.insert(0, to);
+            if keep_old {
+                entry.members.insert(1, old);
+            }
+            entry.since_map_version = version;
+            Ok(())
+        })
+    }
+
+    /// Handles the restart of a node's process. It no longer knows which members it waited for, nor
+    /// what it had asked for (R45).
+    pub(crate) fn restarted(&mut self, node: NodeId) -> FsResult<()> {
+        let map = self.read().map()?;
+        let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
+        if map.pgs.iter().any(leads) {
+            self.begin_leads(map, leads);
+        }
+        Ok(())
+    }
+
+    /// Makes a new map also if the core leads no group: it forgets floors only then (R96).
+    pub(crate) fn lead_anew(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
+        let map = self.read().map()?;
+        if map.version != from {
+            return refused(format!("the map is at version {}, not {from}", map.version));
+        }
+        self.begin_leads(map, |e| e.primary() == Some(core));
+        Ok(())
+    }
+
+    fn begin_leads(&mut self, mut map: ClusterMap, of: impl Fn(&PgEntry) -> bool) {
+        map.version = MapVersion(map.version.0 + 1);
+        for entry in map.pgs.iter_mut().filter(|e| of(e)) {
+            entry.since_map_version = map.version;
+            step(entry);
+        }
+        self.put_map(&map);
+    }
+}

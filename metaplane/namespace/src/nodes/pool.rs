@@ -1,0 +1,140 @@
+//! Directories whose files have another number of copies (PROTOCOL R61). This policy is an extended
+//! attribute of the directory. It selects a pool, whose number is part of the ids of the files made
+//! there, and each pool has its own placement groups. So a file's id says how many copies the file
+//! has, and no table is needed.
+//!
+//! A file stays in its pool wherever it is moved. A new directory inherits its parent's policy, and
+//! keeps it. The leader gives a pool's groups their members.
+//!
+//! Latency-sensitive jobs have a pool of their own (R92). The ids of their directories name it,
+//! too, and so pass it on.
+
+use crate::Reader;
+use crate::nodes::map::refused;
+use crate::state::counters::Counter;
+use crate::state::inode::Inode;
+use crate::state::tables::{Ctx, Maps};
+use ebb_dataplane_protocol::{Copies, InodeId, MapVersion, PgCount, PgEntry, PgEpoch};
+use ebb_metaplane_protocol::xattr::{REPLICAS, Xattrs, copies_of, copies_text};
+use ebb_metaplane_protocol::{FileKind, FsResult};
+
+impl Reader<'_> {
+    /// The copies of files made in a directory; `None`: the cluster's number.
+    pub(crate) fn policy(&self, dir: &Inode) -> FsResult<Option<Copies>> {
+        // Nearly no directory has a policy: this saves reading a second record.
+        if !dir.has_xattrs() || !self.pg_count()?.is_pooled() {
+            return Ok(None);
+        }
+        Ok(copies_of(&self.xattrs(dir)?))
+    }
+
+    /// The attributes of a new directory: the policy of its parent.
+    pub(crate) fn inherited(&self, parent: InodeId) -> FsResult<Xattrs> {
+        let policy = match self.find_inode(parent)? {
+            Some(parent) => self.policy(&parent)?,
+            None => None,
+        };
+        Ok(policy.into_iter().map(|c| (REPLICAS.to_vec(), copies_text(c).into_bytes())).collect())
+    }
+
+    /// Checks whether a policy may be set on an inode, or removed. The directory must not be
+    /// delegated.
+    pub(crate) fn check_policy(&self, n: &Inode, copies: Option<Copies>) -> FsResult<()> {
+        if copies.is_some() {
+            if !n.is_dir() {
+                return refused(
+                    "user.ebb.replicas is for directories: it counts for files made there",
+                );
+            }
+            if n.id == InodeId::ROOT {
+                return refused(
+                    "the root's files have the cluster's copies: `ebb up --replicas` sets them",
+                );
+            }
+            if !self.pg_count()?.is_pooled() {
+                return refused(
+                    "this cluster has one pool of groups: it was made by an earlier version of ebb, or with more than \
+                     256 groups. `ebb down`, then `ebb up` makes it anew from the bucket",
+                );
+            }
+        }
+        let nodes = self.counter(Counter::DesiredNodes)?.max(self.counter(Counter::WakeNodes)?);
+        if let Some(copies) = copies.filter(|c| nodes > 0 && nodes < u64::from(c.min_in_sync)) {
+            let needed = copies.min_in_sync;
+            return refused(format!(
+                "writes would wait for {needed} copies, and there are {nodes} nodes"
+            ));
+        }
+        // A client with a delegation makes files that are in no pool.
+        if n.is_dir() { self.check_undelegated(n) } else { Ok(()) }
+    }
+}
+
+impl Maps<'_> {
+    /// The pool of latency-sensitive jobs, if it is wanted and the cluster has pools. Otherwise 0.
+    pub(crate) fn memory_pool_if(&mut self, is_wanted: bool) -> FsResult<u16> {
+        if !is_wanted || !self.read().pg_count()?.is_pooled() {
+            return Ok(0);
+        }
+        self.open_pool(PgCount::MEMORY_POOL)?;
+        Ok(PgCount::MEMORY_POOL)
+    }
+
+    /// Makes the groups of a pool, if they don't exist. Each begins at the primary of the
+    /// corresponding group of the cluster, so that it serves at once. The leader adds members.
+    pub(crate) fn open_pool(&mut self, pool: u16) -> FsResult<()> {
+        let count = self.read().pg_count()?;
+        let Some(copies) = Copies::of_pool(pool).filter(|_| count.is_pooled()) else {
+            return Ok(());
+        };
+        let open = self.read().counter(Counter::OpenPools)?;
+        if open & 1 << pool != 0 {
+            return Ok(());
+        }
+        let mut map = self.read().map()?;
+        let (groups, first) = (usize::from(count.per_pool()), usize::from(pool * count.per_pool()));
+        if map.pgs.get(first).is_some_and(|e| e.min_in_sync > 0) {
+            self.kv.set_counter(Counter::OpenPools, open | 1 << pool);
+            return Ok(());
+        }
+        debug_assert!(pool < PgCount::POOLS);
+        if !self.read().shard()?.is_first() {
+            return Err(crate::again(&format!("{}{pool}", crate::why::POOL)));
+        }
+        self.kv.set_counter(Counter::OpenPools, open | 1 << pool);
+        if map.pgs.len() < first + groups {
+            map.pgs.resize(first + groups, PgEntry::default());
+        }
+        map.version = MapVersion(map.version.0 + 1);
+        for i in 0..groups {
+            let members: Vec<_> = map.pgs[i].primary().into_iter().collect();
+            map.pgs[first + i] = PgEntry {
+                epoch: PgEpoch(u64::from(!members.is_empty())),
+                since_map_version: map.version,
+                members,
+                min_in_sync: copies.min_in_sync,
+                ..PgEntry::default()
+            };
+        }
+        self.put_map(&map);
+        Ok(())
+    }
+}
+
+impl Ctx<'_> {
+    /// The pool of a new inode. Makes the pool's groups if necessary.
+    pub(crate) fn pool_for(&mut self, parent: InodeId, kind: FileKind) -> FsResult<u16> {
+        let inherited = self.maps().memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
+        if kind != FileKind::File {
+            return Ok(inherited);
+        }
+        let Some(parent) = self.read().find_inode(parent)? else { return Ok(0) };
+        let pool = match self.read().policy(&parent)?.and_then(Copies::pool) {
+            Some(pool) => pool,
+            None if parent.is_in_job() => inherited,
+            None => 0,
+        };
+        self.maps().open_pool(pool)?;
+        Ok(pool)
+    }
+}

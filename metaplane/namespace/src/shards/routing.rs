@@ -1,0 +1,240 @@
+//! One of several metadata shards (docs/adr/0016-shards.md): a state machine that has a part of the
+//! root's names, selected by their hash, with all that is below them. It refuses operations on
+//! other names, and names the responsible shard.
+//!
+//! Every shard has its own root directory with its own names. The first shard has what exists once
+//! in a cluster, above all the cluster map. The others copy it ([`Ctx::follow`]). An old copy only
+//! delays writers, because grants name the map that they were made under (PROTOCOL R26).
+
+use crate::Reader;
+use crate::apply::done;
+use crate::nodes::map::refused;
+use crate::state::counters::Counter;
+use crate::state::tables::{Ctx, FOUNDED, key};
+use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId};
+use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
+use ebb_metaplane_protocol::op::Op;
+use ebb_metaplane_protocol::rights::Holder;
+use ebb_metaplane_protocol::shards::{HANDLE_SHARD_SHIFT, SHARDS_MAX, Shard, of_inode, of_name};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+
+impl Reader<'_> {
+    /// The number of this shard, and of all shards.
+    pub fn shard(&self) -> FsResult<Shard> {
+        let [own, count, ..] = self.counter(Counter::Shard)?.to_le_bytes();
+        Ok(if count == 0 { Shard::ONLY } else { Shard { own, count } })
+    }
+
+    /// The shard bits of the `n`th inode's id. With one shard they have no meaning, but a log must
+    /// give the same ids whenever it is applied.
+    pub(crate) fn origin_of_new(&self, n: u64, parent: InodeId, kind: FileKind) -> FsResult<u16> {
+        let shard = self.shard()?;
+        Ok(match kind {
+            _ if shard.has_others() => u16::from(shard.own),
+            FileKind::Directory => (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u16,
+            _ => parent.origin() & 0xff,
+        })
+    }
+
+    /// The other shard that is responsible for a name; `None`: this one.
+    pub(crate) fn name_elsewhere(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<u8>> {
+        if dir != InodeId::ROOT {
+            return Ok(None);
+        }
+        let shard = self.shard()?;
+        Ok(Some(of_name(name, shard.count)).filter(|has| *has != shard.own))
+    }
+
+    /// Refuses a name of another shard.
+    pub(crate) fn check_here(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        match self.name_elsewhere(dir, name)? {
+            None => Ok(()),
+            Some(has) => Err(self.shard()?.elsewhere(has)),
+        }
+    }
+
+    /// The error for a missing inode: it was deleted, or another shard has it.
+    pub(crate) fn missing_inode(&self, inode: InodeId) -> FsError {
+        match self.shard() {
+            Ok(shard) if !shard.has_others() => FsError::Stale,
+            Ok(shard) if self.gone_to(inode).is_some() => {
+                shard.elsewhere(self.gone_to(inode).unwrap_or_default())
+            }
+            Ok(shard) if of_inode(inode, shard.count) != shard.own => {
+                shard.elsewhere(of_inode(inode, shard.count))
+            }
+            Ok(_) => FsError::Stale,
+            Err(e) => e,
+        }
+    }
+
+    /// Refuses a name of another shard; for now also one that is on its way there.
+    pub(crate) fn check_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        self.check_here(dir, name)?;
+        self.holder(dir, name)?.map_or(Ok(()), |inode| self.check_still(inode))
+    }
+
+    /// Refuses an operation that doesn't concern this shard alone.
+    pub(crate) fn check_shard(&self, op: &Op) -> FsResult<()> {
+        if !self.shard()?.has_others() {
+            return Ok(());
+        }
+        if let Op::Lock { inode, .. } | Op::ReleaseLocks { inode, .. } = op {
+            // A lock needs no inode, so nothing else would notice that the file has moved.
+            self.inode(*inode)?;
+        }
+        if let Op::Reserve { dir, .. } = op
+            && let Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) = self.inode(*dir)
+        {
+            return Err(e);
+        }
+        let touches = op.touches();
+        match (touches.removes, touches.adds, touches.inode) {
+            (None, None, _) => Ok(()),
+            (Some(place), None, _) | (None, Some(place), None) => {
+                self.check_place(place.dir, place.name)
+            }
+            (None, Some(place), Some(inode)) => {
+                self.check_place(place.dir, place.name)?;
+                self.check_beside(place.dir, inode)
+            }
+            (Some(from), Some(to), _) => {
+                self.check_place(to.dir, to.name)?;
+                let beside = match self.name_elsewhere(from.dir, from.name)? {
+                    Some(_) => Err(FsError::CrossDevice),
+                    None => self.check_beside(to.dir, from.dir),
+                };
+                match beside {
+                    // The directory has just moved there: it is a rename between shards.
+                    Err(FsError::CrossDevice) if !touches.exchanges => {
+                        Err(crate::again(crate::why::MOVED))
+                    }
+                    beside => beside,
+                }
+            }
+        }
+    }
+
+    /// Refuses an operation on two inodes in different shards. If `first` is in another shard, the
+    /// error names that shard.
+    fn check_beside(&self, first: InodeId, second: InodeId) -> FsResult<()> {
+        if let Err(e @ FsError::Elsewhere { .. }) = self.inode(first) {
+            return Err(e);
+        }
+        match self.inode(second) {
+            Err(FsError::Elsewhere { .. }) => Err(FsError::CrossDevice),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Ctx<'_> {
+    pub(crate) fn shard_command(&mut self, command: &ShardCommand) -> CommandReply {
+        done(match command {
+            ShardCommand::Be(shard) => self.be_shard(*shard),
+            ShardCommand::Follow { map, nodes } => self.follow(map.as_ref(), *nodes),
+            ShardCommand::Admit { session, client, label, holder } => {
+                self.admit(*session, *client, label, *holder)
+            }
+            ShardCommand::OpenPool(pool) => self.maps().open_pool(*pool),
+            ShardCommand::Found(shard, group) => self.found(*shard, group),
+            ShardCommand::Prepare(p) => return CommandReply::Op(self.prepare(p)),
+            ShardCommand::Commit {
+                tx,
+                payload,
+                session,
+                sequence,
+                answered_below,
+                place: (dir, name),
+                flags,
+            } => {
+                let mut committed = false;
+                let commit = |ctx: &mut Self| {
+                    let outcome = ctx.commit_rename(*session, *tx, payload, (*dir, name), *flags);
+                    committed = outcome.is_ok();
+                    outcome
+                };
+                let outcome = self.client_op(*session, *sequence, *answered_below, commit);
+                return CommandReply::Committed(outcome, committed);
+            }
+            ShardCommand::Refuse { session, sequence, answered_below, error } => {
+                let refuse = |_: &mut Self| Err(error.clone());
+                let outcome = self.client_op(*session, *sequence, *answered_below, refuse);
+                return CommandReply::Op(outcome);
+            }
+            ShardCommand::Finish(tx, committed) => self.finish(*tx, *committed),
+            ShardCommand::Decide(tx) => return CommandReply::Decided(self.decide(*tx)),
+            ShardCommand::Forget(txs) => {
+                self.forget_committed(txs);
+                Ok(())
+            }
+            ShardCommand::TakeMessages(from, messages) => self.take_messages(*from, messages),
+            ShardCommand::MessagesTaken(numbers) => {
+                self.messages_taken(numbers);
+                Ok(())
+            }
+        })
+    }
+
+    fn be_shard(&mut self, shard: Shard) -> FsResult<()> {
+        if self.read().is_formatted()? {
+            return refused("a formatted metadata shard can't change its number");
+        }
+        if shard.own >= shard.count || shard.count > SHARDS_MAX {
+            return refused(format!("no metadata shard {} of {}", shard.own, shard.count));
+        }
+        let own = u64::from(shard.own);
+        self.kv.set_counter(Counter::Shard, own | u64::from(shard.count) << 8);
+        self.kv.set_counter(Counter::NextHandle, own << HANDLE_SHARD_SHIFT);
+        Ok(())
+    }
+
+    /// Notes which Raft group is a shard, when that group begins. Each shard has one.
+    fn found(&mut self, shard: u8, group: &str) -> FsResult<()> {
+        let own = self.read().shard()?;
+        if !own.is_first() || shard == 0 || shard >= own.count {
+            return refused(format!("no group is shard {shard} here"));
+        }
+        let place = key(FOUNDED, &[&[shard]]);
+        match self.kv.get(&place) {
+            None => self.kv.put(&place, group.as_bytes()),
+            Some(known) if known == group.as_bytes() => {}
+            Some(_) => {
+                return refused(format!(
+                    "metadata shard {shard} has another group of voters: this one was made by mistake"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the first shard's map, and its wanted number of nodes.
+    fn follow(&mut self, map: Option<&ClusterMap>, (desired, wake): (u32, u32)) -> FsResult<()> {
+        if self.read().shard()?.is_first() {
+            return refused("the first metadata shard doesn't copy a map");
+        }
+        if let Some(map) = map.filter(|m| m.version > self.read().map_version().unwrap_or_default())
+        {
+            self.maps().put_map(map);
+        }
+        self.kv.set_counter(Counter::DesiredNodes, u64::from(desired));
+        self.kv.set_counter(Counter::WakeNodes, u64::from(wake));
+        Ok(())
+    }
+
+    fn admit(
+        &mut self,
+        session: SessionId,
+        client: u128,
+        label: &str,
+        holder: Option<Holder>,
+    ) -> FsResult<()> {
+        if self.read().shard()?.is_first() {
+            return refused("only metadata shard 0 opens sessions");
+        }
+        if self.read().session_exists(session)? {
+            return Ok(());
+        }
+        self.begin_session(session, client, label, holder)
+    }
+}

@@ -1,0 +1,741 @@
+//! Renames from one metadata shard to another (PROTOCOL R64 to R66). A file, or a directory with
+//! all that is below it, moves to another state machine unchanged: open, locked or dirty, and with
+//! the same ids for clients and data nodes.
+//!
+//! A two-phase commit with two participants, where the shard of the new name decides (presumed
+//! abort: Mohan, Lindsay and Obermarck, 1986):
+//!
+//! 1. *Prepare*, in the old shard: locks everything that moves. No client can read or change it, so
+//!    no client finds it in two places, or in none.
+//! 2. *Commit*, in the new shard: one command with the payload. When it is applied, the rename has
+//!    happened, and the client gets its reply.
+//! 3. *Finish*, in the old shard: deletes what moved, and notes where it went. If the transaction
+//!    was not committed, unlocks it.
+//!
+//! If the old shard gets no result, it asks for it ([`Ctx::decide`]). A transaction that isn't
+//! committed by then never will be.
+//!
+//! Objects stay where they are until they are stored under the new name. The old shard keeps the
+//! key (R63), and deletes the object after a message ([`OutboxMessage`]). Messages are sent until
+//! they are taken, and each is taken once.
+
+use crate::Reader;
+use crate::bucket::key_state::{Expected, KeyState};
+use crate::clients::handle::Handle;
+use crate::clients::lock::Held;
+use crate::flush::walks::Walk;
+use crate::nodes::map::refused;
+use crate::state::counters::Counter;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::*;
+use crate::tree::directory::check_name;
+use ebb_dataplane_protocol::{Backing, HandleId, InodeId, MapVersion, SessionId, codec};
+use ebb_metaplane_protocol::command::{OpOutcome, Prepare};
+use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
+use ebb_metaplane_protocol::rights::Holder;
+use ebb_metaplane_protocol::shards::{Fact, OutboxMessage, of_key};
+use ebb_metaplane_protocol::xattr::Xattrs;
+use ebb_metaplane_protocol::{FsError, FsResult, Time};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Maximum number of inodes in one transaction, and size of its payload, which is one log entry.
+/// Larger moves return EXDEV.
+const INODES_MAX: usize = 10_000;
+const PAYLOAD_BYTES_MAX: usize = 2 << 20;
+/// More bodies than these are flushed before a move.
+const BODIES_BYTES_MAX: u64 = 256 << 10;
+
+/// Stands for an inode that a dump brought to another shard, as the owner of an object here.
+pub(crate) const LOADED: InodeId = InodeId(0);
+
+/// A prepared transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Prepared {
+    /// The shard that commits it.
+    pub to: u8,
+    /// The inode that moves, with all that is below it.
+    pub(crate) root: InodeId,
+    /// When it was prepared.
+    pub since: Time,
+}
+
+/// Where an inode came from.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Provenance {
+    /// Shards that know where the inode went.
+    pub(crate) known_to: Vec<u8>,
+    /// The inode's object, if it is at a key of another shard.
+    pub(crate) object: Option<Remote>,
+}
+
+/// An object at a key of another shard.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Remote {
+    key: String,
+    /// The inode that owns the object in that shard.
+    known_as: InodeId,
+    /// The transaction that moved the inode away from that shard.
+    tx: u128,
+}
+
+impl Remote {
+    fn released(self) -> Fact {
+        Fact::Released { key: self.key, inode: self.known_as, tx: self.tx }
+    }
+}
+
+/// An inode that moves, with all its records.
+#[derive(Clone, Debug, Archive, Serialize, Deserialize)]
+struct MovedInode {
+    inode: Inode,
+    xattrs: Xattrs,
+    handles: Vec<(HandleId, Handle)>,
+    locks: Vec<Held>,
+    origin: Provenance,
+}
+
+/// The payload of a transaction: inodes (directories first), and sessions with handles.
+#[derive(Clone, Debug, Archive, Serialize, Deserialize)]
+struct Payload {
+    from: u8,
+    /// The map when writers got their grants. With an older map, a flush would seal at the wrong
+    /// nodes (R67).
+    map: MapVersion,
+    inodes: Vec<MovedInode>,
+    sessions: Vec<(SessionId, u128, String, Option<Holder>)>,
+}
+
+impl Reader<'_> {
+    /// A transaction that was prepared here and hasn't ended.
+    pub(crate) fn prepared(&self, tx: u128) -> FsResult<Option<Prepared>> {
+        let record = self.0.get(&key(PREPARED, &[&tx.to_be_bytes()]));
+        record.map(|v| codec::decode(&v).map_err(|_| corrupt("transaction"))).transpose()
+    }
+
+    /// Transactions that were prepared at `since` or before, at most `limit`.
+    pub fn undecided(&self, since: Time, limit: usize) -> FsResult<Vec<(u128, Prepared)>> {
+        let mut found = Vec::new();
+        for (k, v) in self.scan_prefix(&[PREPARED], None, usize::MAX) {
+            let p: Prepared = codec::decode(&v).map_err(|_| corrupt("transaction"))?;
+            if p.since <= since && found.len() < limit {
+                found.push((u128_at(&k, 1)?, p));
+            }
+        }
+        Ok(found)
+    }
+
+    /// The error for a directory with entries. While all of them are on their way to other shards,
+    /// it isn't known whether the directory will be empty.
+    pub(crate) fn not_empty(&self, dir: InodeId) -> FsResult<FsError> {
+        if self.any_with_prefix(&[PREPARED]) {
+            let mut after = Vec::new();
+            loop {
+                let page = self.entries_held(dir, &after, 100)?;
+                let Some((last, _)) = page.last() else { break };
+                after.clone_from(last);
+                for (_, id) in page {
+                    if self.find_inode(id)?.is_some_and(|n| !n.is_moving()) {
+                        return Ok(FsError::NotEmpty);
+                    }
+                }
+            }
+            return Ok(crate::again(crate::why::MOVING));
+        }
+        Ok(FsError::NotEmpty)
+    }
+
+    /// Fails with `Elsewhere` if another shard is responsible for a name.
+    pub fn has_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        self.check_here(dir, name)?;
+        self.inode(dir).map(drop)
+    }
+
+    /// Inodes of a subtree, itself included, whose attributes must still be read from S3.
+    pub fn attributes_due(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
+        let mut due = Vec::new();
+        for id in self.subtree(&*self.inode(inode)?)? {
+            due.extend(self.find_inode(id)?.filter(|n| !n.attrs_complete).map(|n| n.id));
+        }
+        Ok(due)
+    }
+
+    /// Files of a subtree, itself included, that have a body.
+    pub fn bodies_below(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
+        let mut files = Vec::new();
+        for id in self.subtree(&*self.inode(inode)?)? {
+            files.extend(self.find_inode(id)?.filter(|n| n.has_body()).map(|n| n.id));
+        }
+        Ok(files)
+    }
+
+    /// Transactions that were committed here, each with the shard that may not know it yet.
+    pub fn committed(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
+        let all = self.scan_prefix(&[COMMITTED], None, limit);
+        all.iter().map(|(k, v)| Ok((u128_at(k, 1)?, v.first().copied().unwrap_or(0)))).collect()
+    }
+
+    /// The shard that an inode of this one moved to.
+    pub(crate) fn gone_to(&self, inode: InodeId) -> Option<u8> {
+        self.0.get(&key(GONE, &[&be(inode.0)]))?.first().copied()
+    }
+
+    /// The shard that a handle's file moved to.
+    pub(crate) fn handle_gone_to(&self, session: SessionId, handle: HandleId) -> Option<u8> {
+        self.0.get(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]))?.first().copied()
+    }
+
+    /// Refuses requests for a handle whose file moved to another shard; for now also while the file
+    /// is on its way.
+    pub(crate) fn check_handle_here(&self, session: SessionId, handle: HandleId) -> FsResult<()> {
+        let shard = self.shard()?;
+        if !shard.has_others() {
+            return Ok(());
+        }
+        match self.handle_gone_to(session, handle) {
+            Some(to) => Err(shard.elsewhere(to)),
+            None => self.check_handle_still(session, handle),
+        }
+    }
+
+    /// Refuses requests for a handle for now, while its file is on its way to another shard.
+    pub(crate) fn check_handle_still(&self, session: SessionId, handle: HandleId) -> FsResult<()> {
+        match self.handle(session, handle)? {
+            Some(h) => self.check_still(h.inode),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses requests for an inode for now, while it is on its way to another shard.
+    pub(crate) fn check_still(&self, inode: InodeId) -> FsResult<()> {
+        match self.find_inode(inode)? {
+            Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The transaction that moved a key's owner away; 0: none.
+    fn left_with(&self, s3_key: &str) -> FsResult<u128> {
+        match self.0.get(&key(OWNER, &[s3_key.as_bytes()])) {
+            Some(v) if v.len() > 8 => u128_at(&v, 8),
+            _ => Ok(0),
+        }
+    }
+
+    pub(crate) fn provenance(&self, inode: InodeId) -> FsResult<Option<Provenance>> {
+        let record = self.0.get(&key(PROVENANCE, &[&be(inode.0)]));
+        record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
+    }
+
+    /// The other shards that had an inode. Their leaders may have lent it (R95).
+    pub fn earlier_shards(&self, inode: InodeId) -> FsResult<Vec<u8>> {
+        if !self.shard()?.has_others() {
+            return Ok(Vec::new());
+        }
+        Ok(self.provenance(inode)?.unwrap_or_default().known_to)
+    }
+
+    /// The directories that move with a name.
+    pub fn directories_at(&self, dir: InodeId, name: &[u8]) -> FsResult<Vec<InodeId>> {
+        let mut dirs = Vec::new();
+        if let Some(root) = self.holder(dir, name)?
+            && let Some(root) = self.find_inode(root)?
+        {
+            for id in self.subtree(&root)? {
+                dirs.extend(self.find_inode(id)?.filter(|n| n.is_dir()).map(|n| n.id));
+            }
+        }
+        Ok(dirs)
+    }
+
+    /// Messages in the outbox, oldest first.
+    pub fn messages(&self, limit: usize) -> FsResult<Vec<OutboxMessage>> {
+        let all = self.scan_prefix(&[OUTBOX], None, limit);
+        all.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("message"))).collect()
+    }
+
+    /// Number of the last message to another shard.
+    pub fn last_message(&self) -> FsResult<u64> {
+        self.counter(Counter::NextMessage)
+    }
+
+    /// Keys of other shards whose objects aren't needed any more, according to messages up to
+    /// `last` that aren't taken yet.
+    pub fn released_elsewhere(&self, last: u64) -> FsResult<Vec<String>> {
+        let untaken = self.messages(usize::MAX)?.into_iter().filter(|m| m.number <= last);
+        Ok(untaken.filter_map(|m| m.fact.released().map(str::to_owned)).collect())
+    }
+
+    /// Number of renames from other shards so far.
+    pub fn renames(&self) -> FsResult<u64> {
+        self.counter(Counter::Renames)
+    }
+
+    /// Whether any prepared transaction hasn't ended.
+    pub fn has_prepared(&self) -> bool {
+        self.any_with_prefix(&[PREPARED])
+    }
+
+    /// Whether the leader has transactions or messages to work on.
+    pub fn has_transfers(&self) -> bool {
+        [PREPARED, COMMITTED, OUTBOX].iter().any(|table| self.any_with_prefix(&[*table]))
+    }
+
+    /// An inode and all that is below it, directories before their entries.
+    fn subtree(&self, root: &Inode) -> FsResult<Vec<InodeId>> {
+        let mut all = vec![root.id];
+        if root.is_dir() {
+            all.extend(self.walk_on(&mut Walk::below(root.id), INODES_MAX)?);
+        }
+        match all.len() <= INODES_MAX {
+            true => Ok(all),
+            false => Err(FsError::CrossDevice),
+        }
+    }
+
+    /// The payload of a prepared transaction. `Again` until data nodes have got all notices about
+    /// its inodes, because only one leader at a time may send these.
+    pub fn payload(&self, tx: u128) -> FsResult<Vec<u8>> {
+        // The transaction was aborted meanwhile; the rename begins again.
+        let gone = || crate::again(crate::why::MOVING);
+        let root = self.prepared(tx)?.ok_or_else(gone)?.root;
+        let root = self.find_inode(root)?.ok_or_else(gone)?;
+        let all = self.subtree(&root)?;
+        let moving: BTreeSet<InodeId> = all.iter().copied().collect();
+        let mut after_id = 0;
+        loop {
+            let page = self.notices(after_id, 1_000)?;
+            let Some((last, _)) = page.last() else { break };
+            after_id = *last;
+            if page.iter().any(|(_, notice)| moving.contains(&notice.inode())) {
+                return Err(crate::again(crate::why::CUTS));
+            }
+        }
+        let from = self.shard()?.own;
+        let map = self.map_version()?;
+        let mut payload = Payload { from, map, inodes: Vec::new(), sessions: Vec::new() };
+        for id in all {
+            let n = self.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
+            if !n.view.cuts.is_empty() {
+                return Err(crate::again(crate::why::CUTS));
+            }
+            let mut origin = self.provenance(id)?.unwrap_or_default();
+            if origin.object.is_none() {
+                let remote = |b: &Backing| Remote { key: b.key.clone(), known_as: id, tx };
+                origin.object = n.view.backing.as_ref().map(remote);
+            }
+            let mut handles = Vec::new();
+            for (k, v) in self.scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
+                let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
+                handles.extend(self.handle(session, handle)?.map(|h| (handle, h)));
+                if payload.sessions.iter().all(|(s, ..)| *s != session)
+                    && let Some((client, label, holder)) = self.client_of(session)?
+                {
+                    payload.sessions.push((session, client, label, holder));
+                }
+            }
+            let (xattrs, locks) = (self.xattrs(&n)?, self.locks(id)?);
+            let mut inode = (*n).clone();
+            inode.view = self.view_of(&n)?;
+            payload.inodes.push(MovedInode { inode, xattrs, handles, locks, origin });
+        }
+        let payload = codec::encode(&payload);
+        if payload.len() > PAYLOAD_BYTES_MAX { Err(FsError::CrossDevice) } else { Ok(payload) }
+    }
+}
+
+fn u128_at(bytes: &[u8], at: usize) -> FsResult<u128> {
+    Ok(u128::from(u64_at(bytes, at)?) << 64 | u128::from(u64_at(bytes, at + 8)?))
+}
+
+impl Ctx<'_> {
+    /// Prepares the move of a name to another shard, and locks what moves.
+    pub(crate) fn prepare(&mut self, p: &Prepare) -> FsResult<OpOutcome> {
+        if let Some(prepared) = self.read().prepared(p.tx)? {
+            // Read, so that this reply waits for the same recalls as the first one (R69).
+            self.read().find_inode(prepared.root)?;
+            return Ok(OpOutcome::Done);
+        }
+        self.read().refuse_in_shutdown()?;
+        self.read().check_here(p.parent, &p.name)?;
+        let dir = self.read().dir_inode(p.parent)?;
+        self.read().check_names(&dir, SessionId(0))?;
+        let root = self.read().existing_holder(p.parent, &p.name)?;
+        self.read().check_outside_volumes(&dir, &p.name)?;
+        if root.dir.as_ref().is_some_and(|d| d.incomplete > 0) {
+            return Err(crate::again(crate::why::LISTING));
+        }
+        if root.is_in_job() {
+            return Err(FsError::CrossDevice);
+        }
+        let all = self.read().subtree(&root)?;
+        let mut bodies = 0;
+        for id in &all {
+            let n = self.read().inode(*id)?;
+            bodies += u64::from(n.view.body_bytes);
+            if n.link_of().is_some() || n.has_links() {
+                return Err(FsError::CrossDevice);
+            }
+            if !n.attrs_complete {
+                return Err(crate::again(crate::why::ATTRIBUTES));
+            }
+            if n.phase.stage() > 0 {
+                return Err(crate::again(crate::why::SEALING));
+            }
+            self.read().check_undelegated(&n)?;
+        }
+        if bodies > BODIES_BYTES_MAX {
+            return Err(crate::again(crate::why::BODIES));
+        }
+        // R69: clients must remove the inodes and the name from their caches before the other shard
+        // shows them.
+        self.kv.recall(p.parent);
+        for id in all {
+            self.kv.recall(id);
+            self.set_moving(id, true)?;
+        }
+        let prepared = Prepared { to: p.to, root: root.id, since: self.now };
+        self.kv.put(&key(PREPARED, &[&p.tx.to_be_bytes()]), &codec::encode(&prepared));
+        Ok(OpOutcome::Done)
+    }
+
+    fn set_moving(&mut self, id: InodeId, moving: bool) -> FsResult<()> {
+        match self.read().find_inode(id)? {
+            Some(mut n) => {
+                n.set_moving(moving);
+                self.save(n)
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Ends a transaction that was prepared here.
+    pub(crate) fn finish(&mut self, tx: u128, committed: bool) -> FsResult<()> {
+        let Some(p) = self.read().prepared(tx)? else { return Ok(()) };
+        self.kv.delete(&key(PREPARED, &[&tx.to_be_bytes()]));
+        let Some(root) = self.read().find_inode(p.root)? else { return Ok(()) };
+        let all = self.read().subtree(&root)?;
+        if !committed {
+            return all.into_iter().try_for_each(|id| self.set_moving(id, false));
+        }
+        let (parent, is_dir) = (root.parent, root.is_dir());
+        let mut named = Vec::with_capacity(all.len());
+        for id in &all {
+            let n = self.read().find_inode(*id)?;
+            named.extend(n.map(|n| self.read().target_key(&n)).transpose()?.flatten());
+        }
+        for id in all.into_iter().rev() {
+            self.forget_moved(id, p.to, tx)?;
+        }
+        self.touch_dir(parent, -i32::from(is_dir))?;
+        named.iter().try_for_each(|s3_key| self.reconsider(s3_key))
+    }
+
+    /// Deletes an inode that moved to another shard. Keeps its new shard, and its object.
+    fn forget_moved(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
+        let Some(n) = self.read().find_inode(id)? else { return Ok(()) };
+        for (k, v) in self.read().scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
+            let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
+            self.kv.delete(&key(HANDLE, &[&be(handle.0)]));
+            self.kv.delete(&key(SESSION_HANDLE, &[&be(session.0), &be(id.0), &be(handle.0)]));
+            self.kv.delete(&key(SESSION_LOCK, &[&be(session.0), &be(id.0)]));
+            self.kv.delete(&k);
+            self.kv.put(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]), &[to]);
+            self.update_session(session, |s| s.handles = s.handles.saturating_sub(1))?;
+        }
+        self.put_locks(id, &[])?;
+        // Must come before the record with the etag is deleted.
+        let owned = n.view.backing.as_ref().map(|b| b.key.clone());
+        let mut state = None;
+        if let Some(at) = owned
+            && self.read().owner_of(&at)? == Some(id)
+        {
+            state = Some((self.read().key_state_or_owner(&at)?, at));
+        }
+        self.delete_entry(n.parent, &n.name);
+        self.kv.delete(&key(PROVENANCE, &[&be(id.0)]));
+        self.erase(n)?;
+        if let Some((state, at)) = state {
+            self.put_key(&at, &state)?;
+            self.kv
+                .put(&key(OWNER, &[at.as_bytes()]), &[&be(id.0)[..], &tx.to_be_bytes()].concat());
+        }
+        self.kv.put(&key(GONE, &[&be(id.0)]), &[to]);
+        Ok(())
+    }
+
+    /// Returns whether a transaction was committed here, for the shard that prepared it. `false`:
+    /// it never will be.
+    pub(crate) fn decide(&mut self, tx: u128) -> bool {
+        let committed = self.kv.get(&key(COMMITTED, &[&tx.to_be_bytes()])).is_some();
+        if !committed {
+            // Aborts all transactions that began before this command. The others begin again.
+            self.kv.set_counter(Counter::OldestTransaction, self.sequence);
+        }
+        committed
+    }
+
+    /// Forgets committed transactions, after the shards that prepared them have the result.
+    pub(crate) fn forget_committed(&mut self, txs: &[u128]) {
+        txs.iter().for_each(|tx| self.kv.delete(&key(COMMITTED, &[&tx.to_be_bytes()])));
+    }
+
+    /// Commits a rename that another shard prepared.
+    pub(crate) fn commit_rename(
+        &mut self,
+        session: SessionId,
+        (tx, begun): (u128, u64),
+        payload: &[u8],
+        (dir, name): (InodeId, &[u8]),
+        flags: u32,
+    ) -> FsResult<OpOutcome> {
+        if begun < self.read().counter(Counter::OldestTransaction)? {
+            return Err(crate::again(crate::why::MOVING));
+        }
+        let payload: Payload = codec::decode(payload)
+            .map_err(|_| FsError::Invalid("unreadable transaction".into()))?;
+        let Some(first) = payload.inodes.first() else { return refused("an empty transaction") };
+        if self.read().map_version()? < payload.map {
+            return Err(crate::again(crate::why::MOVING));
+        }
+        self.read().refuse_in_shutdown()?;
+        self.read().check_place(dir, name)?;
+        let parent = self.read().dir_inode(dir)?;
+        if parent.nlink == 0 {
+            return Err(FsError::NotFound);
+        }
+        if parent.is_in_job() {
+            return Err(FsError::CrossDevice);
+        }
+        self.read().check_outside_volumes(&parent, name)?;
+        self.read().check_names(&parent, session)?;
+        check_name(dir, name)?;
+        let target = match self.read().holder(dir, name)? {
+            Some(_) if flags & RENAME_NOREPLACE != 0 => return Err(FsError::Exists),
+            Some(id) => Some(self.read().inode(id)?),
+            None => None,
+        };
+        if let Some(t) = &target {
+            self.read().check_replaced(session, first.inode.is_dir(), t)?;
+        }
+        for t in &payload.inodes {
+            if self.read().find_inode(t.inode.id)?.is_some() {
+                // The inode has just left this shard, and the end of that move would delete it
+                // again.
+                return Err(crate::again(crate::why::MOVING));
+            }
+        }
+        let below = first.inode.dir.as_ref().map_or(0, |d| 1 + d.deepest as usize);
+        self.read().check_key_length(dir, name.len() + below)?;
+
+        let (is_dir, root) = (first.inode.is_dir(), first.inode.id);
+        let new_key = self.read().key_in(&self.read().prefix_of(dir)?, name, is_dir)?;
+        for t in payload.inodes {
+            let place = if t.inode.id == root { Some((dir, name)) } else { None };
+            self.settle_down(payload.from, t, place, &payload.sessions)?;
+        }
+        self.note_depth(dir, name.len() + below)?;
+        self.touch_dir(dir, i32::from(is_dir))?;
+        if let Some(t) = target {
+            self.drop_name(t.id, Some(&new_key))?;
+            if t.is_dir() {
+                self.update(dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
+            }
+        }
+        self.reconsider(&new_key)?;
+        self.kv.put(&key(COMMITTED, &[&tx.to_be_bytes()]), &[payload.from]);
+        self.kv.next(Counter::Renames)?;
+        Ok(OpOutcome::Done)
+    }
+
+    /// Adds an inode from another shard. `place`: its new name; `None`: it keeps its name, in a
+    /// directory of the same transaction.
+    fn settle_down(
+        &mut self,
+        from: u8,
+        t: MovedInode,
+        place: Option<(InodeId, &[u8])>,
+        sessions: &[(SessionId, u128, String, Option<Holder>)],
+    ) -> FsResult<()> {
+        let (mut n, own) = (t.inode, self.read().shard()?);
+        let id = n.id;
+        n.set_moving(false);
+        n.set_has_xattrs(false);
+        if let Some((dir, name)) = place {
+            (n.parent, n.name) = (dir, name.to_vec());
+            n.touch(self.now);
+        }
+        if n.is_file() {
+            // The link tag of a found file is only useful in the old shard.
+            n.target.clear();
+        }
+        n.mark_dirty(self.now);
+        self.put_xattrs(&mut n, &t.xattrs);
+        self.put_body(id, &std::mem::take(&mut n.view.body));
+        self.put_entry(n.parent, &n.name, id);
+        // Its data on nodes is older than any cut-off: the sequence counts from 0 (R24).
+        let sequence = std::mem::take(&mut self.sequence);
+        let saved = self.save(Loaded::created(n));
+        self.sequence = sequence;
+        saved?;
+
+        let mut origin = t.origin;
+        origin.known_to.retain(|shard| *shard != own.own);
+        if !origin.known_to.contains(&from) {
+            origin.known_to.push(from);
+        }
+        if origin.object.as_ref().is_some_and(|o| of_key(&o.key, own.count) == own.own) {
+            // The inode came back, and its object never left.
+            origin.object = None;
+        }
+        self.kv.put(&key(PROVENANCE, &[&be(id.0)]), &codec::encode(&origin));
+        self.kv.delete(&key(GONE, &[&be(id.0)]));
+
+        let mut writers_ended = false;
+        for (handle, h) in t.handles {
+            self.kv.delete(&key(GONE_HANDLE, &[&be(h.session.0), &be(handle.0)]));
+            if !self.read().session_exists(h.session)? {
+                let known = sessions.iter().find(|(session, ..)| *session == h.session);
+                match known.filter(|_| !own.is_first()) {
+                    Some((session, client, label, holder)) => {
+                        self.begin_session(*session, *client, label, *holder)?
+                    }
+                    None => {
+                        writers_ended |= h.write;
+                        continue;
+                    }
+                }
+            }
+            self.put_handle(handle, &h);
+            self.kv.put(&key(OPEN, &[&be(id.0), &be(handle.0)]), &be(h.session.0));
+            self.update_session(h.session, |s| s.handles += 1)?;
+        }
+        let locks: Vec<Held> =
+            t.locks.into_iter().filter(|l| self.read().session_has_open(l.session, id)).collect();
+        for lock in &locks {
+            self.kv.put(&key(SESSION_LOCK, &[&be(lock.session.0), &be(id.0)]), &[]);
+        }
+        self.put_locks(id, &locks)?;
+        if writers_ended { self.fence(id) } else { Ok(()) }
+    }
+
+    /// Releases an object at a key of another shard, which then deletes it.
+    pub(crate) fn release_elsewhere(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
+        let shard = self.read().shard()?;
+        if !shard.has_others() {
+            return Ok(());
+        }
+        let Some(mut origin) = self.read().provenance(inode)? else { return Ok(()) };
+        let Some(object) = origin.object.take_if(|o| o.key == s3_key) else { return Ok(()) };
+        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&origin));
+        self.send(of_key(&object.key, shard.count), object.released())
+    }
+
+    /// Takes an object at another shard's key from an inode that is given up.
+    pub(crate) fn take_object_elsewhere(&mut self, inode: InodeId) -> FsResult<Option<Remote>> {
+        let Some(mut provenance) = self.read().provenance(inode)? else { return Ok(None) };
+        let object = provenance.object.take();
+        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        Ok(object)
+    }
+
+    /// Gives that object to another inode, or releases it.
+    pub(crate) fn inherit_object(&mut self, inode: InodeId, object: Remote) -> FsResult<()> {
+        let n = self.read().inode(inode)?;
+        if n.view.backing.as_ref().is_none_or(|b| b.key != object.key) {
+            let to = of_key(&object.key, self.read().shard()?.count);
+            return self.send(to, object.released());
+        }
+        self.kv.delete(&key(OWNER, &[object.key.as_bytes()]));
+        let provenance = Provenance { known_to: Vec::new(), object: Some(object) };
+        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        Ok(())
+    }
+
+    /// Notes the object of a loaded inode: its own, or one at another shard's key, which that shard
+    /// deletes when the inode is stored.
+    pub(crate) fn load_object(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
+        let shard = self.read().shard()?;
+        if !shard.has_others() || of_key(s3_key, shard.count) == shard.own {
+            self.set_owner(s3_key, inode);
+            return Ok(());
+        }
+        let object = Some(Remote { key: s3_key.to_owned(), known_as: LOADED, tx: 0 });
+        let provenance = Provenance { known_to: Vec::new(), object };
+        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        Ok(())
+    }
+
+    /// The counterpart: notes the object at a key of this shard, for a loaded inode of another
+    /// shard.
+    pub(crate) fn load_object_elsewhere(&mut self, s3_key: &str, etag: &str) -> FsResult<()> {
+        let shard = self.read().shard()?;
+        if of_key(s3_key, shard.count) != shard.own || self.read().owner_of(s3_key)?.is_some() {
+            return Ok(());
+        }
+        let state = self.read().key_state_or_owner(s3_key)?;
+        self.set_owner(s3_key, LOADED);
+        self.put_key(s3_key, &KeyState { expected: Expected::Etag(etag.to_owned()), ..state })
+    }
+
+    /// Tells the shards that know where an inode went that it is deleted.
+    pub(crate) fn forget_provenance(&mut self, inode: InodeId) -> FsResult<()> {
+        if !self.read().shard()?.has_others() {
+            return Ok(());
+        }
+        let Some(origin) = self.read().provenance(inode)? else { return Ok(()) };
+        self.kv.delete(&key(PROVENANCE, &[&be(inode.0)]));
+        origin.known_to.iter().try_for_each(|shard| self.send(*shard, Fact::Ended(inode)))
+    }
+
+    pub(crate) fn send(&mut self, to: u8, fact: Fact) -> FsResult<()> {
+        let number = self.kv.next(Counter::NextMessage)?;
+        let message = OutboxMessage { number, to, fact };
+        self.kv.put(&key(OUTBOX, &[&be(number)]), &codec::encode(&message));
+        Ok(())
+    }
+
+    /// Takes messages of another shard, in the order of their numbers, each once.
+    pub(crate) fn take_messages(&mut self, from: u8, messages: &[OutboxMessage]) -> FsResult<()> {
+        for message in messages {
+            // While an inode is on its way, its state here may be outdated: wait for the end of the
+            // transaction.
+            match &message.fact {
+                Fact::Released { inode, .. } => self.read().check_still(*inode)?,
+                Fact::Closed(session, handle) => {
+                    self.read().check_handle_still(*session, *handle)?;
+                }
+                Fact::Ended(_) => {}
+            }
+        }
+        let place = key(TAKEN, &[&[from]]);
+        let mut last = self.kv.get(&place).map_or(Ok(0), |v| u64_at(&v, 0))?;
+        for message in messages {
+            if message.number <= last {
+                continue;
+            }
+            last = message.number;
+            match &message.fact {
+                Fact::Ended(inode) => self.kv.delete(&key(GONE, &[&be(inode.0)])),
+                Fact::Closed(session, handle) => self.close_wherever(*session, *handle)?,
+                Fact::Released { key: s3_key, inode, tx } => {
+                    if self.read().left_with(s3_key)? != *tx {
+                        continue;
+                    }
+                    let backing =
+                        self.read().find_inode(*inode)?.and_then(|n| n.view.backing.clone());
+                    if backing.is_none_or(|b| b.key != *s3_key) {
+                        self.retire(s3_key, *inode)?;
+                    }
+                }
+            }
+        }
+        self.kv.put(&place, &be(last));
+        Ok(())
+    }
+
+    /// Deletes messages that other shards have taken.
+    pub(crate) fn messages_taken(&mut self, numbers: &[u64]) {
+        numbers.iter().for_each(|n| self.kv.delete(&key(OUTBOX, &[&be(*n)])));
+    }
+}

@@ -1,0 +1,175 @@
+//! A cache of counters and records for the time in which a log entry is applied.
+//!
+//! A create reads some twenty counters, its directory or file seven times, and its session five
+//! times. Each read is a look-up in the store, and mostly a record to decode. So counters stay here
+//! until the entry is applied, and are then written together. The last few records stay decoded
+//! until their command is done. The store still gets each read and each change of a record, as if
+//! there were no cache: the leases of clients depend on that (PROTOCOL R52).
+
+use crate::clients::session::Session;
+use crate::state::inode::Inode;
+use crate::state::kv::{Kv, KvRead};
+use crate::state::tables::{INODE, META, SESSION};
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use std::cell::RefCell;
+
+/// Room for all counters.
+const NUMBERS: usize = 64;
+/// Maximum number of decoded inodes: a name, its directory, and another such pair.
+const INODES_MAX: usize = 4;
+
+type Pair = (Vec<u8>, Vec<u8>);
+
+#[derive(Clone, Copy, Default)]
+enum Number {
+    #[default]
+    Unknown,
+    /// Same as in the store.
+    Known(u64),
+    Changed(u64),
+}
+
+/// The cached counters and records.
+pub struct Memo {
+    numbers: RefCell<[Number; NUMBERS]>,
+    /// The most recently used ones, oldest first.
+    inodes: RefCell<Vec<Inode>>,
+    session: RefCell<Option<(SessionId, Session)>>,
+}
+
+impl Memo {
+    pub(crate) fn number(&self, number: u8) -> Option<u64> {
+        match self.numbers.borrow().get(usize::from(number)) {
+            Some(Number::Known(value) | Number::Changed(value)) => Some(*value),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn keep_number(&self, number: u8, value: u64) {
+        if let Some(known) = self.numbers.borrow_mut().get_mut(usize::from(number)) {
+            *known = Number::Known(value);
+        }
+    }
+
+    pub(crate) fn inode(&self, id: InodeId) -> Option<Inode> {
+        self.inodes.borrow().iter().find(|n| n.id == id).cloned()
+    }
+
+    pub(crate) fn keep_inode(&self, inode: Inode) {
+        let mut inodes = self.inodes.borrow_mut();
+        match inodes.iter().position(|n| n.id == inode.id) {
+            Some(at) => drop(inodes.remove(at)),
+            None if inodes.len() == INODES_MAX => drop(inodes.remove(0)),
+            None => {}
+        }
+        inodes.push(inode);
+    }
+
+    pub(crate) fn session(&self, id: SessionId) -> Option<Session> {
+        self.session.borrow().as_ref().filter(|(known, _)| *known == id).map(|(_, s)| s.clone())
+    }
+
+    pub(crate) fn keep_session(&self, id: SessionId, session: Session) {
+        *self.session.borrow_mut() = Some((id, session));
+    }
+
+    /// Drops a record from the cache, because it changes in the store.
+    fn forget(&self, key: &[u8]) {
+        let id = || key.get(1..9)?.try_into().ok().map(u64::from_be_bytes);
+        match key.first() {
+            Some(&INODE) => self.inodes.borrow_mut().retain(|n| Some(n.id.0) != id()),
+            Some(&SESSION) => *self.session.borrow_mut() = None,
+            _ => {}
+        }
+    }
+}
+
+/// The counter that a key belongs to.
+fn number_of(key: &[u8]) -> Option<usize> {
+    match key {
+        [META, number] if usize::from(*number) < NUMBERS => Some(usize::from(*number)),
+        _ => None,
+    }
+}
+
+fn to_number(value: &[u8]) -> Option<u64> {
+    value.try_into().ok().map(u64::from_le_bytes)
+}
+
+/// A store with its cache.
+pub(crate) struct EntryCache<'k> {
+    kv: &'k mut dyn Kv,
+    memo: Memo,
+}
+
+impl<'k> EntryCache<'k> {
+    pub(crate) fn new(kv: &'k mut dyn Kv) -> Self {
+        let numbers = RefCell::new([Number::Unknown; NUMBERS]);
+        let memo = Memo { numbers, inodes: RefCell::default(), session: RefCell::default() };
+        Self { kv, memo }
+    }
+
+    /// Writes the counters into the store, after the entry was applied.
+    pub(crate) fn finish(self) {
+        for (at, number) in self.memo.numbers.into_inner().into_iter().enumerate() {
+            if let Number::Changed(value) = number {
+                self.kv.put(&[META, at as u8], &value.to_le_bytes());
+            }
+        }
+    }
+}
+
+impl KvRead for EntryCache<'_> {
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        match number_of(key).map(|at| self.memo.numbers.borrow()[at]) {
+            Some(Number::Changed(value)) => Some(value.to_le_bytes().to_vec()),
+            _ => self.kv.get(key),
+        }
+    }
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
+        debug_assert!(
+            start > &[META, 0xff][..] || end <= &[META][..],
+            "a scan can't include counters: the cache may have newer ones"
+        );
+        self.kv.scan(start, end, limit, reverse)
+    }
+    fn memo(&self) -> Option<&Memo> {
+        Some(&self.memo)
+    }
+}
+
+impl Kv for EntryCache<'_> {
+    fn put(&mut self, key: &[u8], value: &[u8]) {
+        match (number_of(key), to_number(value)) {
+            (Some(at), Some(value)) => self.memo.numbers.get_mut()[at] = Number::Changed(value),
+            _ => {
+                self.memo.forget(key);
+                self.kv.put(key, value);
+            }
+        }
+    }
+    fn put_new(&mut self, key: &[u8], value: &[u8]) {
+        debug_assert!(number_of(key).is_none(), "a counter isn't a new record");
+        self.memo.forget(key);
+        self.kv.put_new(key, value);
+    }
+    fn delete(&mut self, key: &[u8]) {
+        if let Some(at) = number_of(key) {
+            self.memo.numbers.get_mut()[at] = Number::Unknown;
+        }
+        self.memo.forget(key);
+        self.kv.delete(key);
+    }
+    fn recall(&mut self, inode: InodeId) {
+        self.kv.recall(inode);
+    }
+    fn set_apart(&mut self, dir: InodeId) {
+        self.kv.set_apart(dir);
+    }
+    fn command_done(&mut self) {
+        // The next command must read records itself, so that the store sees each read.
+        self.memo.inodes.get_mut().clear();
+        *self.memo.session.get_mut() = None;
+        self.kv.command_done();
+    }
+}

@@ -1,0 +1,84 @@
+//! The ordered store under the state machine.
+//!
+//! The traits can't fail. An implementation over a disk keeps its first error and answers as if the
+//! key were absent; its owner checks for that error before it commits. Nothing applied after a
+//! failed read ever becomes durable.
+
+use crate::state::entry_cache::Memo;
+use ebb_dataplane_protocol::InodeId;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// Reads.
+pub trait KvRead {
+    /// The value of a key.
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>>;
+    /// Up to `limit` pairs with `start <= key < end`, in key order, or from the end when `reverse`.
+    fn scan(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        reverse: bool,
+    ) -> Vec<(Vec<u8>, Vec<u8>)>;
+    /// The cache of the entry that is being applied.
+    #[doc(hidden)]
+    fn memo(&self) -> Option<&Memo> {
+        None
+    }
+}
+
+/// Writes. Reads see the writes before them.
+pub trait Kv: KvRead {
+    /// Sets a key.
+    fn put(&mut self, key: &[u8], value: &[u8]);
+    /// Sets a key that doesn't exist: if it is deleted soon, no older value has to be searched.
+    fn put_new(&mut self, key: &[u8], value: &[u8]) {
+        self.put(key, value);
+    }
+    /// Removes a key, if it is there.
+    fn delete(&mut self, key: &[u8]);
+    /// Recalls a client's cached data of an inode, although none of the cached records changes.
+    fn recall(&mut self, _inode: InodeId) {}
+    /// Names the directory of jobs, before a command changes it. See `Leases::set_apart`.
+    fn set_apart(&mut self, _dir: InodeId) {}
+    /// Marks the end of a command, for stores that note reads and changes per command.
+    fn command_done(&mut self) {}
+}
+
+/// A store in memory, for tests and the simulator.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemKv(pub BTreeMap<Vec<u8>, Vec<u8>>);
+
+impl KvRead for MemKv {
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.0.get(key).cloned()
+    }
+    fn scan(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        reverse: bool,
+    ) -> Vec<(Vec<u8>, Vec<u8>)> {
+        if start >= end {
+            return Vec::new();
+        }
+        let range = self.0.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
+        let own = |(k, v): (&Vec<u8>, &Vec<u8>)| (k.clone(), v.clone());
+        if reverse {
+            range.rev().take(limit).map(own).collect()
+        } else {
+            range.take(limit).map(own).collect()
+        }
+    }
+}
+
+impl Kv for MemKv {
+    fn put(&mut self, key: &[u8], value: &[u8]) {
+        self.0.insert(key.to_vec(), value.to_vec());
+    }
+    fn delete(&mut self, key: &[u8]) {
+        self.0.remove(key);
+    }
+}

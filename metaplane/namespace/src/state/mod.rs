@@ -1,0 +1,16 @@
+//! The store, and the records that all other folders read and change.
+//!
+//! A command runs in a `Ctx`, and a query in a `Reader`; `tables` has both, and the key of each
+//! table. The other folders add their methods to these two types.
+//!
+//! A command that changes a file loads its record (`inode`), which has its flush phase
+//! (`dirtiness`). The read goes through `entry_cache`, which keeps decoded records while one log
+//! entry is applied, to the ordered store (`kv`). Saving the inode also updates the dirty queue and
+//! the `counters`.
+
+pub(crate) mod counters;
+pub(crate) mod dirtiness;
+pub(crate) mod entry_cache;
+pub(crate) mod inode;
+pub mod kv;
+pub(crate) mod tables;

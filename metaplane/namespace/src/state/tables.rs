@@ -1,0 +1,231 @@
+//! Keys of the store: one byte names the table, ids follow big-endian so that scans are in order.
+//!
+//! | table | key | value |
+//! |---|---|---|
+//! | `M` | counter | u64 little-endian, see [`crate::state::counters`] |
+//! | `P` | – | the cluster map |
+//! | `I` | inode | [`crate::state::inode::Inode`] |
+//! | `E` | directory, name | the file's inode; then, for a further name of it, the name's |
+//! | `N` | file, inode of another name of it | – : see [`crate::tree::link`] |
+//! | `J` | link tag | the file, and its content when it was found: see [`crate::tree::link`] |
+//! | `D` | dirty since, inode | stage byte |
+//! | `S` | session | [`crate::clients::session::Session`] |
+//! | `C` | client | session |
+//! | `e` | ended session | its tenure: see [`crate::clients::late`] |
+//! | `s` | user, slot of a ring | such a session; without a slot, their number |
+//! | `R` | session, sequence | the remembered reply |
+//! | `H` | handle | [`crate::clients::handle::Handle`] |
+//! | `h` | session, inode, handle | write byte |
+//! | `O` | inode, handle | session |
+//! | `L` | inode | its locks: see [`crate::clients::lock`] |
+//! | `l` | session, inode | – : the session has locks on the inode |
+//! | `x` | inode | its extended attributes: see [`crate::tree::xattr`] |
+//! | `y` | inode | its body: see [`crate::tree::inline_data`] |
+//! | `Y` | session | – : the session may have files open without a handle: see [`crate::clients::open_lease`] |
+//! | `U` | inode | – : it has no name, and may be open without a handle |
+//! | `B` | S3 key | the inode whose bytes are there |
+//! | `K` | S3 key | [`crate::bucket::key_state::KeyState`], only while it has more than `B` |
+//! | `A` | nonce | S3 key of the attempt |
+//! | `m` | upload id, S3 key | the multipart upload: see [`crate::bucket::uploads`] |
+//! | `T` | S3 key | sequence of its last delete |
+//! | `t` | sequence | stamp, S3 key |
+//! | `u` | S3 key | – : no path shows the key: see [`crate::bucket::unshown`] |
+//! | `Z` | notice | the notice |
+//! | `V` | move | [`crate::flush::walks::Move`] |
+//! | `n` | node | boot id |
+//! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::held`] |
+//! | `j` | job | [`crate::users::job::Job`] |
+//! | `r` | – | the roster: users and volumes |
+//! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |
+//! | `Q` | volume | its quota, and how much is used: see [`crate::users::quota`] |
+//! | `b` | hour, volume | a line of the bill: see [`crate::users::bill`] |
+//! | `X` | store (u128) | number of its abandoned node |
+//! | `W` | group (u16), session, sequence | answered below, generation: see [`crate::nodes::windows`] |
+//!
+//! For one of several metadata shards, see [`crate::shards::transfer`]:
+//!
+//! | table | key | value |
+//! |---|---|---|
+//! | `p` | transaction | the prepared move from this shard |
+//! | `c` | transaction | the shard that prepared the transaction committed here |
+//! | `g` | inode | the shard that it moved to |
+//! | `q` | session, handle | the shard that its file moved to |
+//! | `o` | inode | where it came from: [`crate::shards::transfer`] |
+//! | `z` | number | a message in the outbox |
+//! | `w` | shard | number of the last message taken from it |
+//! | `f` | shard | name of its Raft group; only in the first shard |
+
+use crate::Reader;
+use crate::state::kv::Kv;
+use ebb_metaplane_protocol::{FsError, FsResult, Time};
+
+pub(crate) const META: u8 = b'M';
+pub(crate) const MAP: u8 = b'P';
+pub(crate) const INODE: u8 = b'I';
+pub(crate) const ENTRY: u8 = b'E';
+pub(crate) const LINK: u8 = b'N';
+pub(crate) const JOIN: u8 = b'J';
+pub(crate) const DIRTY: u8 = b'D';
+pub(crate) const SESSION: u8 = b'S';
+pub(crate) const CLIENT: u8 = b'C';
+pub(crate) const ENDED: u8 = b'e';
+pub(crate) const ENDED_SLOT: u8 = b's';
+pub(crate) const REPLY: u8 = b'R';
+pub(crate) const HANDLE: u8 = b'H';
+pub(crate) const SESSION_HANDLE: u8 = b'h';
+pub(crate) const OPEN: u8 = b'O';
+pub(crate) const LOCK: u8 = b'L';
+pub(crate) const SESSION_LOCK: u8 = b'l';
+pub(crate) const XATTR: u8 = b'x';
+pub(crate) const BODY: u8 = b'y';
+pub(crate) const BORROWER: u8 = b'Y';
+pub(crate) const LINGERING: u8 = b'U';
+pub(crate) const OWNER: u8 = b'B';
+pub(crate) const KEY: u8 = b'K';
+pub(crate) const ATTEMPT: u8 = b'A';
+pub(crate) const UPLOAD: u8 = b'm';
+pub(crate) const TOMBSTONE: u8 = b'T';
+pub(crate) const TOMBSTONE_AGE: u8 = b't';
+pub(crate) const UNSHOWN: u8 = b'u';
+pub(crate) const NOTICE: u8 = b'Z';
+pub(crate) const MOVE: u8 = b'V';
+pub(crate) const NODE_BOOT: u8 = b'n';
+pub(crate) const WINDOW: u8 = b'W';
+pub(crate) const HELD: u8 = b'G';
+pub(crate) const ABANDONED: u8 = b'X';
+pub(crate) const ROSTER: u8 = b'r';
+pub(crate) const VOLUME_PATH: u8 = b'v';
+pub(crate) const ACCOUNT: u8 = b'Q';
+pub(crate) const LINE: u8 = b'b';
+pub(crate) const JOB: u8 = b'j';
+pub(crate) const PREPARED: u8 = b'p';
+pub(crate) const COMMITTED: u8 = b'c';
+pub(crate) const GONE: u8 = b'g';
+pub(crate) const GONE_HANDLE: u8 = b'q';
+pub(crate) const PROVENANCE: u8 = b'o';
+pub(crate) const OUTBOX: u8 = b'z';
+pub(crate) const TAKEN: u8 = b'w';
+pub(crate) const FOUNDED: u8 = b'f';
+
+/// A key of `table` from its parts.
+pub(crate) fn key(table: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let mut k = Vec::with_capacity(1 + parts.iter().map(|p| p.len()).sum::<usize>());
+    k.push(table);
+    for p in parts {
+        k.extend_from_slice(p);
+    }
+    k
+}
+
+pub(crate) fn be(v: u64) -> [u8; 8] {
+    v.to_be_bytes()
+}
+
+/// The u16 at byte `at` of a key.
+pub(crate) fn u16_at(bytes: &[u8], at: usize) -> FsResult<u16> {
+    let two = bytes.get(at..at + 2).and_then(|s| s.try_into().ok());
+    two.map(u16::from_be_bytes).ok_or_else(|| corrupt("group"))
+}
+
+/// A time as bytes that sort in order (the sign bit flipped).
+pub(crate) fn be_time(t: Time) -> [u8; 8] {
+    ((t.0 as u64) ^ (1 << 63)).to_be_bytes()
+}
+
+/// The u64 at byte `at` of a key or value.
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> FsResult<u64> {
+    bytes
+        .get(at..at + 8)
+        .and_then(|s| s.try_into().ok())
+        .map(u64::from_be_bytes)
+        .ok_or_else(|| corrupt("id"))
+}
+
+pub(crate) fn time_at(bytes: &[u8], at: usize) -> FsResult<Time> {
+    Ok(Time((u64_at(bytes, at)? ^ (1 << 63)) as i64))
+}
+
+/// The first key after all keys that start with `prefix`.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < 0xff {
+            end.push(last + 1);
+            return end;
+        }
+    }
+    vec![0xff; 9]
+}
+
+/// The first key after `key`.
+pub(crate) fn after(key: &[u8]) -> Vec<u8> {
+    let mut k = key.to_vec();
+    k.push(0);
+    k
+}
+
+/// The error for a record of the store that can't be decoded.
+pub(crate) fn corrupt(what: &str) -> FsError {
+    FsError::Io(format!("the metadata store holds an unreadable {what}"))
+}
+
+impl Reader<'_> {
+    /// All pairs whose key starts with `prefix`, from `from` on, at most `limit`.
+    pub(crate) fn scan_prefix(
+        &self,
+        prefix: &[u8],
+        from: Option<&[u8]>,
+        limit: usize,
+    ) -> Vec<(Vec<u8>, Vec<u8>)> {
+        self.0.scan(from.unwrap_or(prefix), &prefix_end(prefix), limit, false)
+    }
+    /// Whether any key starts with `prefix`.
+    pub(crate) fn any_with_prefix(&self, prefix: &[u8]) -> bool {
+        !self.scan_prefix(prefix, None, 1).is_empty()
+    }
+}
+
+/// State while a command is applied: the store, the entry's time and the machine's sequence.
+pub(crate) struct Ctx<'a> {
+    pub(crate) kv: &'a mut dyn Kv,
+    pub(crate) now: Time,
+    pub(crate) sequence: u64,
+    /// The sequence at which the command's changes count as made. That is its own, except in a late
+    /// batch ([`crate::clients::late`]).
+    pub(crate) made_at: u64,
+}
+
+impl Ctx<'_> {
+    pub(crate) fn read(&self) -> Reader<'_> {
+        Reader(&*self.kv)
+    }
+    pub(crate) fn maps(&mut self) -> Maps<'_> {
+        Maps { kv: self.kv }
+    }
+    pub(crate) fn accounts(&mut self) -> Accounts<'_> {
+        Accounts { kv: self.kv, now: self.now }
+    }
+}
+
+/// Changes the cluster map: nodes, groups and their members. Has no method that changes an inode.
+pub(crate) struct Maps<'a> {
+    pub(crate) kv: &'a mut dyn Kv,
+}
+
+impl Maps<'_> {
+    pub(crate) fn read(&self) -> Reader<'_> {
+        Reader(&*self.kv)
+    }
+}
+
+/// Changes the limits and sums of volumes. Has no method that changes an inode.
+pub(crate) struct Accounts<'a> {
+    pub(crate) kv: &'a mut dyn Kv,
+    pub(crate) now: Time,
+}
+
+impl Accounts<'_> {
+    pub(crate) fn read(&self) -> Reader<'_> {
+        Reader(&*self.kv)
+    }
+}

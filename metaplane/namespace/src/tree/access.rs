@@ -1,0 +1,68 @@
+//! Operations that a cluster refuses because it may not change the bucket in that way: all changes
+//! in a read-only cluster (PROTOCOL R105), and deletes without the right to them (R106).
+
+use crate::Reader;
+use crate::state::counters::Counter;
+use crate::state::tables::{KEY, OWNER, key};
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::touches::Touches;
+use ebb_metaplane_protocol::{FsError, FsResult, Op};
+
+impl Reader<'_> {
+    /// Whether only files of jobs can be changed.
+    pub fn is_read_only(&self) -> FsResult<bool> {
+        Ok(self.counter(Counter::ReadOnly)? != 0)
+    }
+
+    /// Refuses changes outside of jobs, if the cluster is read-only.
+    pub(crate) fn check_writable(&self, session: SessionId, op: &Op) -> FsResult<()> {
+        if self.is_read_only()? && self.changes_bucket(session, op)? {
+            return Err(FsError::ReadOnly);
+        }
+        Ok(())
+    }
+
+    /// Whether an operation changes something outside of jobs.
+    pub fn changes_bucket(&self, session: SessionId, op: &Op) -> FsResult<bool> {
+        let touches = op.touches();
+        let changed: Vec<InodeId> = match op {
+            Op::BeginJob { .. } => Vec::new(),
+            Op::Reserve { purpose: Purpose::Bucket, .. } => return Ok(true),
+            // EEXIST comes first, as in Linux: `mkdir -p` relies on it.
+            Op::Mkdir { parent, name, .. } if self.entry(*parent, name)?.is_some() => Vec::new(),
+            Op::Append { inode, .. } => vec![*inode],
+            Op::Regrant { handle, write: true, .. } => {
+                Vec::from_iter(self.handle(session, *handle)?.map(|handle| handle.inode))
+            }
+            _ => {
+                let inode = touches.inode.filter(|_| touches.changes);
+                touches.names().map(|place| place.dir).chain(inode).collect()
+            }
+        };
+        for inode in changed {
+            // The operation itself reports an inode that isn't here.
+            if self.find_inode(inode)?.is_some_and(|n| !n.is_in_job()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether an operation removes a name whose object, or objects below it, S3 must then delete.
+    pub fn needs_delete(&self, touches: &Touches<'_>) -> bool {
+        let named = touches.removes.map(|place| self.existing_holder(place.dir, place.name));
+        let Some(Ok(n)) = named else { return false };
+        // A key has a record while it gets an object, or has that of a file that was replaced.
+        let has_record = |s3_key: String| matches!(self.key_state(&s3_key), Ok(Some(_)));
+        let is_stored = n.view.backing.is_some()
+            || self.target_key(&n).is_ok_and(|s3_key| s3_key.is_some_and(has_record));
+        let has_objects_below = || {
+            let Some(dir) = &n.dir else { return false };
+            let Ok(prefix) = self.prefix_of(n.id) else { return false };
+            let has = |table| self.any_with_prefix(&key(table, &[prefix.as_bytes()]));
+            dir.incomplete > 0 || has(OWNER) || has(KEY)
+        };
+        !n.is_in_job() && (is_stored || touches.is_rename() && has_objects_below())
+    }
+}

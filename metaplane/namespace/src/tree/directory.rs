@@ -1,0 +1,459 @@
+//! Directories: entries, names, paths, and the S3 keys that follow from them.
+//!
+//! A file's key is its path; a directory's marker ends in `/`. A directory knows how far its prefix
+//! was listed ([`Origin`]); one made by mkdir is complete from the start.
+
+use crate::Reader;
+use crate::limits::KEY_BYTES_MAX;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
+use ebb_metaplane_protocol::job::{RESERVED, SPILLED};
+use ebb_metaplane_protocol::{Attr, FsError, FsResult, Time};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// How far a directory's prefix was listed.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Origin {
+    /// Completely: a name without an entry doesn't exist.
+    Complete,
+    /// Up to this start-after token (empty: not at all).
+    Listing {
+        /// Where the next page begins.
+        continuation: String,
+    },
+}
+
+/// Additional state of a directory's inode.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Directory {
+    pub(crate) origin: Origin,
+    /// When it became completely listed.
+    pub(crate) listed: Time,
+    /// Incompletely listed directories of this subtree, with itself. A rename needs zero.
+    pub(crate) incomplete: u64,
+    /// Maximum length of the keys below, relative to this directory, so that a rename makes no key
+    /// too long.
+    pub(crate) deepest: u32,
+    /// The session that has the delegation of the names here, and the delegation's stamp
+    /// ([`crate::clients::delegation`]).
+    pub(crate) delegation: Option<(SessionId, u64)>,
+    /// While the directory is implied, a former marker at its key is deleted
+    /// ([`crate::tree::object`]).
+    pub(crate) wants_no_marker: bool,
+}
+
+impl Directory {
+    pub(crate) fn complete(now: Time) -> Self {
+        Self {
+            origin: Origin::Complete,
+            listed: now,
+            incomplete: 0,
+            deepest: 0,
+            delegation: None,
+            wants_no_marker: false,
+        }
+    }
+    pub(crate) fn is_complete(&self) -> bool {
+        matches!(self.origin, Origin::Complete)
+    }
+    pub(crate) fn listing() -> Self {
+        let origin = Origin::Listing { continuation: String::new() };
+        Self {
+            origin,
+            listed: Time(0),
+            incomplete: 1,
+            deepest: 0,
+            delegation: None,
+            wants_no_marker: false,
+        }
+    }
+}
+
+/// What the state machine knows of a name without S3.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LookupState {
+    /// The name exists.
+    Found {
+        /// Attributes; defaults if `needs_attrs`.
+        attr: Attr,
+        /// Whether a HEAD of the object is due first (`SetIngestAttrs`).
+        needs_attrs: bool,
+    },
+    /// The name doesn't exist.
+    Absent,
+    /// The directory isn't completely listed: HEAD the file's key, and LIST the directory's prefix.
+    AskS3 {
+        /// Key of a file of this name.
+        file_key: String,
+        /// Prefix (and marker key) of a directory of this name.
+        dir_key: String,
+    },
+}
+
+/// Whether `name` may be created in `dir`.
+pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
+    if name.len() > NAME_BYTES_MAX {
+        return Err(FsError::NameTooLong);
+    }
+    if name.is_empty() || name == b"." || name == b".." {
+        return Err(FsError::Invalid("not a name".into()));
+    }
+    if name.contains(&b'/') || name.contains(&0) || std::str::from_utf8(name).is_err() {
+        return Err(FsError::Invalid("names are UTF-8 without '/' and NUL".into()));
+    }
+    if dir == InodeId::ROOT && name == RESERVED {
+        return Err(crate::users::job::reserved());
+    }
+    Ok(())
+}
+
+impl Reader<'_> {
+    /// The temporary key of an inode. Each metadata shard that ever has the inode uses another key.
+    pub(crate) fn temporary_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
+        let key = match n.is_in_job() {
+            true => format!("{SPILLED}{}/{:016x}", self.counter(Counter::Incarnation)?, n.id.0),
+            false => format!(".ebb/tmp/{:016x}", n.id.0),
+        };
+        let shard = self.shard()?;
+        Ok(if shard.is_first() { key } else { format!("{key}.{}", shard.own) })
+    }
+
+    /// The inode that a name shows.
+    pub(crate) fn entry(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
+        match self.0.get(&key(ENTRY, &[&be(dir.0), name])) {
+            None => Ok(None),
+            Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
+        }
+    }
+
+    pub(crate) fn has_entries(&self, dir: InodeId) -> bool {
+        self.any_with_prefix(&key(ENTRY, &[&be(dir.0)]))
+    }
+
+    /// Entries in name order after `after_name` (empty: from the start), each with the inode that
+    /// it shows. `.ebb` is left out.
+    pub fn entries(
+        &self,
+        dir: InodeId,
+        after_name: &[u8],
+        limit: usize,
+    ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
+        let shown = |v: &[u8]| u64_at(v, 0).map(InodeId);
+        let is_root = dir == InodeId::ROOT;
+        let mut found = self.entries_by(dir, (after_name, limit + usize::from(is_root)), shown)?;
+        found.retain(|(name, _)| !is_root || name != RESERVED);
+        found.truncate(limit);
+        Ok(found)
+    }
+
+    /// All entries, each with the inode that has the name as its own.
+    pub fn entries_held(
+        &self,
+        dir: InodeId,
+        after_name: &[u8],
+        limit: usize,
+    ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
+        self.entries_by(dir, (after_name, limit), crate::tree::link::holder_in)
+    }
+
+    fn entries_by(
+        &self,
+        dir: InodeId,
+        (after_name, limit): (&[u8], usize),
+        inode: impl Fn(&[u8]) -> FsResult<InodeId>,
+    ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
+        let prefix = key(ENTRY, &[&be(dir.0)]);
+        let from = if after_name.is_empty() {
+            prefix.clone()
+        } else {
+            after(&key(ENTRY, &[&be(dir.0), after_name]))
+        };
+        self.scan_prefix(&prefix, Some(&from), limit)
+            .into_iter()
+            .map(|(k, v)| Ok((k[prefix.len()..].to_vec(), inode(&v)?)))
+            .collect()
+    }
+
+    /// Components of an inode's path. For an unlinked inode: of its last name.
+    pub fn path_of(&self, inode: InodeId) -> FsResult<Vec<Vec<u8>>> {
+        let mut path = Vec::new();
+        let mut at = inode;
+        while at != InodeId::ROOT {
+            let n = self.find_inode(at)?.ok_or_else(|| self.missing_inode(at))?;
+            path.push(n.name.clone());
+            at = n.parent;
+            if path.len() > KEY_BYTES_MAX {
+                return Err(corrupt("path: a cycle of directories"));
+            }
+        }
+        path.reverse();
+        Ok(path)
+    }
+
+    /// The directory in the root that is `dir`, or is above it. For the root: the root.
+    pub fn top_level_directory(&self, mut dir: InodeId) -> FsResult<InodeId> {
+        for _ in 0..KEY_BYTES_MAX {
+            match self.find_inode(dir)? {
+                Some(n) if dir != InodeId::ROOT && n.parent != InodeId::ROOT => dir = n.parent,
+                _ => return Ok(dir),
+            }
+        }
+        Err(corrupt("path: a cycle of directories"))
+    }
+
+    /// The prefix of a directory's keys: empty for the root, else ending in `/`.
+    pub fn prefix_of(&self, dir: InodeId) -> FsResult<String> {
+        let mut prefix = String::new();
+        for name in self.path_of(dir)? {
+            prefix.push_str(std::str::from_utf8(&name).map_err(|_| corrupt("name"))?);
+            prefix.push('/');
+        }
+        Ok(prefix)
+    }
+
+    pub(crate) fn key_in(&self, prefix: &str, name: &[u8], is_dir: bool) -> FsResult<String> {
+        let name = std::str::from_utf8(name).map_err(|_| corrupt("name"))?;
+        Ok(format!("{prefix}{name}{}", if is_dir { "/" } else { "" }))
+    }
+
+    /// The key of an inode's path. `None` for the root, for an inode without a name, and in a job.
+    pub fn key_of(&self, inode: InodeId) -> FsResult<Option<String>> {
+        let n = self.inode(inode)?;
+        self.target_key(&n)
+    }
+
+    pub(crate) fn target_key(&self, n: &crate::state::inode::Inode) -> FsResult<Option<String>> {
+        if !n.has_key() {
+            return Ok(None);
+        }
+        Ok(Some(self.key_in(&self.prefix_of(n.parent)?, &n.name, n.is_dir())?))
+    }
+
+    /// The inode whose own path has the key `s3_key`.
+    pub(crate) fn inode_at_key(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
+        let (path, wants_dir) = match s3_key.strip_suffix('/') {
+            Some(p) => (p, true),
+            None => (s3_key, false),
+        };
+        let mut at = InodeId::ROOT;
+        for name in path.split('/') {
+            match self.holder(at, name.as_bytes())? {
+                Some(next) => at = next,
+                None => return Ok(None),
+            }
+        }
+        let Some(n) = self.find_inode(at)? else { return Ok(None) };
+        Ok((n.is_dir() == wants_dir).then_some(at))
+    }
+
+    /// The first name on an object's path that a completely listed directory lacks: the directory,
+    /// and the end of the name in the key. `None`: no name is missing, or a look-up asks S3 for it.
+    pub fn unknown_name(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
+        let mut dir = InodeId::ROOT;
+        let mut begin = 0;
+        while begin < s3_key.len() {
+            let end = s3_key[begin..].find('/').map_or(s3_key.len(), |at| begin + at);
+            let name = &s3_key.as_bytes()[begin..end];
+            let Some(n) = self.find_inode(dir)? else { return Ok(None) };
+            if !n.dir.as_ref().is_some_and(Directory::is_complete)
+                || check_name(dir, name).is_err()
+                || self.check_here(dir, name).is_err()
+            {
+                return Ok(None);
+            }
+            match self.holder(dir, name)? {
+                Some(file) if end == s3_key.len() => {
+                    return Ok(self.is_left_over(file)?.then_some((dir, end)));
+                }
+                Some(next) => dir = next,
+                None => return Ok(Some((dir, end))),
+            }
+            begin = end + 1;
+        }
+        Ok(None)
+    }
+
+    /// Whether an inode is an empty directory that exists neither in the bucket nor for any client:
+    /// an object of its name may replace it.
+    pub(crate) fn is_left_over(&self, id: InodeId) -> FsResult<bool> {
+        let Some(n) = self.find_inode(id)? else { return Ok(false) };
+        let Some(d) = &n.dir else { return Ok(false) };
+        let is_bare = n.view.backing.is_none() && n.phase == Phase::Clean && id != InodeId::ROOT;
+        Ok(is_bare && d.is_complete() && self.delegate_of(&n)?.is_none() && !self.has_entries(id))
+    }
+
+    /// Checks that keys which are `below` bytes longer than the prefix of `dir` fit S3's limit.
+    pub(crate) fn check_key_length(&self, dir: InodeId, below: usize) -> FsResult<()> {
+        if self.prefix_of(dir)?.len() + below > KEY_BYTES_MAX {
+            return Err(FsError::NameTooLong);
+        }
+        Ok(())
+    }
+
+    /// How far a directory was listed, and the prefix of its keys.
+    pub fn directory_origin(&self, dir: InodeId) -> FsResult<(String, Origin)> {
+        let n = self.dir_inode(dir)?;
+        let origin = n.dir.as_ref().map_or(Origin::Complete, |d| d.origin.clone());
+        Ok((self.prefix_of(dir)?, origin))
+    }
+
+    /// When a directory became completely listed; `None`: not yet, or the bucket has nothing of it.
+    pub fn listed(&self, dir: InodeId) -> FsResult<Option<Time>> {
+        let n = self.dir_inode(dir)?;
+        let listed = n.dir.as_ref().filter(|d| d.origin == Origin::Complete && !n.is_in_job());
+        Ok(listed.map(|d| d.listed))
+    }
+
+    /// The keys that a name has in S3: as a file, and as a directory.
+    pub fn s3_names(&self, parent: InodeId, name: &[u8]) -> FsResult<(String, String)> {
+        check_name(parent, name)?;
+        let prefix = self.prefix_of(parent)?;
+        Ok((self.key_in(&prefix, name, false)?, self.key_in(&prefix, name, true)?))
+    }
+
+    /// Whether a name exists, or S3 must be asked first.
+    pub fn lookup_state(&self, parent: InodeId, name: &[u8]) -> FsResult<LookupState> {
+        let dir = self.dir_inode(parent)?;
+        self.lookup_in(&dir, name)
+    }
+
+    /// The same for a session, with the other session that has the directory's delegation.
+    pub fn lookup_for(
+        &self,
+        session: SessionId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> FsResult<(LookupState, Option<SessionId>)> {
+        let dir = self.dir_inode(parent)?;
+        Ok((self.lookup_in(&dir, name)?, self.holder_besides(&dir, session)?))
+    }
+
+    fn lookup_in(&self, dir: &Inode, name: &[u8]) -> FsResult<LookupState> {
+        let parent = dir.id;
+        if name.len() > NAME_BYTES_MAX {
+            return Err(FsError::NameTooLong);
+        }
+        self.check_here(parent, name)?;
+        if let Some(id) = self.entry(parent, name)? {
+            let n = self.inode(id)?;
+            return Ok(LookupState::Found { attr: n.attr(), needs_attrs: !n.attrs_complete });
+        }
+        let listed = dir.dir.as_ref().is_none_or(|d| match &d.origin {
+            Origin::Complete => true,
+            // Pages come in key order, but a directory's marker sorts behind some longer names. So
+            // only a complete listing proves that a name is absent.
+            Origin::Listing { .. } => false,
+        });
+        if listed || check_name(parent, name).is_err() {
+            return Ok(LookupState::Absent);
+        }
+        let (file_key, dir_key) = self.s3_names(parent, name)?;
+        Ok(LookupState::AskS3 { file_key, dir_key })
+    }
+
+    /// Directories of a subtree that aren't completely listed, at most `limit`.
+    pub fn incomplete_under(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
+        let mut found = Vec::new();
+        let mut stack = vec![root];
+        while let Some(at) = stack.pop() {
+            let Some(n) = self.find_inode(at)? else { continue };
+            let Some(d) = &n.dir else { continue };
+            if d.incomplete == 0 {
+                continue;
+            }
+            if d.origin != Origin::Complete {
+                found.push(at);
+                if found.len() >= limit {
+                    break;
+                }
+            }
+            // Only directories can have incomplete ones below them.
+            let mut from = Vec::new();
+            loop {
+                let page = self.entries(at, &from, 1000)?;
+                let Some((last, _)) = page.last() else { break };
+                from = last.clone();
+                stack.extend(page.into_iter().map(|(_, id)| id));
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl Ctx<'_> {
+    pub(crate) fn put_entry(&mut self, dir: InodeId, name: &[u8], inode: InodeId) {
+        self.kv.put(&key(ENTRY, &[&be(dir.0), name]), &be(inode.0));
+    }
+    pub(crate) fn delete_entry(&mut self, dir: InodeId, name: &[u8]) {
+        self.kv.delete(&key(ENTRY, &[&be(dir.0), name]));
+    }
+
+    /// Changes one inode: load, change, save.
+    pub(crate) fn update(&mut self, id: InodeId, change: impl FnOnce(&mut Loaded)) -> FsResult<()> {
+        let mut n = self.read().inode(id)?;
+        change(&mut n);
+        self.save(n)
+    }
+
+    /// Updates a directory after a change of its entries: times, and links by `subdirs`.
+    pub(crate) fn touch_dir(&mut self, dir: InodeId, subdirs: i32) -> FsResult<()> {
+        let now = self.now;
+        self.update(dir, |d| {
+            d.nlink = d.nlink.saturating_add_signed(subdirs);
+            d.mtime = now;
+            d.changed(now);
+        })
+    }
+
+    /// Adds to the count of incomplete directories from `dir` up to the root.
+    pub(crate) fn add_incomplete(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
+        self.walk_up(dir, |d| {
+            d.incomplete = d.incomplete.saturating_add_signed(by);
+            by != 0
+        })
+    }
+
+    /// Updates the maximum key length of `dir` and its ancestors after a new entry.
+    pub(crate) fn note_depth(&mut self, dir: InodeId, below: usize) -> FsResult<()> {
+        let mut depth = below as u32;
+        let mut at = dir;
+        loop {
+            let mut n = self.read().inode(at)?;
+            let (name, parent) = (n.name.len() as u32, n.parent);
+            let Some(d) = &mut n.dir else { return Ok(()) };
+            if d.deepest >= depth {
+                return Ok(());
+            }
+            d.deepest = depth;
+            self.save(n)?;
+            if at == InodeId::ROOT {
+                return Ok(());
+            }
+            depth += name + 1;
+            at = parent;
+        }
+    }
+
+    /// Applies `change` to a directory and its ancestors while it returns true.
+    fn walk_up(
+        &mut self,
+        from: InodeId,
+        mut change: impl FnMut(&mut Directory) -> bool,
+    ) -> FsResult<()> {
+        let mut at = from;
+        loop {
+            let mut n = self.read().inode(at)?;
+            let parent = n.parent;
+            let Some(d) = &mut n.dir else { return Ok(()) };
+            let go_on = change(d);
+            self.save(n)?;
+            if !go_on || at == InodeId::ROOT {
+                return Ok(());
+            }
+            at = parent;
+        }
+    }
+}

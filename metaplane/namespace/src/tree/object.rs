@@ -1,0 +1,128 @@
+//! Changes of names as S3 makes them (docs/PROTOCOL-GATEWAY.md, R127).
+//!
+//! An *implied* directory is clean and has no marker: it exists only for the keys below it. These
+//! operations make no directory dirty, so the bucket gets no key that its client didn't put.
+
+use crate::Reader;
+use crate::state::dirtiness::Phase;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::Ctx;
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::object::Deleted;
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+
+impl Inode {
+    pub(crate) fn is_implied(&self) -> bool {
+        let is_bare = self.phase == Phase::Clean && self.view.backing.is_none();
+        is_bare && self.is_dir() && self.id != InodeId::ROOT
+    }
+
+    /// Gives a file a new etag, because its bytes change.
+    pub(crate) fn renew_etag(&mut self) {
+        self.etag = self.etag.next(self.id, self.ctime);
+    }
+
+    fn make_implied(&mut self) {
+        (self.phase, self.stored_meta) = (Phase::Clean, self.meta_version);
+        if let Some(dir) = &mut self.dir {
+            dir.wants_no_marker = true;
+        }
+    }
+}
+
+impl Reader<'_> {
+    /// Whether an inode has this key as its path, and has or will have an object there.
+    pub(crate) fn is_key_wanted(&self, s3_key: &str) -> FsResult<bool> {
+        let Some(id) = self.inode_at_key(s3_key)? else { return Ok(false) };
+        let wants_none =
+            |n: Loaded| n.is_implied() && n.dir.as_ref().is_some_and(|d| d.wants_no_marker);
+        Ok(!s3_key.ends_with('/') || !self.find_inode(id)?.is_some_and(wants_none))
+    }
+}
+
+impl Ctx<'_> {
+    /// Like `touch_dir`, but the directory doesn't become dirty.
+    pub(crate) fn touch_dir_only(&mut self, dir: InodeId, subdirs: i32) -> FsResult<()> {
+        let now = self.now;
+        self.update(dir, |d| {
+            d.nlink = d.nlink.saturating_add_signed(subdirs);
+            d.mtime = now;
+            d.touch(now);
+        })
+    }
+
+    /// Makes an implied directory. It has the mode and the owner of `owner`.
+    pub(crate) fn imply(
+        &mut self,
+        parent: InodeId,
+        name: &[u8],
+        owner: (u32, u32, u32),
+    ) -> FsResult<OpOutcome> {
+        self.read().check_new_name(parent, name, true)?;
+        let mut n = self.new_inode(parent, name, FileKind::Directory, owner)?;
+        n.make_implied();
+        let inherited = self.read().inherited(parent)?;
+        self.put_xattrs(&mut n, &inherited);
+        let attr = n.attr();
+        self.put_entry(parent, name, n.id);
+        self.save(Loaded::created(n))?;
+        self.touch_dir_only(parent, 1)?;
+        self.note_depth(parent, name.len() + 1)?;
+        Ok(OpOutcome::Attr(attr))
+    }
+
+    pub(crate) fn delete(
+        &mut self,
+        session: SessionId,
+        parent: InodeId,
+        name: &[u8],
+        what: Deleted,
+    ) -> FsResult<OpOutcome> {
+        let n = self.read().existing_holder(parent, name)?;
+        match (what, n.is_dir()) {
+            (Deleted::File(_), true) => return Err(FsError::IsDirectory),
+            (Deleted::File(None), false) => {}
+            (Deleted::File(Some(etag)), false) => {
+                if self.read().existing(parent, name)?.etag != etag {
+                    return Err(FsError::Exists);
+                }
+            }
+            (_, false) => return Err(FsError::NotDirectory),
+            (Deleted::Marker, true) if self.read().has_entries(n.id) => return self.unmark(n),
+            (Deleted::Implied, true) if !n.is_implied() => return Err(FsError::NotEmpty),
+            (_, true) => self.read().check_removable(&n, session)?,
+        }
+        let key = self.read().target_key(&n)?;
+        self.delete_entry(parent, name);
+        self.touch_dir_only(parent, -i32::from(n.is_dir()))?;
+        self.drop_name(n.id, key.as_deref())?;
+        Ok(OpOutcome::Done)
+    }
+
+    /// Deletes the marker of a directory that has entries.
+    fn unmark(&mut self, mut n: Loaded) -> FsResult<OpOutcome> {
+        self.read().refuse_in_shutdown()?;
+        if !n.attrs_complete {
+            return Err(crate::again(crate::why::ATTRIBUTES));
+        }
+        // Only the marker keeps a policy, such as write-through, for the next cluster.
+        if n.has_xattrs() {
+            return Ok(OpOutcome::Done);
+        }
+        if !matches!(n.phase, Phase::Clean | Phase::Dirty) {
+            return Err(crate::again(crate::why::SEALING));
+        }
+        let (id, key) = (n.id, self.read().target_key(&n)?);
+        // The key's state follows from the inode's record, so it is written first.
+        let old = n.view.backing.take();
+        if let Some(old) = &old {
+            self.retire(&old.key, id)?;
+        }
+        n.make_implied();
+        n.touch(self.now);
+        self.save(n)?;
+        key.map_or(Ok(()), |key| self.reconsider(&key))?;
+        Ok(OpOutcome::Done)
+    }
+}

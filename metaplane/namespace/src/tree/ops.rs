@@ -1,0 +1,524 @@
+//! Operations of clients. Each one checks everything before it changes anything, so a refused
+//! operation changes nothing.
+
+use crate::Reader;
+use crate::clients::handle::Handle;
+use crate::limits::SYMLINK_BYTES_MAX;
+use crate::state::counters::Counter;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::{Ctx, GONE_HANDLE, be, key};
+use crate::tree::directory::check_name;
+use crate::tree::truncate::whole_runs;
+use crate::users::job::Jobs;
+use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
+use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::op::{CommitWrite, Op, OpenMode, RELEASES_MAX};
+use ebb_metaplane_protocol::shards::Fact;
+use ebb_metaplane_protocol::touches::Touches;
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+
+impl Reader<'_> {
+    pub(crate) fn refuse_in_shutdown(&self) -> FsResult<()> {
+        match self.counter(Counter::ShuttingDown)? {
+            0 => Ok(()),
+            _ => Err(FsError::ShuttingDown),
+        }
+    }
+
+    /// Checks the names that an operation adds and removes. No other session has them by
+    /// delegation, none is in a job that has ended (PROTOCOL R87), and none leads to a volume
+    /// (R114).
+    fn check_places(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
+        if touches.removes.is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED) {
+            return Err(crate::users::job::reserved());
+        }
+        if let Some(inode) = touches.inode
+            && self.covering(inode, session)?.is_some()
+        {
+            return Err(crate::again(crate::why::DELEGATED));
+        }
+        for place in touches.removes.into_iter().chain(touches.adds) {
+            let Some(dir) = self.find_inode(place.dir)? else { continue };
+            self.check_names(&dir, session)?;
+            self.check_job_is_open(&dir)?;
+            if touches.removes.is_some() {
+                self.check_unpinned(&dir, place.name)?;
+            }
+            if touches.is_rename()
+                && let Some(moved) = self.entry(place.dir, place.name)?
+                && let Ok(Some(moved)) = self.find_inode(moved)
+            {
+                self.check_names(&moved, session)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a new name may be added to a directory.
+    pub(crate) fn check_new_name(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        is_dir: bool,
+    ) -> FsResult<()> {
+        let dir = self.dir_inode(parent)?;
+        if self.entry(parent, name)?.is_some() {
+            return Err(FsError::Exists);
+        }
+        self.check_free_name(&dir, name, is_dir)
+    }
+
+    /// The same for a name that is known not to exist.
+    pub(crate) fn check_free_name(&self, dir: &Inode, name: &[u8], is_dir: bool) -> FsResult<()> {
+        check_name(dir.id, name)?;
+        if dir.nlink == 0 {
+            return Err(FsError::NotFound);
+        }
+        self.check_key_length(dir.id, name.len() + usize::from(is_dir))?;
+        self.check_quota(dir, 1, 0)?;
+        self.refuse_in_shutdown()
+    }
+
+    /// The inode that a name shows.
+    pub(crate) fn existing(&self, parent: InodeId, name: &[u8]) -> FsResult<Loaded> {
+        self.check_here(parent, name)?;
+        self.dir_inode(parent)?;
+        if name.len() > ebb_dataplane_protocol::NAME_BYTES_MAX {
+            return Err(FsError::NameTooLong);
+        }
+        match self.entry(parent, name)? {
+            Some(id) => self.inode(id),
+            None => Err(FsError::NotFound),
+        }
+    }
+}
+
+impl Ctx<'_> {
+    pub(crate) fn op(&mut self, session: SessionId, op: &Op) -> FsResult<OpOutcome> {
+        self.read().check_shard(op)?;
+        self.read().check_writable(session, op)?;
+        self.read().check_places(session, &op.touches())?;
+        match op {
+            Op::Create { parent, name, mode, uid, gid, exclusive, open } => {
+                let dir = self.read().dir_inode(*parent)?;
+                match self.read().entry(*parent, name)? {
+                    Some(_) if *exclusive => Err(FsError::Exists),
+                    Some(id) => self.open(session, id, *open),
+                    None => {
+                        self.read().check_free_name(&dir, name, false)?;
+                        if open.write {
+                            self.read().check_quota(&dir, 0, 1)?;
+                        }
+                        self.create(session, *parent, name, (*mode, *uid, *gid), *open)
+                    }
+                }
+            }
+            Op::Open { inode, open } => self.open(session, *inode, *open),
+            Op::Regrant { handle, write, write_end } => {
+                self.regrant(session, *handle, *write, *write_end)
+            }
+            Op::Release { handles } => {
+                if handles.len() > RELEASES_MAX {
+                    return Err(FsError::Invalid("too many handles in one request".into()));
+                }
+                for handle in handles {
+                    self.read().check_handle_still(session, *handle)?;
+                }
+                for handle in handles {
+                    self.close_wherever(session, *handle)?;
+                }
+                Ok(OpOutcome::Done)
+            }
+            Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
+            Op::Reserve { purpose, dir, .. } => self.reserve_file(session, *purpose, *dir),
+            Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
+            Op::Publish(p) => self.publish(session, p),
+            Op::Batch(batch) => self.batch(session, batch),
+            Op::Lock { inode, file, lock, wait } => {
+                self.lock(session, *inode, *file, lock, *wait).map(|()| OpOutcome::Done)
+            }
+            Op::ReleaseLocks { inode, file } => {
+                self.release_locks(session, *inode, *file).map(|()| OpOutcome::Done)
+            }
+            Op::Append { inode, handle } => self.append(session, *inode, *handle),
+            Op::BeginJob { label, hints, hold_ms } => {
+                Jobs { ctx: self }.begin_job(session, label, *hints, *hold_ms)
+            }
+            Op::HoldJob { job, hold_ms } => Jobs { ctx: self }.hold_job(session, *job, *hold_ms),
+            Op::EndJob { job } => Jobs { ctx: self }.end_job(*job),
+            Op::SetAttr { inode, set } => self.set_attr(session, *inode, set),
+            Op::Extend { inode, size } => self.extend(session, *inode, *size),
+            Op::SetXattr { inode, name, value, how } => {
+                self.set_xattr(*inode, name, value.as_deref(), *how).map(OpOutcome::Attr)
+            }
+            Op::Mkdir { parent, name, mode, uid, gid } => {
+                self.read().check_new_name(*parent, name, true)?;
+                let kind = FileKind::Directory;
+                let n = self.make(*parent, name, kind, (*mode, *uid, *gid), &[])?;
+                Ok(OpOutcome::Attr(n.attr()))
+            }
+            Op::Imply { parent, name, mode, uid, gid } => {
+                self.imply(*parent, name, (*mode, *uid, *gid))
+            }
+            Op::Delete { parent, name, what } => self.delete(session, *parent, name, *what),
+            Op::Mknod { parent, name, kind, content, mode, uid, gid } => {
+                self.read().check_new_name(*parent, name, false)?;
+                if !kind.may_hold(content) {
+                    let why = "neither a special file nor a link with a target without NUL";
+                    return Err(FsError::Invalid(why.into()));
+                } else if content.len() > SYMLINK_BYTES_MAX {
+                    return Err(FsError::NameTooLong);
+                }
+                let mode = if *kind == FileKind::Symlink { 0o777 } else { *mode };
+                let n = self.make(*parent, name, *kind, (mode, *uid, *gid), content)?;
+                Ok(OpOutcome::Attr(n.attr()))
+            }
+            Op::Link { inode, parent, name } => self.link(*inode, *parent, name),
+            Op::Unlink { parent, name } => {
+                let n = self.read().existing_holder(*parent, name)?;
+                if n.is_dir() {
+                    return Err(FsError::IsDirectory);
+                }
+                self.remove_name(&n)
+            }
+            Op::Rmdir { parent, name } => {
+                if name == b"." {
+                    return Err(FsError::Invalid("rmdir of '.'".into()));
+                }
+                let n = self.read().existing_holder(*parent, name)?;
+                if !n.is_dir() {
+                    return Err(FsError::NotDirectory);
+                }
+                self.read().check_removable(&n, session)?;
+                self.remove_name(&n)
+            }
+            Op::Rename { parent, name, new_parent, new_name, flags } => {
+                self.rename(session, (*parent, name), (*new_parent, new_name), *flags)
+            }
+        }
+    }
+
+    /// Makes a new inode with its entry. The caller has checked the name.
+    pub(crate) fn make(
+        &mut self,
+        parent: InodeId,
+        name: &[u8],
+        kind: FileKind,
+        owner: (u32, u32, u32),
+        target: &[u8],
+    ) -> FsResult<Inode> {
+        let mut n = self.new_inode(parent, name, kind, owner)?;
+        n.target = target.to_vec();
+        n.size = kind.inline_size(target);
+        if n.is_dir() {
+            let inherited = self.read().inherited(parent)?;
+            self.put_xattrs(&mut n, &inherited);
+        }
+        self.place(n.clone())?;
+        Ok(n)
+    }
+
+    /// A dirty inode that a client makes. It isn't saved yet.
+    pub(crate) fn new_inode(
+        &mut self,
+        parent: InodeId,
+        name: &[u8],
+        kind: FileKind,
+        owner: (u32, u32, u32),
+    ) -> FsResult<Inode> {
+        let id = self.new_inode_id(parent, kind)?;
+        let dir = self.read().inode(parent)?;
+        let mut n = Inode::new(id, kind, (parent, name), dir.owner_below(kind, owner), self.now);
+        n.set_in_job(dir.is_in_job());
+        n.volume = self.read().stamp_for(&n)?;
+        n.mark_dirty(self.now);
+        Ok(n)
+    }
+
+    /// Saves a new inode and its entry.
+    pub(crate) fn place(&mut self, n: Inode) -> FsResult<()> {
+        let (parent, is_dir, below) = (n.parent, n.is_dir(), n.name.len());
+        self.put_entry(parent, &n.name, n.id);
+        self.save(Loaded::created(n))?;
+        self.touch_dir(parent, i32::from(is_dir))?;
+        self.note_depth(parent, below + usize::from(is_dir))
+    }
+
+    /// Makes a file and opens it. The caller has checked the name.
+    fn create(
+        &mut self,
+        session: SessionId,
+        parent: InodeId,
+        name: &[u8],
+        owner: (u32, u32, u32),
+        open: OpenMode,
+    ) -> FsResult<OpOutcome> {
+        self.read().check_handle_room(session)?;
+        let mut n = self.new_inode(parent, name, FileKind::File, owner)?;
+        let id = n.id;
+        if open.write {
+            n.grant_write(0, self.now)?;
+        }
+        let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
+        let grant = self.read().make_grant(&n, session, mode)?;
+        let (lineage, attr) = (n.view.lineage, n.attr());
+        self.place(n)?;
+        let handle = Handle { session, inode: id, lineage, write: open.write };
+        let handle = self.open_handle(&handle)?;
+        Ok(OpOutcome::Opened { attr, handle, grant, created: true })
+    }
+
+    pub(crate) fn open(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        open: OpenMode,
+    ) -> FsResult<OpOutcome> {
+        let mut n = self.read().file_inode(inode)?;
+        self.read().check_handle_room(session)?;
+        // The leader decides whether a reader needs them (R108).
+        if !n.attrs_complete && (open.write || open.truncate) {
+            return Err(crate::again(crate::why::ATTRIBUTES));
+        }
+        if open.write || open.truncate {
+            self.read().refuse_in_shutdown()?;
+            self.read().check_end(session, inode)?;
+        }
+        if open.truncate {
+            n.check_resize(0)?;
+            n.lost = false;
+        }
+        n.refuse_if_lost()?;
+        if open.write && !open.truncate {
+            self.read().check_quota_of(&n, 0)?;
+        }
+        if open.write {
+            n.check_grant_write(0).or_else(|e| match e {
+                // The file is about to become empty.
+                FsError::TooLarge if open.truncate => Ok(()),
+                e => Err(e),
+            })?;
+        }
+        let mut notice = None;
+        n.set_awaits_body(false);
+        if open.truncate {
+            notice = n.resize(0, self.now)?;
+            n.mtime = self.now;
+            n.changed(self.now);
+        }
+        if open.write {
+            n.grant_write(0, self.now)?;
+            n.last.note_use(self.made_at);
+        }
+        let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
+        let grant = self.read().grant_up_to(&n, session, mode, 0)?;
+        let lineage = n.view.lineage;
+        let attr = n.attr();
+        self.save(n)?;
+        if let Some(notice) = notice {
+            self.notify(notice)?;
+        }
+        let handle = self.open_handle(&Handle { session, inode, lineage, write: open.write })?;
+        Ok(OpOutcome::Opened { attr, handle, grant, created: false })
+    }
+
+    pub(crate) fn regrant(
+        &mut self,
+        session: SessionId,
+        handle: HandleId,
+        write: bool,
+        write_end: u64,
+    ) -> FsResult<OpOutcome> {
+        self.read().check_handle_here(session, handle)?;
+        let mut h = self.read().handle(session, handle)?.ok_or(FsError::Stale)?;
+        let mut n = self.read().file_inode(h.inode)?;
+        if n.view.lineage != h.lineage {
+            return Err(FsError::Stale);
+        }
+        if write {
+            self.read().refuse_in_shutdown()?;
+            let reserved = n.alloc_limit;
+            self.read().check_quota_of(&n, write_end)?;
+            n.grant_write(write_end, self.now)?;
+            if self.read().limits_bytes(n.volume) {
+                // Doesn't double the limit: the quota would count more than the client asked for.
+                n.alloc_limit = reserved.max(whole_runs(n.size.max(write_end)));
+            }
+            if !h.write {
+                h.write = true;
+                self.put_handle(handle, &h);
+            }
+        }
+        let mode = if write { GrantMode::Write } else { GrantMode::Read };
+        let grant = self.read().grant_up_to(&n, session, mode, write_end)?;
+        let attr = n.attr();
+        self.save(n)?;
+        Ok(OpOutcome::Opened { attr, handle, grant, created: false })
+    }
+
+    /// Closes a handle here, or sends a message to the metadata shard that its file moved to.
+    pub(crate) fn close_wherever(&mut self, session: SessionId, handle: HandleId) -> FsResult<()> {
+        match self.read().handle(session, handle)? {
+            Some(h) => self.close_handle(handle, &h),
+            None => match self.read().handle_gone_to(session, handle) {
+                Some(to) => {
+                    self.kv.delete(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]));
+                    self.send(to, Fact::Closed(session, handle))
+                }
+                None => Ok(()),
+            },
+        }
+    }
+
+    fn commit_write(
+        &mut self,
+        session: SessionId,
+        c: &CommitWrite,
+    ) -> FsResult<ebb_metaplane_protocol::Attr> {
+        let mut n = self.read().file_inode(c.inode)?;
+        if !self.read().session_has_open(session, c.inode) {
+            return Err(FsError::Stale);
+        }
+        let before = n.size;
+        if n.merge_commit(c, self.now)? {
+            n.changed_at(c.mtime.unwrap_or(self.now), self.now);
+        }
+        // Each of many grants may have had room by itself (R123).
+        if n.size > before && self.read().is_far_over(n.volume, (n.size - before) * n.copies()) {
+            return Err(FsError::QuotaExceeded);
+        }
+        let attr = n.attr();
+        self.save(n)?;
+        Ok(attr)
+    }
+
+    fn set_attr(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        set: &SetAttr,
+    ) -> FsResult<OpOutcome> {
+        let mut n = self.read().inode(inode)?;
+        if n.link_of().is_some() {
+            return Err(FsError::Stale);
+        }
+        self.read().refuse_in_shutdown()?;
+        if !n.attrs_complete {
+            return Err(crate::again(crate::why::ATTRIBUTES));
+        }
+        let mut notice = None;
+        if let Some(size) = set.size {
+            self.read().check_end(session, inode)?;
+            match n.kind {
+                FileKind::File => {
+                    n.lost &= size > 0;
+                    n.refuse_if_lost()?;
+                    if size > n.size {
+                        self.read().check_quota_of(&n, size)?;
+                    }
+                    notice = n.resize(size, self.now)?;
+                }
+                FileKind::Directory => return Err(FsError::IsDirectory),
+                FileKind::Symlink => {
+                    return Err(FsError::Invalid("a symbolic link has no size to set".into()));
+                }
+                FileKind::HardLink => {}
+                FileKind::Fifo
+                | FileKind::Socket
+                | FileKind::CharDevice
+                | FileKind::BlockDevice => {
+                    return Err(FsError::Invalid("a special file has no size to set".into()));
+                }
+            }
+            n.mtime = self.now;
+        }
+        if apply_attrs(&mut n, set, self.now) || set.size.is_some() {
+            n.changed(self.now);
+        }
+        let attr = n.attr();
+        self.save(n)?;
+        if let Some(notice) = notice {
+            self.notify(notice)?;
+        }
+        Ok(OpOutcome::Attr(attr))
+    }
+
+    /// Grows a file as a write of no bytes at `size` would, with its grant and its commit.
+    fn extend(&mut self, session: SessionId, inode: InodeId, size: u64) -> FsResult<OpOutcome> {
+        let mut n = self.read().file_inode(inode)?;
+        if size > n.size {
+            self.read().refuse_in_shutdown()?;
+            self.read().check_end(session, inode)?;
+            self.read().check_quota_of(&n, size)?;
+            n.refuse_if_lost()?;
+            n.grant_write(size, self.now)?;
+            (n.size, n.mtime) = (size, self.now);
+            n.renew_etag();
+            n.changed(self.now);
+        }
+        let attr = n.attr();
+        self.save(n)?;
+        Ok(OpOutcome::Attr(attr))
+    }
+
+    /// Removes an entry and its inode. Dirtiness, key and data go in the same command (I6).
+    pub(crate) fn remove_name(&mut self, n: &Loaded) -> FsResult<OpOutcome> {
+        let key = self.read().target_key(n)?;
+        self.delete_entry(n.parent, &n.name);
+        self.touch_dir(n.parent, -i32::from(n.is_dir()))?;
+        self.drop_name(n.id, key.as_deref())?;
+        Ok(OpOutcome::Done)
+    }
+}
+
+impl Inode {
+    /// Merges a writer's report. Returns whether anything changed. On an error nothing has.
+    pub(crate) fn merge_commit(&mut self, c: &CommitWrite, now: Time) -> FsResult<bool> {
+        if c.ends.iter().any(|&(g, end)| end > self.alloc_limit || g > self.generation) {
+            return Err(FsError::Invalid("no grant covers these writes".into()));
+        }
+        if c.set.size.is_some() {
+            return Err(FsError::Invalid("a commit sets no size".into()));
+        }
+        let before = self.size;
+        for &(generation, end) in &c.ends {
+            self.merge_end(generation, end);
+        }
+        if !c.ends.is_empty() {
+            self.renew_etag();
+        }
+        if let Some(t) = c.mtime {
+            self.mtime = t;
+        }
+        let attrs = apply_attrs(self, &c.set, now);
+        Ok(attrs || c.mtime.is_some() || self.size != before)
+    }
+}
+
+/// Applies changes other than the size. Returns whether there were any.
+fn apply_attrs(n: &mut Inode, set: &SetAttr, now: Time) -> bool {
+    let time = |t: TimeChange| match t {
+        TimeChange::Now => now,
+        TimeChange::At(t) => t,
+    };
+    n.set_mode(set.mode_over(n.mode(), n.kind));
+    if let Some(uid) = set.uid {
+        n.uid = uid;
+    }
+    if let Some(gid) = set.gid {
+        n.gid = gid;
+    }
+    if let Some(t) = set.atime {
+        n.atime = time(t);
+    }
+    if let Some(t) = set.mtime {
+        n.mtime = time(t);
+    }
+    set.mode.is_some()
+        || set.uid.is_some()
+        || set.gid.is_some()
+        || set.atime.is_some()
+        || set.mtime.is_some()
+}

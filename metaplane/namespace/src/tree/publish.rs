@@ -1,0 +1,187 @@
+//! Files that appear with all their bytes (PROTOCOL R50): a small one has them in its body (R142),
+//! and any other was reserved before.
+//!
+//! A reserved file is an unlinked one that never had a name, open and dirty from the start (I2).
+//! When its session ends, it is fenced and removed like any other.
+
+use crate::Reader;
+use crate::clients::handle::Handle;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::Ctx;
+use crate::tree::directory::check_name;
+use crate::tree::inline_data::weight_of;
+use ebb_dataplane_protocol::{Body, GrantMode, HandleId, InodeId, SessionId};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::object::HEADERS;
+use ebb_metaplane_protocol::op::{CommitWrite, Name, Publish, Replace, Source};
+use ebb_metaplane_protocol::xattr::{self, XattrMode};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
+
+impl Reader<'_> {
+    /// The reserved file of a handle, if it can still get a name.
+    fn reserved(
+        &self,
+        session: SessionId,
+        handle: HandleId,
+        commit: &CommitWrite,
+    ) -> FsResult<Loaded> {
+        let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
+        let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
+        // A file that had a name before has state at that name's key.
+        if n.nlink > 0 || !n.name.is_empty() {
+            return Err(FsError::Invalid("the file has, or had, a name".into()));
+        }
+        Ok(n)
+    }
+
+    /// Checks whether a reserved file may get a name in a directory.
+    fn check_added(&self, dir: &Inode, file: &Loaded) -> FsResult<()> {
+        self.check_border(file, dir)?;
+        // A reserved file is in a directory's pool only if it was made for that directory.
+        let needs_other_pool =
+            self.policy(dir)?.is_some_and(|copies| copies.pool() != Some(file.id.pool()));
+        if needs_other_pool || file.is_in_job() && !dir.is_in_job() {
+            return Err(FsError::CrossDevice);
+        }
+        self.check_quota_naming(file, dir)
+    }
+
+    /// Checks whether a new file may get a name. Returns the inode that it replaces.
+    fn check_replacing(
+        &self,
+        dir: &Inode,
+        name: &[u8],
+        replace: Replace,
+    ) -> FsResult<Option<Loaded>> {
+        self.refuse_in_shutdown()?;
+        let Some(old) = self.holder(dir.id, name)? else {
+            if let Replace::Version(..) = replace {
+                return Err(FsError::NotFound);
+            }
+            return self.check_free_name(dir, name, false).map(|()| None);
+        };
+        let n = self.inode(old)?;
+        // A further name of a file has an inode of its own, which no client sees.
+        let shown = || self.existing(dir.id, name).map(|file| (file.id, file.ctime));
+        match replace {
+            Replace::Any => {}
+            Replace::Version(inode, ctime) if shown()? == (inode, ctime) => {}
+            Replace::Nothing | Replace::Version(..) => return Err(FsError::Exists),
+        }
+        if n.is_dir() {
+            return Err(FsError::IsDirectory);
+        }
+        Ok(Some(n))
+    }
+}
+
+impl Ctx<'_> {
+    /// Makes a file without a name for a directory, opened for writing.
+    pub(crate) fn reserve_file(
+        &mut self,
+        session: SessionId,
+        purpose: Purpose,
+        dir: InodeId,
+    ) -> FsResult<OpOutcome> {
+        self.read().refuse_in_shutdown()?;
+        self.read().check_handle_room(session)?;
+        let dir = self.read().dir_inode(dir)?;
+        self.read().check_quota(&dir, 0, 1)?;
+        let pool = match self.read().policy(&dir)? {
+            Some(_) => self.pool_for(dir.id, FileKind::File)?,
+            None => self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?,
+        };
+        let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
+        let mut n = Inode::new(id, FileKind::File, (InodeId::ROOT, b""), (0, 0, 0), self.now);
+        (n.nlink, n.volume) = (0, self.read().volume_of(&dir)?);
+        n.set_in_job(purpose != Purpose::Bucket);
+        n.grant_write(0, self.now)?;
+        let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
+        let (attr, lineage) = (n.attr(), n.view.lineage);
+        self.save(Loaded::created(n))?;
+        let handle = self.open_handle(&Handle { session, inode: id, lineage, write: true })?;
+        Ok(OpOutcome::Opened { attr, handle, grant, created: true })
+    }
+
+    /// Makes a file appear with all its bytes. Each check comes before the first change.
+    pub(crate) fn publish(&mut self, session: SessionId, p: &Publish) -> FsResult<OpOutcome> {
+        let (r, owner) = (self.read(), (p.mode, p.uid, p.gid));
+        let is_object = matches!(p.source, Source::Reserved { object: Some(_), .. });
+        let dir = match r.dir_inode(p.parent) {
+            // The file is still good, and the gateway makes the directory again (R127).
+            Err(FsError::Stale) if is_object => return Err(FsError::NotFound),
+            dir => dir?,
+        };
+        check_name(p.parent, &p.name)?;
+        r.check_job_is_open(&dir)?;
+        let replaced = r.check_replacing(&dir, &p.name, p.replace)?;
+        let s3_key = replaced.as_ref().map(|old| r.target_key(old)).transpose()?.flatten();
+        let attr = match &p.source {
+            Source::Body(body) if body.0.len() > Body::BYTES_MAX => return Err(FsError::TooLarge),
+            Source::Body(body) => {
+                r.check_quota(&dir, 0, body.0.len() as u64)?;
+                r.check_room_for_bodies(weight_of(body.0.len()), &dir)?;
+                let mut n = self.new_inode(p.parent, &p.name, FileKind::File, owner)?;
+                self.give_body(&mut n, body);
+                let attr = n.attr();
+                self.place(n)?;
+                attr
+            }
+            Source::Reserved { handle, commit, object } => {
+                let mut n = r.reserved(session, *handle, commit)?;
+                let (mode, uid, gid) = dir.owner_below(FileKind::File, owner);
+                n.set_mode(mode);
+                (n.uid, n.gid, n.atime, n.mtime) = (uid, gid, self.now, self.now);
+                n.merge_commit(commit, self.now)?;
+                r.check_added(&dir, &n)?;
+                if let Some(object) = object {
+                    let mut xattrs = Vec::new();
+                    if let Some(headers) = &object.headers {
+                        xattr::change(&mut xattrs, HEADERS, Some(headers), XattrMode::Any)?;
+                    }
+                    n.etag = object.etag;
+                    self.put_xattrs(&mut n, &xattrs);
+                }
+                let at = commit.mtime.unwrap_or(self.now);
+                self.name_file(n, (p.parent, p.name.clone()), at, is_object)?
+            }
+        };
+        if let Some(old) = replaced {
+            self.drop_name(old.id, s3_key.as_deref())?;
+        }
+        Ok(OpOutcome::Attr(attr))
+    }
+
+    /// Gives its first name to a file; the client made the change `at` that time. The caller has
+    /// checked both. `is_object`: the directory doesn't become dirty.
+    pub(crate) fn name_file(
+        &mut self,
+        mut n: Loaded,
+        (parent, name): (InodeId, Name),
+        at: Time,
+        is_object: bool,
+    ) -> FsResult<Attr> {
+        (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
+        n.volume = self.read().stamp_for(&n)?;
+        let in_job = self.read().belongs_to_job(&n)?;
+        n.set_in_job(in_job);
+        n.changed_at(at, self.now);
+        n.dirty_since = self.now;
+        let (id, attr, backed) = (n.id, n.attr(), n.view.backing.is_some());
+        self.save(n)?;
+        self.put_entry(parent, &name, id);
+        match is_object {
+            true => self.touch_dir_only(parent, 0)?,
+            false => self.touch_dir(parent, 0)?,
+        }
+        self.note_depth(parent, name.len())?;
+        if backed {
+            // The file was stored already, when its node was drained: the object moves to the
+            // name's key.
+            let s3_key = self.read().key_in(&self.read().prefix_of(parent)?, &name, false)?;
+            self.reconsider(&s3_key)?;
+        }
+        Ok(attr)
+    }
+}

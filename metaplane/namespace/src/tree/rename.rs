@@ -1,0 +1,184 @@
+//! Renames of files and directories, also over an existing target, and exchanges (PROTOCOL §9, I6).
+//!
+//! The tree changes at once. The moved inode keeps its object at the old key, and is dirty until
+//! that has moved. A replaced inode is deleted; the next store at its key uses its etag.
+
+use crate::Reader;
+use crate::clients::delegation::PREFIX_BYTES_MAX;
+use crate::state::inode::Inode;
+use crate::state::tables::Ctx;
+use crate::tree::directory::{Origin, check_name};
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
+use ebb_metaplane_protocol::{FsError, FsResult};
+
+/// A name in a directory.
+type Place<'a> = (InodeId, &'a [u8]);
+
+impl Reader<'_> {
+    /// Checks that a directory is empty, in S3 too.
+    pub(crate) fn check_empty(&self, n: &Inode) -> FsResult<()> {
+        if self.has_entries(n.id) {
+            return Err(self.not_empty(n.id)?);
+        }
+        match &n.dir {
+            Some(d) if d.origin != Origin::Complete => Err(crate::again(crate::why::LISTING)),
+            _ => self.check_all_shown(n.id),
+        }
+    }
+
+    /// Checks whether an inode may replace `target`.
+    pub(crate) fn check_replaced(
+        &self,
+        session: SessionId,
+        is_dir: bool,
+        target: &Inode,
+    ) -> FsResult<()> {
+        match (is_dir, target.is_dir()) {
+            (true, false) => Err(FsError::NotDirectory),
+            (false, true) => Err(FsError::IsDirectory),
+            (false, false) => Ok(()),
+            (true, true) => self.check_removable(target, session),
+        }
+    }
+
+    /// Whether `dir` is `of`, or is below it.
+    fn is_within(&self, dir: InodeId, of: InodeId) -> FsResult<bool> {
+        let mut at = dir;
+        while at != of {
+            if at == InodeId::ROOT {
+                return Ok(false);
+            }
+            at = self.inode(at)?.parent;
+        }
+        Ok(true)
+    }
+
+    /// Checks whether an inode may move to a directory: completely listed, and no key too long.
+    fn check_move(&self, n: &Inode, (to, name): Place<'_>) -> FsResult<()> {
+        let Some(d) = &n.dir else { return self.check_key_length(to, name.len()) };
+        if d.incomplete > 0 {
+            return Err(crate::again(crate::why::LISTING));
+        }
+        self.check_all_shown(n.id)?;
+        let below = name.len() + 1 + d.deepest as usize;
+        self.check_key_length(to, below)?;
+        // The keys in a client's queue may be longer than the deepest one here.
+        let is_long = self.prefix_of(to)?.len() + below > PREFIX_BYTES_MAX;
+        match is_long && !self.delegates(n.volume)?.is_empty() {
+            true => Err(crate::again(crate::why::DELEGATED_BELOW)),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Ctx<'_> {
+    pub(crate) fn rename(
+        &mut self,
+        session: SessionId,
+        from: Place<'_>,
+        to: Place<'_>,
+        flags: u32,
+    ) -> FsResult<OpOutcome> {
+        let exchange = flags & RENAME_EXCHANGE != 0;
+        let no_replace = flags & RENAME_NOREPLACE != 0;
+        if flags & !(RENAME_EXCHANGE | RENAME_NOREPLACE) != 0 || (exchange && no_replace) {
+            return Err(FsError::Invalid("rename flags".into()));
+        }
+        self.read().refuse_in_shutdown()?;
+        let source = self.read().existing_holder(from.0, from.1)?;
+        let dir = self.read().dir_inode(to.0)?;
+        if dir.nlink == 0 {
+            return Err(FsError::NotFound);
+        }
+        self.read().check_border(&source, &dir)?;
+        check_name(to.0, to.1)?;
+        let target = match self.read().holder(to.0, to.1)? {
+            Some(id) => Some(self.read().inode(id)?),
+            None => None,
+        };
+        match &target {
+            Some(_) if no_replace => return Err(FsError::Exists),
+            None if exchange => return Err(FsError::NotFound),
+            _ => {}
+        }
+        let cycle = || FsError::Invalid("a directory can't move into itself".into());
+        if source.is_dir() && self.read().is_within(to.0, source.id)? {
+            return Err(cycle());
+        }
+        if let Some(t) = &target {
+            if t.is_dir() && self.read().is_within(from.0, t.id)? {
+                return Err(if exchange { cycle() } else { FsError::NotEmpty });
+            }
+            // A rename between two names of one file does nothing.
+            if t.file_id() == source.file_id() {
+                return Ok(OpOutcome::Done);
+            }
+            if !exchange {
+                self.read().check_replaced(session, source.is_dir(), t)?;
+            }
+        }
+        self.read().check_move(&source, to)?;
+        let old_key = self.read().target_key(&source)?;
+        let new_prefix_key =
+            self.read().key_in(&self.read().prefix_of(to.0)?, to.1, source.is_dir())?;
+
+        if exchange && let Some(t) = target {
+            self.read().check_move(&t, from)?;
+            let target_key = self.read().target_key(&t)?;
+            self.put_entry_of(from.0, from.1, &t);
+            self.put_entry_of(to.0, to.1, &source);
+            self.moved(&source, to, old_key.as_deref())?;
+            self.moved(&t, from, target_key.as_deref())?;
+            let (s, t) = (i32::from(source.is_dir()), i32::from(t.is_dir()));
+            self.touch_dir(from.0, t - s)?;
+            self.touch_dir(to.0, s - t)?;
+            if let Some(k) = target_key {
+                self.reconsider(&k)?;
+            }
+        } else {
+            self.delete_entry(from.0, from.1);
+            self.put_entry_of(to.0, to.1, &source);
+            self.moved(&source, to, old_key.as_deref())?;
+            let is_dir = i32::from(source.is_dir());
+            self.touch_dir(from.0, -is_dir)?;
+            self.touch_dir(to.0, is_dir)?;
+            if let Some(t) = target {
+                self.drop_name(t.id, Some(&new_prefix_key))?;
+                if t.is_dir() {
+                    self.update(to.0, |d| d.nlink = d.nlink.saturating_sub(1))?;
+                }
+            }
+        }
+        // The paths changed: decide again about the objects at the old keys and at the new ones.
+        if let Some(k) = old_key {
+            self.reconsider(&k)?;
+        }
+        self.reconsider(&new_prefix_key)?;
+        Ok(OpOutcome::Done)
+    }
+
+    /// Gives an inode its new place. Its object is no longer at the key of its path.
+    fn moved(&mut self, n: &Inode, to: Place<'_>, old_key: Option<&str>) -> FsResult<()> {
+        let now = self.now;
+        self.update(n.id, |n| {
+            n.parent = to.0;
+            n.name = to.1.to_vec();
+            n.touch(now);
+            n.mark_dirty(now);
+        })?;
+        if let Some(file) = n.link_of() {
+            self.update(file, |n| n.touch(now))?;
+        }
+        let below = match &n.dir {
+            Some(d) => to.1.len() + 1 + d.deepest as usize,
+            None => to.1.len(),
+        };
+        self.note_depth(to.0, below)?;
+        match old_key {
+            Some(prefix) if n.is_dir() => self.begin_move(n.id, prefix.to_owned()),
+            _ => Ok(()),
+        }
+    }
+}

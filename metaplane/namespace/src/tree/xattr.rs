@@ -1,0 +1,112 @@
+//! Extended attributes: a second record of an inode, whose own record says whether there is one.
+//!
+//! They are treated like other attributes. A change makes the inode dirty, and the next store
+//! writes them into the object's metadata. A HEAD of an object returns them. So they are limited to
+//! what fits there ([`xattr::XATTRS_TEXT_BYTES_MAX`]).
+
+use crate::Reader;
+use crate::state::inode::Inode;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{Copies, InodeId, codec};
+use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
+use ebb_metaplane_protocol::{Attr, FsResult};
+
+impl Reader<'_> {
+    /// The extended attributes of an inode.
+    pub(crate) fn xattrs(&self, n: &Inode) -> FsResult<Xattrs> {
+        if !n.has_xattrs() {
+            return Ok(Xattrs::new());
+        }
+        let record = self.xattr_record(n.id)?;
+        record.ok_or_else(|| corrupt("inode: its extended attributes are missing"))
+    }
+
+    /// The record of an inode in the table.
+    pub(crate) fn xattr_record(&self, inode: InodeId) -> FsResult<Option<Xattrs>> {
+        let Some(bytes) = self.0.get(&key(XATTR, &[&be(inode.0)])) else { return Ok(None) };
+        let xattrs: Xattrs = codec::decode(&bytes).map_err(|_| corrupt("extended attributes"))?;
+        // Valid records aren't empty, are in order, and fit into an object's metadata.
+        let text = xattr::text(&xattrs);
+        match !xattrs.is_empty() && xattr::of_text(&text).as_ref() == Some(&xattrs) {
+            true => Ok(Some(xattrs)),
+            false => Err(corrupt("extended attributes")),
+        }
+    }
+}
+
+impl Ctx<'_> {
+    /// Sets an extended attribute, or removes it.
+    pub(crate) fn set_xattr(
+        &mut self,
+        inode: InodeId,
+        name: &[u8],
+        value: Option<&[u8]>,
+        how: XattrMode,
+    ) -> FsResult<Attr> {
+        let mut n = self.read().inode(inode)?;
+        self.read().refuse_in_shutdown()?;
+        if !n.attrs_complete {
+            return Err(crate::again(crate::why::ATTRIBUTES));
+        }
+        let mut xattrs = self.read().xattrs(&n)?;
+        let before = xattr::copies_of(&xattrs);
+        xattr::change(&mut xattrs, name, value, how)?;
+        let copies = xattr::copies_of(&xattrs);
+        if name == xattr::REPLICAS && copies != before {
+            self.read().check_policy(&n, copies)?;
+            self.maps().open_pool(copies.and_then(Copies::pool).unwrap_or(0))?;
+        }
+        // The root has no marker that would keep it, and each metadata shard has a root of its own.
+        if name == xattr::DURABILITY && value.is_some() && (!n.is_dir() || n.id == InodeId::ROOT) {
+            return crate::nodes::map::refused(
+                "user.ebb.durability is for directories below the root",
+            );
+        }
+        self.put_xattrs(&mut n, &xattrs);
+        n.changed(self.now);
+        let attr = n.attr();
+        self.save(n)?;
+        Ok(attr)
+    }
+
+    /// Replaces all extended attributes of an inode that is about to be saved.
+    pub(crate) fn put_xattrs(&mut self, n: &mut Inode, xattrs: &[(Vec<u8>, Vec<u8>)]) {
+        let place = key(XATTR, &[&be(n.id.0)]);
+        if !xattrs.is_empty() {
+            self.kv.put(&place, &codec::encode(&xattrs.to_vec()));
+        } else if n.has_xattrs() {
+            self.kv.delete(&place);
+        }
+        n.set_has_xattrs(!xattrs.is_empty());
+    }
+
+    /// Repair: keeps and stores extended attributes whose inode has no flag for them.
+    pub(crate) fn mend_xattrs(&mut self, inode: InodeId) -> FsResult<()> {
+        let n = self.read().find_inode(inode)?;
+        match (n, self.read().xattr_record(inode)) {
+            (Some(mut n), Ok(Some(_))) if !n.has_xattrs() => {
+                n.set_has_xattrs(true);
+                n.changed(self.now);
+                self.save(n)
+            }
+            (Some(n), Ok(_)) if n.has_xattrs() => Ok(()),
+            (n, _) => {
+                self.kv.delete(&key(XATTR, &[&be(inode.0)]));
+                n.map_or(Ok(()), |n| self.miss_xattrs(n))
+            }
+        }
+    }
+
+    /// Repair: the record is missing. If S3 has the inode's last state, the attributes are read
+    /// again from its object.
+    pub(crate) fn miss_xattrs(&mut self, mut n: crate::state::inode::Loaded) -> FsResult<()> {
+        if !n.has_xattrs() {
+            return Ok(());
+        }
+        n.set_has_xattrs(false);
+        if n.phase == crate::state::dirtiness::Phase::Clean && n.view.backing.is_some() {
+            n.attrs_complete = false;
+        }
+        self.save(n)
+    }
+}

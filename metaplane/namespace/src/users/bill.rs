@@ -1,0 +1,181 @@
+//! The bill (R124). An account's meter runs whenever its bytes change. Each census moves what the
+//! meters show into *lines*, one for each hour and volume. The leader puts the lines of each past
+//! hour into the bucket, and then deletes them here.
+//!
+//! A cluster without users and volumes has no lines. Only its jobs have meters.
+
+use crate::Reader;
+use crate::state::counters::Counter;
+use crate::state::tables::*;
+use crate::users::quota::Account;
+use ebb_dataplane_protocol::{UserId, VolumeId, codec};
+use ebb_metaplane_protocol::bill::{Cached, Census, Hours, LINES_MAX, Line, Used, hour_of};
+use ebb_metaplane_protocol::rights::JOBS_PATH;
+use ebb_metaplane_protocol::roster::Roster;
+use ebb_metaplane_protocol::{FsResult, Time};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Adds up bytes times time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Meter {
+    /// From the last census.
+    cached: Cached,
+    /// The sums reach up to this time, in ms.
+    until_ms: i64,
+    sums: Used,
+    /// The part of the sums that is in lines.
+    billed: Used,
+    /// The most bytes that the volume has had.
+    pub(crate) peak_bytes: u64,
+}
+
+impl Account {
+    /// All that the volume has used until `now`.
+    pub(crate) fn used_until(&self, now: Time) -> Used {
+        let Meter { cached, until_ms, sums, .. } = self.meter;
+        let ms = (now.0 / 1_000_000).saturating_sub(until_ms).max(0) as u128;
+        let [stored, device, memory] =
+            [self.used.bytes, cached.device, cached.memory].map(|bytes| u128::from(bytes) * ms);
+        sums.plus(Used { stored, device, memory })
+    }
+
+    /// Brings the sums up to `now`. Must come before each change of the bytes.
+    pub(crate) fn run_meter(&mut self, now: Time) {
+        self.meter.sums = self.used_until(now);
+        self.meter.until_ms = now.0 / 1_000_000;
+    }
+}
+
+fn line(roster: &Roster, owner: UserId, path: String, used: Used) -> Line {
+    let user = roster.user_of(owner).map_or(String::new(), |user| user.name.clone());
+    Line { owner, user, path, used }
+}
+
+impl Reader<'_> {
+    /// All volumes and jobs, each with its owner and path.
+    fn metered(&self, roster: &Roster) -> FsResult<Vec<(VolumeId, UserId, String)>> {
+        let volumes = roster.volumes.iter().map(|v| (v.id, v.owner, format!("/{}", v.path)));
+        let paths: BTreeMap<_, _> =
+            self.all_jobs()?.into_iter().map(|(n, job)| (job.volume, job.path(n))).collect();
+        // The account of a job that has ended stays while some of its files are open.
+        let jobs = self.account_ids()?.into_iter().filter(|id| id.is_job()).filter_map(|id| {
+            Some((id, id.job_owner()?, paths.get(&id).cloned().unwrap_or(format!("/{JOBS_PATH}"))))
+        });
+        Ok(volumes.chain(jobs).collect())
+    }
+
+    /// All lines. The hour of `now` also has what the meters show.
+    pub fn hours(&self, now: Time) -> FsResult<Hours> {
+        let mut hours: BTreeMap<u64, Vec<Line>> = BTreeMap::new();
+        for (k, v) in self.scan_prefix(&[LINE], None, usize::MAX) {
+            let line = codec::decode(&v).map_err(|_| corrupt("line of the bill"))?;
+            hours.entry(u64_at(&k, 1)?).or_default().push(line);
+        }
+        let roster = self.roster()?;
+        for (volume, owner, path) in self.metered(&roster)? {
+            let account = self.account(volume)?.unwrap_or_default();
+            let used = account.used_until(now).since(account.meter.billed);
+            if used != Used::default() {
+                hours.entry(hour_of(now)).or_default().push(line(&roster, owner, path, used));
+            }
+        }
+        Ok(hours.into_iter().collect())
+    }
+
+    /// The first hour that has lines, if it is over.
+    pub fn past_hour(&self) -> FsResult<Option<u64>> {
+        let first = self.scan_prefix(&[LINE], None, 1).pop().map(|(k, _)| u64_at(&k, 1));
+        let now = hour_of(self.clock()?);
+        Ok(first.transpose()?.filter(|hour| *hour < now))
+    }
+}
+
+impl Ctx<'_> {
+    fn has_room_for_lines(&self) -> FsResult<bool> {
+        Ok(self.read().counter(Counter::Lines)? < LINES_MAX as u64)
+    }
+
+    fn add_line(&mut self, volume: VolumeId, mut line: Line) -> FsResult<()> {
+        let place = key(LINE, &[&be(hour_of(self.now)), &be(volume.0)]);
+        match self.kv.get(&place).and_then(|v| codec::decode::<Line>(&v).ok()) {
+            Some(before) => line.used = line.used.plus(before.used),
+            None => drop(self.kv.add(Counter::Lines, 1)?),
+        }
+        self.kv.put(&place, &codec::encode(&line));
+        Ok(())
+    }
+
+    /// Moves what a meter shows into a line. Must come before its account is closed.
+    pub(crate) fn bill(
+        &mut self,
+        roster: &Roster,
+        volume: VolumeId,
+        owner: UserId,
+        path: String,
+    ) -> FsResult<()> {
+        let Some(mut account) = self.read().account(volume)?.filter(|_| roster.version > 0) else {
+            return Ok(());
+        };
+        account.run_meter(self.now);
+        let used = account.meter.sums.since(account.meter.billed);
+        if used == Used::default() {
+            return Ok(());
+        }
+        account.meter.billed = account.meter.sums;
+        self.accounts().put(volume, &account);
+        if volume.is_job() && (path[1..] == *JOBS_PATH || !self.has_room_for_lines()?) {
+            let all_jobs = line(roster, owner, format!("/{JOBS_PATH}"), used);
+            return self.add_line(VolumeId::of_jobs(owner), all_jobs);
+        }
+        self.add_line(volume, line(roster, owner, path, used))
+    }
+
+    /// Closes the account of a job that has ended, unless its owner still pays for open files.
+    pub(crate) fn close_account(
+        &mut self,
+        roster: &Roster,
+        job: VolumeId,
+        path: String,
+    ) -> FsResult<bool> {
+        self.bill(roster, job, job.job_owner().unwrap_or_default(), path)?;
+        let is_in_use = |a: Account| roster.version > 0 && a.used.nameless_files > 0;
+        let is_closed = !self.read().account(job)?.is_some_and(is_in_use);
+        if is_closed {
+            self.accounts().close(job);
+        }
+        Ok(is_closed)
+    }
+
+    /// Takes the result of a census. A volume that it doesn't name has nothing in the cache.
+    pub(crate) fn take_census(&mut self, census: &Census) -> FsResult<()> {
+        let (roster, census) = (self.read().roster()?, BTreeMap::from_iter(census.iter().copied()));
+        for (volume, owner, path) in self.read().metered(&roster)? {
+            if path[1..] == *JOBS_PATH && self.close_account(&roster, volume, path.clone())? {
+                continue;
+            }
+            // While the bucket takes no lines, the meters keep the sums.
+            if self.has_room_for_lines()? {
+                self.bill(&roster, volume, owner, path)?;
+            }
+            let cached = census.get(&volume).copied().unwrap_or_default();
+            if let Some(mut account) = self.read().account(volume)?
+                && account.meter.cached != cached
+            {
+                account.run_meter(self.now);
+                account.meter.cached = cached;
+                self.accounts().put(volume, &account);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the lines of an hour that the bucket has.
+    pub(crate) fn forget_hour(&mut self, hour: u64) {
+        for (k, _) in self.read().scan_prefix(&key(LINE, &[&be(hour)]), None, usize::MAX) {
+            self.kv.delete(&k);
+        }
+        let left = self.read().scan_prefix(&[LINE], None, usize::MAX).len();
+        self.kv.set_counter(Counter::Lines, left as u64);
+    }
+}

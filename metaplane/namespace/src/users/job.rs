@@ -1,0 +1,352 @@
+//! Jobs (docs/JOBS.md; PROTOCOL R86 to R92): each has a record, and a directory
+//! `.ebb/jobs/LABEL-NUMBER`.
+//!
+//! Everything from `.ebb` down is marked ([`Inode::is_in_job`]). It has no key in S3. So no
+//! listing or dump includes it. If data nodes can't keep a file, the leader stores it at a
+//! temporary key. Only from then on the file enters the dirty queue. The object goes with the file.
+//!
+//! When a job ends, its directory gets the name `LABEL~NUMBER`. From then on no name can be added
+//! anywhere below it, and [`Jobs::job_step`] removes what is there. Open files stay until they are
+//! closed, as after an unlink.
+
+use crate::Reader;
+use crate::state::counters::Counter;
+use crate::state::inode::Inode;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
+use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::job::{
+    HOLD_MS_MAX, JOBS, JOBS_MAX, JobHints, JobInfo, JobTotals, LABEL_BYTES_MAX, RESERVED,
+};
+use ebb_metaplane_protocol::roster::Limits;
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Names that are read at a time from a directory that is being removed.
+const PAGE: usize = 16;
+/// In the name of a job's directory, stands before the number once the job has ended. No label has
+/// this character.
+const ENDED: u8 = b'~';
+
+/// The record of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Job {
+    label: String,
+    pub(crate) dir: InodeId,
+    pub(crate) volume: VolumeId,
+    /// The session whose lease keeps the job alive.
+    holder: SessionId,
+    /// The job lives at least until then, even without a holder.
+    until: Time,
+    begun: Time,
+    hints: JobHints,
+    has_ended: bool,
+}
+
+impl Job {
+    /// As [`JobInfo::path`].
+    pub(crate) fn path(&self, number: u64) -> String {
+        format!("/.ebb/jobs/{}-{number}", self.label)
+    }
+}
+
+/// The error for a change of `.ebb` itself.
+pub(crate) fn reserved() -> FsError {
+    FsError::NotPermitted(".ebb is reserved: `ebb job begin` makes a directory there".into())
+}
+
+fn check_label(label: &str) -> FsResult<()> {
+    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
+    match (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.bytes().all(is_plain) {
+        true => Ok(()),
+        false => Err(FsError::Invalid(format!(
+            "a job's label has 1 to {LABEL_BYTES_MAX} of the characters A-Z, a-z, 0-9, '.', '_' and '-'"
+        ))),
+    }
+}
+
+impl Reader<'_> {
+    fn job(&self, number: u64) -> FsResult<Option<Job>> {
+        let record = self.0.get(&key(JOB, &[&be(number)]));
+        record.map(|v| codec::decode(&v).map_err(|_| corrupt("job"))).transpose()
+    }
+
+    pub(crate) fn all_jobs(&self) -> FsResult<Vec<(u64, Job)>> {
+        let all = self.scan_prefix(&[JOB], None, JOBS_MAX);
+        let job = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("job"));
+        all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, job(v)?))).collect()
+    }
+
+    /// Whether a job must go on: it was not ended, and is held (R86).
+    fn is_live(&self, job: &Job, now: Time) -> FsResult<bool> {
+        Ok(!job.has_ended && (job.until > now || self.session_exists(job.holder)?))
+    }
+
+    fn job_info(&self, number: u64, job: Job, now: Time) -> FsResult<JobInfo> {
+        let account = self.account(job.volume)?.unwrap_or_default();
+        Ok(JobInfo {
+            used: account.used_until(now.max(self.clock()?)),
+            peak_bytes: account.meter.peak_bytes,
+            number,
+            label: job.label,
+            dir: job.dir,
+            volume: job.volume,
+            holder: self.client_of(job.holder)?.map(|(_, label, _)| label),
+            until: job.until,
+            begun: job.begun,
+            hints: job.hints,
+            has_ended: job.has_ended,
+        })
+    }
+
+    /// All jobs, oldest first.
+    pub fn jobs(&self) -> FsResult<Vec<JobInfo>> {
+        self.jobs_at(self.clock()?)
+    }
+
+    /// The same, with what they have used until `now`.
+    pub fn jobs_at(&self, now: Time) -> FsResult<Vec<JobInfo>> {
+        self.check_here(InodeId::ROOT, RESERVED)?;
+        self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job, now)).collect()
+    }
+
+    /// The volume of a job.
+    pub fn volume_of_job(&self, number: u64) -> FsResult<VolumeId> {
+        self.check_here(InodeId::ROOT, RESERVED)?;
+        self.job(number)?.map(|job| job.volume).ok_or(FsError::NoJob(number))
+    }
+
+    /// Sums over all jobs.
+    pub(crate) fn job_totals(&self) -> FsResult<JobTotals> {
+        let (mut sum, mut hinted) = (JobTotals::default(), BTreeMap::<_, u64>::new());
+        let (jobs, mut revoked) = (self.all_jobs()?, BTreeSet::new());
+        if !jobs.is_empty() {
+            revoked.extend(self.roster()?.users.iter().filter(|u| u.is_revoked).map(|u| u.id));
+        }
+        for (_, job) in jobs {
+            sum.jobs += 1;
+            // A revoked user's job keeps its files, and asks for no nodes.
+            let owner = job.volume.job_owner().filter(|owner| !revoked.contains(owner));
+            if let (false, Some(owner)) = (job.has_ended, owner) {
+                let JobHints { capacity_bytes, peak_bytes_per_s, .. } = job.hints;
+                sum.latency_sensitive += u32::from(job.hints.latency_sensitive);
+                sum.peak_bytes_per_s = sum.peak_bytes_per_s.saturating_add(peak_bytes_per_s);
+                let own = hinted.entry(owner).or_default();
+                *own = own.saturating_add(capacity_bytes);
+            }
+        }
+        for (owner, bytes) in hinted {
+            // A user's hints bring no more nodes than its quota can fill (R123).
+            let limits = self.account(VolumeId::of_jobs(owner))?.unwrap_or_default().limits;
+            sum.capacity_bytes = sum.capacity_bytes.saturating_add(bytes.min(limits.bytes));
+        }
+        Ok(sum)
+    }
+
+    /// Whether `JobStep` has something to do.
+    pub fn has_job_steps(&self, now: Time) -> FsResult<bool> {
+        for (_, job) in self.all_jobs()? {
+            if !self.is_live(&job, now)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether an inode with a name is `.ebb`, or below it. Without a name it stays as it was.
+    pub(crate) fn belongs_to_job(&self, n: &Inode) -> FsResult<bool> {
+        if n.nlink == 0 || n.id == InodeId::ROOT {
+            return Ok(n.is_in_job());
+        }
+        if n.parent == InodeId::ROOT {
+            return Ok(n.name == RESERVED);
+        }
+        Ok(self.find_inode(n.parent)?.is_some_and(|dir| dir.is_in_job()))
+    }
+
+    /// Refuses changes of names in `.ebb`, in `.ebb/jobs`, and in jobs that have ended (R87).
+    pub(crate) fn check_job_is_open(&self, dir: &Inode) -> FsResult<()> {
+        if !dir.is_in_job() {
+            return Ok(());
+        }
+        match self.path_of(dir.id)?.as_slice() {
+            [_, _, job, ..] if job.contains(&ENDED) => Err(FsError::NotFound),
+            [_, _, _, ..] => Ok(()),
+            _ => Err(reserved()),
+        }
+    }
+}
+
+/// Begins, holds and ends jobs.
+pub(crate) struct Jobs<'a, 'k> {
+    pub(crate) ctx: &'a mut Ctx<'k>,
+}
+
+impl Jobs<'_, '_> {
+    fn put_job(&mut self, number: u64, job: &Job) {
+        self.ctx.kv.put(&key(JOB, &[&be(number)]), &codec::encode(job));
+    }
+
+    fn hold_end(&self, hold_ms: u64) -> FsResult<Time> {
+        if hold_ms > HOLD_MS_MAX {
+            let days = HOLD_MS_MAX / (24 * 3_600 * 1_000);
+            return Err(FsError::Invalid(format!("a job can be held for {days} days at most")));
+        }
+        Ok(Time(self.ctx.now.0.saturating_add(hold_ms as i64 * 1_000_000)))
+    }
+
+    fn live_job(&self, number: u64) -> FsResult<Job> {
+        self.ctx.read().check_here(InodeId::ROOT, RESERVED)?;
+        match self.ctx.read().job(number)? {
+            Some(job) if self.ctx.read().is_live(&job, self.ctx.now)? => Ok(job),
+            _ => Err(FsError::NoJob(number)),
+        }
+    }
+
+    pub(crate) fn begin_job(
+        &mut self,
+        session: SessionId,
+        label: &str,
+        hints: JobHints,
+        hold_ms: u64,
+    ) -> FsResult<OpOutcome> {
+        check_label(label)?;
+        let until = self.hold_end(hold_ms)?;
+        self.ctx.read().refuse_in_shutdown()?;
+        let user = self.ctx.read().holder_of(session)?.map_or(UserId::OPERATOR, |h| h.user);
+        let all = self.ctx.read().all_jobs()?;
+        let is_own = |job: &Job| user != UserId::OPERATOR && job.volume.job_owner() == Some(user);
+        let (jobs, own) = (all.len(), all.iter().filter(|(_, job)| is_own(job)).count());
+        if jobs >= JOBS_MAX || !has_room(JOBS_MAX, jobs, own) {
+            return Err(FsError::NotPermitted(format!(
+                "there are {jobs} jobs already: `ebb job end` ends one"
+            )));
+        }
+        let pool = self.ctx.maps().memory_pool_if(hints.latency_sensitive)?;
+        let mut jobs = InodeId::ROOT;
+        for name in [RESERVED, JOBS] {
+            jobs = match self.ctx.read().entry(jobs, name)? {
+                Some(there) => there,
+                None => self.ctx.make(jobs, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
+            };
+        }
+        self.ctx.kv.set_apart(jobs);
+        let number = self.ctx.kv.next(Counter::NextJob)?;
+        let name = format!("{label}-{number}");
+        // The mode of /tmp: workers of any user may use the directory.
+        let owner = (0o1777, 0, 0);
+        let dir = self.ctx.new_inode_id_in(pool, jobs, FileKind::Directory)?;
+        let mut n =
+            Inode::new(dir, FileKind::Directory, (jobs, name.as_bytes()), owner, self.ctx.now);
+        let inherited = self.ctx.read().inherited(jobs)?;
+        self.ctx.put_xattrs(&mut n, &inherited);
+        n.set_in_job(true);
+        let volume = VolumeId::of_job(user, number);
+        n.volume = volume;
+        self.ctx.accounts().open(volume, Limits::default());
+        n.mark_dirty(self.ctx.now);
+        self.ctx.place(n)?;
+        let (label, begun) = (label.to_owned(), self.ctx.now);
+        let job =
+            Job { label, dir, volume, holder: session, until, begun, hints, has_ended: false };
+        self.put_job(number, &job);
+        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job, self.ctx.now)?))
+    }
+
+    pub(crate) fn hold_job(
+        &mut self,
+        session: SessionId,
+        number: u64,
+        hold_ms: u64,
+    ) -> FsResult<OpOutcome> {
+        let mut job = self.live_job(number)?;
+        (job.holder, job.until) = (session, self.hold_end(hold_ms)?);
+        self.put_job(number, &job);
+        Ok(OpOutcome::Job(self.ctx.read().job_info(number, job, self.ctx.now)?))
+    }
+
+    pub(crate) fn extend_holds(&mut self, ms: u64) -> FsResult<()> {
+        for (number, mut job) in self.ctx.read().all_jobs()? {
+            job.until.0 = job.until.0.saturating_add(ms.min(HOLD_MS_MAX) as i64 * 1_000_000);
+            self.put_job(number, &job);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn end_job(&mut self, number: u64) -> FsResult<OpOutcome> {
+        let job = self.live_job(number)?;
+        self.close_job(number, job)?;
+        Ok(OpOutcome::Done)
+    }
+
+    /// Takes the name of a job's directory, which closes everything below it to new names.
+    fn close_job(&mut self, number: u64, mut job: Job) -> FsResult<()> {
+        if let Some(n) = self.ctx.read().find_inode(job.dir)? {
+            let mut name = n.name.clone();
+            if let Some(at) = name.iter().rposition(|b| *b == b'-') {
+                name[at] = ENDED;
+            }
+            self.ctx.kv.set_apart(n.parent);
+            self.ctx.delete_entry(n.parent, &n.name);
+            self.ctx.put_entry(n.parent, &name, n.id);
+            self.ctx.touch_dir(n.parent, 0)?;
+            self.ctx.update(n.id, |n| n.name = name)?;
+        }
+        job.has_ended = true;
+        self.put_job(number, &job);
+        Ok(())
+    }
+
+    /// Ends jobs that are no longer held, and removes up to `names` names of jobs that have ended.
+    pub(crate) fn job_step(&mut self, names: u32) -> FsResult<()> {
+        let mut left = names.clamp(1, 10_000) as usize;
+        for (number, job) in self.ctx.read().all_jobs()? {
+            if self.ctx.read().is_live(&job, self.ctx.now)? {
+                continue;
+            }
+            let (dir, volume, path) = (job.dir, job.volume, job.path(number));
+            if !job.has_ended {
+                self.close_job(number, job)?;
+            }
+            if left > 0 && self.empty(dir, &mut left)? {
+                if let Some(n) = self.ctx.read().find_inode(dir)? {
+                    self.ctx.kv.set_apart(n.parent);
+                    self.ctx.remove_name(&n)?;
+                }
+                self.ctx.kv.delete(&key(JOB, &[&be(number)]));
+                let roster = self.ctx.read().roster()?;
+                self.ctx.close_account(&roster, volume, path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes what is below a directory, at most `left` names. Returns whether it is empty. Asks
+    /// no session that has names there by delegation.
+    fn empty(&mut self, top: InodeId, left: &mut usize) -> FsResult<bool> {
+        let mut dirs = vec![top];
+        while let Some(&dir) = dirs.last() {
+            if *left == 0 {
+                return Ok(false);
+            }
+            let page = self.ctx.read().entries_held(dir, b"", PAGE.min(*left))?;
+            if page.is_empty() {
+                dirs.pop();
+            }
+            for (name, id) in page {
+                match self.ctx.read().find_inode(id)? {
+                    Some(n) if n.is_dir() && self.ctx.read().has_entries(id) => {
+                        dirs.push(id);
+                        break;
+                    }
+                    Some(n) => drop(self.ctx.remove_name(&n)?),
+                    None => self.ctx.delete_entry(dir, &name),
+                }
+                *left -= 1;
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,318 @@
+//! Quotas: limits on the bytes of files and the names in a volume (R113, R123).
+//!
+//! Each volume has an *account*: its limits, and the sums over all inodes that have its stamp. A
+//! job also counts in the account of all its owner's jobs. A file without a name has its bytes
+//! until its last close.
+//!
+//! Names are limited exactly: a session with delegations in a volume *reserves* a name there for
+//! each inode number that it has (R152). Bytes are checked at the grant, not at the write: a client
+//! may write to the end of a file's last 16 MiB without a new grant.
+
+use crate::Reader;
+use crate::state::counters::Counter;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::*;
+use crate::tree::inline_data::weight_of;
+use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
+use ebb_metaplane_protocol::roster::Limits;
+use ebb_metaplane_protocol::{FsError, FsResult};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A volume with less room than this is *tight*: each new name needs the leader's consent.
+const TIGHT: Limits = Limits { bytes: 256 << 20, names: 4_096 };
+
+/// A volume may have as many files without a name as it may have names, and at least so many.
+const NAMELESS_FILES_MIN: u64 = 16_384;
+
+/// A volume with so many bytes more than its quota is *far over* it: its grants end.
+pub const FAR_BYTES: u64 = 1 << 30;
+
+/// What an inode adds to the account of its volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Charge {
+    pub(crate) volume: VolumeId,
+    pub(crate) usage: Usage,
+}
+
+/// How much of a quota is used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Usage {
+    pub(crate) names: u64,
+    pub(crate) bytes: u64,
+    /// The part of `bytes` that files without a name have.
+    pub(crate) nameless_bytes: u64,
+    pub(crate) nameless_files: u64,
+    /// The weight of its bodies ([`crate::tree::inline_data`]).
+    pub(crate) body_bytes: u64,
+}
+
+/// What the holders of delegations may still add without a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Reserved {
+    pub(crate) names: u64,
+    pub(crate) body_bytes: u64,
+}
+
+/// What one session has reserved in each of some accounts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Reservation {
+    pub(crate) accounts: BTreeSet<VolumeId>,
+    pub(crate) each: Reserved,
+}
+
+impl Usage {
+    pub(crate) fn parts(self) -> [u64; 5] {
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.body_bytes]
+    }
+
+    /// What has to be added to `before` to get this.
+    pub(crate) fn since(self, before: Self) -> [i64; 5] {
+        std::array::from_fn(|i| self.parts()[i].wrapping_sub(before.parts()[i]) as i64)
+    }
+
+    pub(crate) fn add(&mut self, by: [i64; 5]) {
+        let sums = std::array::from_fn(|i| self.parts()[i].saturating_add_signed(by[i]));
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.body_bytes] = sums;
+    }
+}
+
+/// The record of a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct Account {
+    pub(crate) limits: Limits,
+    pub(crate) used: Usage,
+    pub(crate) reserved: Reserved,
+    pub(crate) meter: crate::users::bill::Meter,
+}
+
+/// The account that has a volume's quota. All jobs of a user share one.
+pub fn quota_account(volume: VolumeId) -> VolumeId {
+    volume.job_owner().map_or(volume, VolumeId::of_jobs)
+}
+
+/// The accounts in which an inode of this volume counts, if they exist.
+pub(crate) fn accounts_of(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
+    let of_jobs = volume.job_owner().map(VolumeId::of_jobs);
+    (volume != VolumeId::NONE).then_some(volume).into_iter().chain(of_jobs)
+}
+
+impl Inode {
+    /// Number of its objects: each name of a file is a whole copy in the bucket.
+    pub(crate) fn copies(&self) -> u64 {
+        u64::from(self.nlink.max(1))
+    }
+
+    pub(crate) fn charge(&self) -> Charge {
+        let (bytes, is_named) = (self.used() * self.copies(), self.nlink > 0);
+        let nameless_bytes = if is_named { 0 } else { bytes };
+        Charge {
+            volume: self.volume,
+            usage: Usage {
+                names: is_named.into(),
+                bytes,
+                nameless_bytes,
+                nameless_files: (!is_named).into(),
+                body_bytes: weight_of(self.view.body_bytes as usize),
+            },
+        }
+    }
+}
+
+impl Reader<'_> {
+    pub(crate) fn account(&self, volume: VolumeId) -> FsResult<Option<Account>> {
+        let record = self.0.get(&key(ACCOUNT, &[&be(volume.0)]));
+        record.map(|v| codec::decode(&v).map_err(|_| corrupt("account"))).transpose()
+    }
+
+    fn accounts(&self, volume: VolumeId) -> impl Iterator<Item = FsResult<Account>> {
+        accounts_of(volume).filter_map(|id| self.account(id).transpose())
+    }
+
+    /// Checks that a volume has room for more names and bytes. `own`: bytes of the growing file, if
+    /// it has no name. If only other files without a name are in the way, the answer is `Again`: a
+    /// removed file has often been closed already, and its client reports that a moment later.
+    fn check_room(&self, volume: VolumeId, names: u64, bytes: u64, own: u64) -> FsResult<()> {
+        let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
+        let mut answer = Ok(());
+        for account in self.accounts(volume) {
+            let Account { limits, used, .. } = account?;
+            let staying = used.bytes.saturating_sub(used.nameless_bytes.saturating_sub(own));
+            if !fits(used.names, names, limits.names) || !fits(staying, bytes, limits.bytes) {
+                return Err(FsError::QuotaExceeded);
+            }
+            if !fits(used.bytes, bytes, limits.bytes) {
+                answer = Err(crate::again(crate::why::NAMELESS));
+            }
+        }
+        answer
+    }
+
+    /// Whether clients must not answer creates in a volume by themselves, because it is nearly
+    /// full.
+    pub fn is_tight(&self, volume: VolumeId) -> bool {
+        self.check_room(volume, TIGHT.names, TIGHT.bytes, 0).is_err()
+            || self.has_many_nameless(volume) != Ok(false)
+    }
+
+    /// Whether an account's limit is below so many bytes.
+    pub fn is_over_quota(&self, account: VolumeId, bytes: u64) -> bool {
+        self.account(account).is_ok_and(|a| a.is_some_and(|a| bytes > a.limits.bytes))
+    }
+
+    /// Whether a volume has a limit of bytes.
+    pub(crate) fn limits_bytes(&self, volume: VolumeId) -> bool {
+        self.accounts(volume).any(|account| account.is_ok_and(|a| a.limits.bytes != u64::MAX))
+    }
+
+    /// Refuses more names and bytes in a directory than its volume has room for.
+    pub(crate) fn check_quota(&self, dir: &Inode, names: u64, bytes: u64) -> FsResult<()> {
+        self.check_room(dir.volume, names, bytes, 0)?;
+        self.check_unreserved(dir.volume, names)?;
+        match self.has_many_nameless(dir.volume)? {
+            true => Err(crate::again(crate::why::NAMELESS)),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether a volume has its limit of files without a name. Each has records, even if it is
+    /// empty.
+    fn has_many_nameless(&self, volume: VolumeId) -> FsResult<bool> {
+        let is_full = |a: Account| a.used.nameless_files >= a.limits.names.max(NAMELESS_FILES_MIN);
+        Ok(self.account(quota_account(volume))?.is_some_and(is_full))
+    }
+
+    /// Says `Again` if only reserved names are in the way of more names. Their sessions may return
+    /// them unused.
+    pub(crate) fn check_unreserved(&self, volume: VolumeId, names: u64) -> FsResult<()> {
+        let id = quota_account(volume);
+        let Some(Account { limits, used, reserved, .. }) = self.account(id)? else { return Ok(()) };
+        let room = limits.names.saturating_sub(used.names);
+        let is_in_the_way = (1..=room).contains(&names) && names + reserved.names > room;
+        // A repair may have removed a session without its reservation.
+        match is_in_the_way && !self.delegates(id)?.is_empty() {
+            true => Err(crate::again(&format!("{}{}", crate::why::RESERVED, id.0))),
+            false => Ok(()),
+        }
+    }
+
+    /// How many more names sessions may reserve in an account. Some stay for requests, so that
+    /// these rarely wait for a recall. `None`: there is no limit.
+    pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
+        let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
+        let taken = |a: &Account| a.used.names + a.reserved.names + TIGHT.names;
+        Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
+    }
+
+    /// The same for a write to a file up to `end`.
+    pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
+        // An opened empty file may be written without another check: some bytes must be left.
+        let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
+        self.check_room(
+            n.volume,
+            0,
+            more.saturating_mul(n.copies()),
+            if n.nlink == 0 { n.size } else { 0 },
+        )
+    }
+
+    /// The same for the bytes of a file that gets its first name, in `dir`.
+    pub(crate) fn check_quota_naming(&self, n: &Loaded, dir: &Inode) -> FsResult<()> {
+        let Charge { volume, usage } = n.saved_charge();
+        let counted = if volume == dir.volume { usage.bytes } else { 0 };
+        self.check_room(dir.volume, 0, n.size.saturating_sub(counted), counted)
+    }
+
+    /// Whether a volume would be far over its quota with more bytes. Honest clients stop before:
+    /// they return their delegations when it becomes tight, and commit what they write each second.
+    pub fn is_far_over(&self, volume: VolumeId, bytes: u64) -> bool {
+        self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
+            used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(FAR_BYTES)
+        })
+    }
+
+    /// A grant for a file. Under a quota it allows no more than was checked, although the file may
+    /// have been longer before.
+    pub(crate) fn grant_up_to(
+        &self,
+        n: &Inode,
+        session: SessionId,
+        mode: GrantMode,
+        end: u64,
+    ) -> FsResult<Grant> {
+        let mut grant = self.make_grant(n, session, mode)?;
+        if mode == GrantMode::Write && self.limits_bytes(n.volume) {
+            grant.alloc_limit =
+                grant.alloc_limit.min(crate::tree::truncate::whole_runs(n.size.max(end)));
+        }
+        Ok(grant)
+    }
+}
+
+impl Accounts<'_> {
+    pub(crate) fn put(&mut self, volume: VolumeId, account: &Account) {
+        self.kv.put(&key(ACCOUNT, &[&be(volume.0)]), &codec::encode(account));
+    }
+
+    /// Makes sure that a volume has an account with these limits.
+    pub(crate) fn open(&mut self, volume: VolumeId, limits: Limits) {
+        let known = self.read().account(volume).ok().flatten();
+        if known.is_none_or(|account| account.limits != limits) {
+            self.put(volume, &Account { limits, ..known.unwrap_or_default() });
+        }
+    }
+
+    pub(crate) fn close(&mut self, volume: VolumeId) {
+        self.kv.delete(&key(ACCOUNT, &[&be(volume.0)]));
+    }
+
+    /// Adds to the sums of one account, if it exists.
+    pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
+        if let Some(mut account) = self.read().account(volume)? {
+            account.run_meter(self.now);
+            account.used.add(by);
+            account.meter.peak_bytes = account.meter.peak_bytes.max(account.used.bytes);
+            self.put(volume, &account);
+        }
+        Ok(())
+    }
+
+    /// Replaces a session's reservation.
+    pub(crate) fn reserve(&mut self, old: &Reservation, new: &Reservation) -> FsResult<()> {
+        for id in old.accounts.union(&new.accounts) {
+            let part = |r: &Reservation| r.accounts.contains(id).then_some(r.each);
+            let (old, new) = (part(old).unwrap_or_default(), part(new).unwrap_or_default());
+            if old != new
+                && let Some(mut account) = self.read().account(*id)?
+            {
+                let Reserved { names, body_bytes } = &mut account.reserved;
+                *names = names.saturating_sub(old.names) + new.names;
+                *body_bytes = body_bytes.saturating_sub(old.body_bytes) + new.body_bytes;
+                self.put(*id, &account);
+            }
+        }
+        let sum = |r: &Reservation| (r.each.body_bytes * r.accounts.len() as u64) as i64;
+        self.kv.add(Counter::ReservedBodyBytes, sum(new) - sum(old)).map(drop)
+    }
+
+    /// Updates the accounts after a change of an inode's name, size or stamp.
+    pub(crate) fn recharge(&mut self, old: Charge, new: Charge) -> FsResult<()> {
+        let mut before = old.usage;
+        if old.volume != new.volume {
+            let by = Usage::default().since(std::mem::take(&mut before));
+            accounts_of(old.volume).try_for_each(|id| self.add(id, by))?;
+        }
+        if new.usage != before {
+            accounts_of(new.volume).try_for_each(|id| self.add(id, new.usage.since(before)))?;
+        }
+        Ok(())
+    }
+}
+
+impl Charge {
+    /// The charge of an inode that doesn't exist.
+    pub(crate) const NONE: Self = Self {
+        volume: VolumeId::NONE,
+        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0, body_bytes: 0 },
+    };
+}

@@ -1,0 +1,309 @@
+//! Volumes: which one an inode is in, and their borders (R113, R114).
+//!
+//! An inode's path decides its volume, and the inode has a *stamp* of the answer. A new inode gets
+//! the stamp of its directory. Nothing crosses a border, and a volume's directory keeps its path,
+//! so stamps stay right. Only a change of the roster makes them wrong. Then a *pass* over all
+//! inodes corrects them, and until it ends the path is asked.
+//!
+//! A job is a volume whose directory got its stamp from [`crate::users::job`]. A file without a
+//! name keeps the stamp that it has.
+
+use crate::Reader;
+use crate::state::counters::Counter;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::tables::*;
+use crate::tree::directory::Directory;
+use ebb_dataplane_protocol::{
+    FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
+};
+use ebb_metaplane_protocol::flush::Notice;
+use ebb_metaplane_protocol::roster::{Limits, Roster, VolumeUse, is_within};
+use ebb_metaplane_protocol::{FsError, FsResult};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The key of the volume at a path, or of those below it. `prefix` ends with a slash.
+fn path_key(prefix: &[u8]) -> Vec<u8> {
+    key(VOLUME_PATH, &[prefix])
+}
+
+/// The records of [`VOLUME_PATH`] that follow from a roster.
+pub(crate) fn paths_of(roster: &Roster) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    let place = |path: &str| path_key(format!("{path}/").as_bytes());
+    roster.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
+}
+
+impl Reader<'_> {
+    /// All users and volumes.
+    pub fn roster(&self) -> FsResult<Roster> {
+        let Some(record) = self.0.get(&[ROSTER]) else { return Ok(Roster::default()) };
+        codec::decode(&record).map_err(|_| corrupt("roster"))
+    }
+
+    /// The roster's version, without reading the roster.
+    pub fn roster_version(&self) -> FsResult<u64> {
+        self.counter(Counter::Roster)
+    }
+
+    /// Whether the pass runs.
+    pub fn is_stamping(&self) -> FsResult<bool> {
+        Ok(self.counter(Counter::StampFrom)? != 0)
+    }
+
+    fn has_volumes(&self) -> FsResult<bool> {
+        Ok(self.counter(Counter::Volumes)? != 0)
+    }
+
+    /// The volume that has the directory `name` in `dir`, by their path.
+    fn volume_by_path(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
+        let mut prefix = Vec::new();
+        for name in self.path_of(dir)?.iter().map(Vec::as_slice).chain(name) {
+            prefix.extend(name.iter().chain(b"/"));
+            if let Some(id) = self.0.get(&path_key(&prefix)) {
+                return u64_at(&id, 0).map(VolumeId);
+            }
+        }
+        Ok(VolumeId::NONE)
+    }
+
+    /// The volume that an inode is in.
+    pub(crate) fn volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
+        if !n.has_key() || !self.is_stamping()? {
+            return Ok(n.volume);
+        }
+        self.volume_by_path(n.parent, n.is_dir().then_some(&n.name))
+    }
+
+    /// The stamp that follows from an inode's name and directory.
+    pub(crate) fn stamp_for(&self, n: &Inode) -> FsResult<VolumeId> {
+        if n.nlink == 0 || n.id == InodeId::ROOT {
+            return Ok(n.volume);
+        }
+        let Some(dir) = self.find_inode(n.parent)? else { return Ok(n.volume) };
+        match self.volume_of(&dir)? {
+            VolumeId::NONE if dir.is_in_job() => Ok(n.volume),
+            VolumeId::NONE if n.is_dir() && self.has_volumes()? => {
+                self.volume_by_path(dir.id, Some(&n.name))
+            }
+            volume => Ok(volume),
+        }
+    }
+
+    /// The volume that an inode is in. Fails like any use of an inode that isn't here.
+    pub fn volume_of_inode(&self, inode: InodeId) -> FsResult<VolumeId> {
+        self.volume_of(&*self.inode(inode)?)
+    }
+
+    /// The same for a handle of a session.
+    pub fn volume_of_handle(&self, session: SessionId, handle: HandleId) -> FsResult<VolumeId> {
+        self.check_handle_here(session, handle)?;
+        self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
+    }
+
+    /// The file of a handle that has had no grant to write yet.
+    pub fn read_by(&self, session: SessionId, handle: HandleId) -> FsResult<Option<InodeId>> {
+        Ok(self.handle(session, handle)?.filter(|h| !h.write).map(|h| h.inode))
+    }
+
+    /// Looks at up to `limit` more handles, from `from` on. Returns the files that they may write,
+    /// each with its volume. `from` is `None` at the end.
+    pub fn written_files(
+        &self,
+        from: &mut Option<Vec<u8>>,
+        limit: usize,
+    ) -> FsResult<Vec<(InodeId, VolumeId)>> {
+        let page = self.scan_prefix(&[SESSION_HANDLE], from.as_deref(), limit);
+        *from = page.last().map(|(k, _)| after(k));
+        let mut files = Vec::new();
+        for (k, _) in page.iter().filter(|(_, write)| write.first() == Some(&1)) {
+            files.extend(self.find_inode(InodeId(u64_at(k, 9)?))?.map(|n| (n.id, n.volume)));
+        }
+        Ok(files)
+    }
+
+    /// Whether this metadata shard has made an inode in this incarnation, and deleted it since.
+    pub fn has_deleted(&self, inode: InodeId) -> FsResult<bool> {
+        let incarnation = Incarnation(self.counter(Counter::Incarnation)? as u16);
+        let number = inode.0 & ((1 << InodeId::COUNTER_BITS) - 1);
+        Ok(inode == InodeId::new(inode.origin(), incarnation, number)
+            && number <= self.counter(Counter::NextInode)?
+            && self.inode(inode).err() == Some(FsError::Stale))
+    }
+
+    /// Refuses to remove, move or replace the directory at this name if it is a volume's, or above
+    /// one. Also refuses to move anything to such a name.
+    pub(crate) fn check_unpinned(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
+        if !self.has_volumes()? || self.volume_of(dir)? != VolumeId::NONE {
+            return Ok(());
+        }
+        let prefix = [self.prefix_of(dir.id)?.as_bytes(), name, b"/"].concat();
+        if self.any_with_prefix(&path_key(&prefix)) { Err(FsError::Busy) } else { Ok(()) }
+    }
+
+    /// Refuses a name for an inode in a directory of another volume. A file that never had a name
+    /// may come from outside of all volumes: its client may have made it before the volume was.
+    pub(crate) fn check_border(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
+        let from = self.volume_of(n)?;
+        let is_free = n.nlink == 0 && self.account(from)?.is_none();
+        if is_free || from == self.volume_of(dir)? { Ok(()) } else { Err(FsError::CrossDevice) }
+    }
+
+    /// Refuses to move a name in this directory to or from another metadata shard.
+    pub(crate) fn check_outside_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
+        self.check_unpinned(dir, name)?;
+        match self.volume_of(dir)? {
+            VolumeId::NONE => Ok(()),
+            _ => Err(FsError::CrossDevice),
+        }
+    }
+
+    /// The directory at a path, if it is known here.
+    fn known_directory(&self, path: &str) -> FsResult<Option<Loaded>> {
+        let mut at = InodeId::ROOT;
+        for name in path.split('/') {
+            let Some(next) = self.entry(at, name.as_bytes())? else { return Ok(None) };
+            at = next;
+        }
+        Ok(self.find_inode(at)?.filter(|n| n.is_dir()))
+    }
+
+    /// Looks at up to `limit` more further names of files, from `from` on. Returns the path of one
+    /// that is on the other side of the border of `path` than its file. `from` is `None` at the
+    /// end.
+    pub fn link_across(
+        &self,
+        path: &str,
+        from: &mut Option<Vec<u8>>,
+        limit: usize,
+    ) -> FsResult<Option<String>> {
+        let page = self.scan_prefix(&[LINK], from.as_deref(), limit);
+        *from = page.last().map(|(k, _)| after(k));
+        let path_at = |k: &[u8], at| -> FsResult<String> {
+            let names = self.path_of(InodeId(u64_at(k, at)?))?;
+            Ok(String::from_utf8_lossy(&names.join(&b'/')).into_owned())
+        };
+        for (k, _) in &page {
+            let (file, link) = (path_at(k, 1)?, path_at(k, 9)?);
+            if is_within(&file, path) != is_within(&link, path) {
+                return Ok(Some(link));
+            }
+        }
+        Ok(None)
+    }
+
+    /// How much this metadata shard has of each volume of the roster.
+    pub fn volume_uses(&self) -> FsResult<Vec<VolumeUse>> {
+        let (is_stamping, mut uses) = (self.is_stamping()?, Vec::new());
+        for volume in self.roster()?.volumes {
+            let Some(dir) = self.known_directory(&volume.path)? else { continue };
+            let used = self.account(volume.id)?.unwrap_or_default().used;
+            let counted = !is_stamping && dir.dir.as_ref().is_some_and(|d| d.incomplete == 0);
+            uses.push(VolumeUse { id: volume.id, bytes: used.bytes, names: used.names, counted });
+        }
+        Ok(uses)
+    }
+}
+
+impl Ctx<'_> {
+    /// Takes a newer roster. With `after`, only if that is the version of the present one.
+    pub(crate) fn set_roster(&mut self, roster: &Roster, after: Option<u64>) -> FsResult<()> {
+        let version = self.read().roster_version()?;
+        if after.is_some_and(|after| after != version) {
+            return crate::nodes::map::refused(
+                "the users and volumes have just changed: try again",
+            );
+        }
+        if roster.version > version {
+            let before = self.read().roster()?;
+            let kept: BTreeSet<VolumeId> = roster.volumes.iter().map(|v| v.id).collect();
+            for gone in before.volumes.iter().filter(|v| !kept.contains(&v.id)) {
+                self.bill(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
+            }
+            self.kv.put(&[ROSTER], &codec::encode(roster));
+            self.follow_roster()?;
+        }
+        Ok(())
+    }
+
+    /// Writes all that follows from the roster, and begins the pass if stamps have become wrong.
+    pub(crate) fn follow_roster(&mut self) -> FsResult<()> {
+        let roster = self.read().roster()?;
+        self.kv.set_counter(Counter::Roster, roster.version);
+        self.kv.set_counter(Counter::Volumes, roster.volumes.len() as u64);
+        let mut new = paths_of(&roster);
+        let mut changed = Vec::new();
+        for (k, v) in self.read().scan_prefix(&[VOLUME_PATH], None, usize::MAX) {
+            if new.get(&k) == Some(&v) {
+                new.remove(&k);
+            } else {
+                self.kv.delete(&k);
+                self.accounts().close(VolumeId(u64_at(&v, 0)?));
+                changed.push(k);
+            }
+        }
+        for (k, v) in new {
+            self.kv.put(&k, &v);
+            changed.push(k);
+        }
+        let of_jobs = roster.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
+        let all: Vec<(VolumeId, Limits)> =
+            roster.volumes.iter().map(|v| (v.id, v.limits)).chain(of_jobs).collect();
+        for (volume, limits) in all {
+            self.accounts().open(volume, limits);
+        }
+        for k in changed {
+            let path = String::from_utf8_lossy(&k[1..]);
+            let Some(mut dir) = self.read().known_directory(path.trim_end_matches('/'))? else {
+                continue;
+            };
+            let is_listed = dir.dir.as_ref().is_some_and(Directory::is_complete);
+            if is_listed && !self.read().has_entries(dir.id) {
+                dir.volume = self.read().stamp_for(&dir)?;
+                self.save(dir)?;
+            } else {
+                self.begin_pass();
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the grants to write these files. Data nodes drop what they have of a deleted one again.
+    pub(crate) fn end_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
+        for &inode in files {
+            if self.read().has_deleted(inode)? {
+                self.notify(Notice::Drop { inode, alloc_limit: FILE_BYTES_MAX })?;
+            } else if self.read().inode(inode).is_ok() {
+                self.fence(inode)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins the pass, from the first inode.
+    pub(crate) fn begin_pass(&mut self) {
+        self.kv.set_counter(Counter::StampFrom, 1);
+    }
+
+    /// Corrects the stamps of up to `limit` more inodes.
+    pub(crate) fn stamp(&mut self, limit: u32) -> FsResult<()> {
+        let from = self.read().counter(Counter::StampFrom)?;
+        if from == 0 {
+            return Ok(());
+        }
+        let limit = limit.clamp(1, 10_000) as usize;
+        let page = self.read().scan_prefix(&[INODE], Some(&key(INODE, &[&be(from)])), limit);
+        let mut next = 0;
+        for (k, _) in &page {
+            next = u64_at(k, 1)?;
+            // A check finds records that can't be read.
+            let Ok(Some(mut n)) = self.read().find_inode(InodeId(next)) else { continue };
+            if let Ok(volume) = self.read().stamp_for(&n)
+                && volume != n.volume
+            {
+                n.volume = volume;
+                self.save(n)?;
+            }
+        }
+        self.kv.set_counter(Counter::StampFrom, if page.len() < limit { 0 } else { next + 1 });
+        Ok(())
+    }
+}
