@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use ebb_dataplane_protocol::disk::reserve_bytes;
 use futures::StreamExt;
@@ -417,7 +418,7 @@ fn hasher_for(claims: &Claims) -> ChecksumHasher {
 
 fn verify(claims: &Claims, digest: &[u8; 16], sums: &Checksum) -> S3Result<()> {
     if let Some(claimed) = &claims.md5
-        && *claimed != aws_smithy_types::base64::encode(digest)
+        && *claimed != BASE64.encode(digest)
     {
         return Err(s3_error!(BadDigest, "the body does not match its Content-MD5"));
     }
