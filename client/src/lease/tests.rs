@@ -7,7 +7,7 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
-use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, Watched, shard_of};
+use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, Watched};
 use ebb_voter::leases::{Kept, Leases};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -367,8 +367,8 @@ impl Leases {
         !self.changes.values().any(|c| c.inodes.contains(&inode))
     }
 
-    #[cfg(test)]
-    pub(super) fn changes_of(&self, inodes: &[InodeId]) -> Vec<u64> {
+    /// The pending changes of any of these inodes. For the simulation in `client/src/lease`.
+    pub fn changes_of(&self, inodes: &[InodeId]) -> Vec<u64> {
         let about = |c: &Change| inodes.iter().any(|i| c.inodes.contains(i));
         self.changes.iter().filter(|(_, c)| about(c)).map(|(id, _)| *id).collect()
     }
