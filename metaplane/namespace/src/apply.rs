@@ -5,9 +5,10 @@ use crate::dump::Loader;
 use crate::state::counters::Counter;
 use crate::state::entry_cache::EntryCache;
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::Directory;
 use crate::state::kv::Kv;
+use crate::state::reply::{done, refused};
 use crate::state::tables::Ctx;
-use crate::tree::directory::Directory;
 use crate::users::job::Jobs;
 use crate::{Machine, Reader};
 use ebb_dataplane_protocol::*;
@@ -44,20 +45,6 @@ fn begin(kv: &mut dyn Kv, now: Time) -> FsResult<Ctx<'_>> {
     ctx.sequence = ctx.kv.next(Counter::Sequence)?;
     ctx.made_at = ctx.sequence;
     Ok(ctx)
-}
-
-pub(crate) fn done(result: FsResult<()>) -> CommandReply {
-    match result {
-        Ok(()) => CommandReply::Done,
-        Err(e) => refused(&e),
-    }
-}
-
-fn refused(e: &FsError) -> CommandReply {
-    CommandReply::Refused(match e {
-        FsError::Invalid(why) => why.clone(),
-        e => e.to_string(),
-    })
 }
 
 fn or_refused<T>(result: FsResult<T>, reply: impl FnOnce(T) -> CommandReply) -> CommandReply {

@@ -14,6 +14,11 @@
 //! key. `nodes` has the cluster map, `shards` what several state machines need, `query` the reads
 //! of clients, `check` is `ebb fsck`, and `dump` saves and loads the whole tree.
 //!
+//! Each folder imports only those before it: `state`, `nodes`, `users`, `tree`, `clients`,
+//! `bucket`, `flush`, `shards`, `check`. Calls of methods also go the other way, because all
+//! folders add theirs to `Ctx` and [`Reader`]: one command may need any of them, and must be one
+//! step.
+//!
 //! Names must be UTF-8, because S3 keys are: other names are refused with `Invalid` (EINVAL). The
 //! name `.ebb` in the root is reserved and hidden: jobs are below it (`users/job.rs`).
 
@@ -43,11 +48,13 @@ pub use clients::session::SessionRecords;
 pub use flush::revert::Change;
 pub use flush::walks::Walk;
 pub use nodes::abandon::GivenUp;
-pub use query::again;
-pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Reader, Revalidation};
+pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Revalidation};
 pub use shards::transfer::Prepared;
+pub use state::inode_parts::Origin;
 pub use state::kv::{self, Kv, KvRead, MemKv};
-pub use tree::directory::{LookupState, Origin};
+pub use state::reply::again;
+pub use state::tables::Reader;
+pub use tree::directory::LookupState;
 pub use tree::inline_data::CrowdedBodies;
 pub use users::quota::{FAR_BYTES, quota_account};
 

@@ -1,5 +1,7 @@
 //! Every bound of the state machine (I9), in one place.
 
+use ebb_metaplane_protocol::batch::KEY_ROOM;
+
 /// Locked ranges of a file, over all clients.
 pub const LOCKS_PER_INODE_MAX: usize = 4_096;
 /// Open handles of one session.
@@ -34,3 +36,6 @@ pub const DANGLING_PER_KEY_MAX: usize = 64;
 pub const RETRY_MS: u32 = 5;
 /// Components of a path in a query.
 pub const PATH_COMPONENTS_MAX: usize = 1_024;
+
+/// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
+pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;

@@ -1,17 +1,12 @@
 //! Linearizable reads of clients. The server asks S3 first if [`crate::LookupState`] says so.
 
-use crate::limits::{PATH_COMPONENTS_MAX, RETRY_MS};
+use crate::limits::PATH_COMPONENTS_MAX;
 use crate::state::counters::Counter;
 use crate::state::kv::KvRead;
 use crate::{DirPage, Machine, Reader};
 use ebb_dataplane_protocol::{InodeId, NodeState};
 use ebb_metaplane_protocol::query::StatFs;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply};
-
-/// `FsError::Again` for a reason of [`crate::why`].
-pub fn again(why: &str) -> FsError {
-    FsError::Again { retry_after_ms: RETRY_MS, why: why.into() }
-}
 
 impl Machine {
     /// Answers a read.

@@ -6,7 +6,6 @@ use crate::flush::walks::Walk;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
-use crate::state::kv::KvRead;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, VolumeId};
 use ebb_metaplane_protocol::admin::Sizing;
@@ -14,10 +13,6 @@ use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::xattr::{Xattrs, is_through_of, listing_is_enough_of, outside_ms_of};
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, Time};
-
-/// Reads of the state in a store.
-#[derive(Clone, Copy)]
-pub struct Reader<'a>(pub &'a dyn KvRead);
 
 /// Progress of a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,6 +6,10 @@
 //! finding like any other. Repairs go through the log ([`repair`]), because the state may have
 //! changed since.
 //!
+//! [`Check::step`] reads a page of records, and passes each to the file for its table: `inodes`
+//! (also names and directories), `ties` (sessions, handles, keys, the map), `volumes`, or `derived`
+//! for records that follow from others.
+//!
 //! Doesn't compare with S3 (revalidation and listings do that), nor with data nodes.
 
 mod derived;
@@ -15,7 +19,7 @@ mod ties;
 mod volumes;
 
 use crate::Reader;
-use crate::state::counters::Counter;
+use crate::state::counters::{COUNTED, Counter};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
@@ -92,7 +96,7 @@ pub struct Check {
     cut: Option<BTreeSet<InodeId>>,
     moves: bool,
     /// The right sums of each volume.
-    used: BTreeMap<VolumeId, crate::users::quota::Usage>,
+    used: BTreeMap<VolumeId, crate::state::inode_parts::Usage>,
 }
 
 /// Receives the findings.
@@ -242,29 +246,3 @@ impl Check {
         Ok(())
     }
 }
-
-/// Counters that count records or bytes.
-pub(crate) const COUNTED: [Counter; 11] = [
-    Counter::Inodes,
-    Counter::UsedBytes,
-    Counter::DirtyInodes,
-    Counter::PendingKeys,
-    Counter::Sessions,
-    Counter::Tombstones,
-    Counter::Notices,
-    Counter::Moves,
-    Counter::LostFiles,
-    Counter::BodyBytes,
-    Counter::JobBodyBytes,
-];
-
-/// Counters for new numbers.
-pub(crate) const NUMBERS: [Counter; 7] = [
-    Counter::NextInode,
-    Counter::NextHandle,
-    Counter::NextSession,
-    Counter::NextNotice,
-    Counter::NextNode,
-    Counter::NextMove,
-    Counter::NextJob,
-];

@@ -2,8 +2,8 @@
 //! No repair removes the last name of an inode, or deletes bytes in S3.
 
 use super::inodes::Place;
-use crate::clients::handle::Handle;
-use crate::state::counters::Counter;
+use crate::state::client_records::Handle;
+use crate::state::counters::{COUNTED, Counter, NUMBERS};
 use crate::state::dirtiness::Phase;
 use crate::state::inode::Loaded;
 use crate::state::tables::*;
@@ -361,7 +361,7 @@ impl Repairer<'_, '_> {
     }
 
     fn mend_number(&mut self, number: u8, least: u64) -> FsResult<()> {
-        let Some(counter) = Counter::of(number).filter(|c| super::NUMBERS.contains(c)) else {
+        let Some(counter) = Counter::of(number).filter(|c| NUMBERS.contains(c)) else {
             return Ok(());
         };
         if self.ctx.read().counter(counter)? < least {
@@ -372,7 +372,7 @@ impl Repairer<'_, '_> {
 
     /// Changes since the check have altered the wrong and the right count equally.
     fn mend_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
-        let Some(counter) = Counter::of(number).filter(|c| super::COUNTED.contains(c)) else {
+        let Some(counter) = Counter::of(number).filter(|c| COUNTED.contains(c)) else {
             return Ok(());
         };
         if self.ctx.read().counter(Counter::Repairs)? != repairs {

@@ -3,8 +3,8 @@
 use super::{Check, Found, finding};
 use crate::Reader;
 use crate::bucket::key_state::{Expected, KeyState};
-use crate::clients::session::Session;
 use crate::flush::walks::Move;
+use crate::state::client_records::Session;
 use crate::state::counters::Counter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, NodeState, SessionId, codec};
@@ -78,7 +78,8 @@ impl Check {
         if of_handle(id, shard.count) == shard.own {
             self.given(Counter::NextHandle, id.0);
         }
-        let h: crate::clients::handle::Handle = codec::decode(v).map_err(|_| corrupt("handle"))?;
+        let h: crate::state::client_records::Handle =
+            codec::decode(v).map_err(|_| corrupt("handle"))?;
         let of_session = key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
         let open = key(OPEN, &[&be(h.inode.0), &be(id.0)]);
         let told = r.0.get(&of_session).as_deref() == Some(&[u8::from(h.write)])

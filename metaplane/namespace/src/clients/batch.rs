@@ -4,9 +4,9 @@
 //! refused. What would refuse a request recalls the delegations. Only the changes of an ended job,
 //! and of a client that breaks a rule, are dropped.
 
-use crate::clients::delegation::Tenure;
 use crate::clients::late::Late;
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
+use crate::state::client_records::Tenure;
 use crate::state::counters::Counter;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::Ctx;

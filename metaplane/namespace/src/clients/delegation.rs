@@ -7,38 +7,21 @@
 
 use crate::Reader;
 use crate::clients::batch::RECALLED_BATCHES_MAX;
-use crate::limits::KEY_BYTES_MAX;
+use crate::limits::PREFIX_BYTES_MAX;
+use crate::state::client_records::Tenure;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::Ctx;
 use crate::users::quota::{Reservation, Reserved, quota_account};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::batch::{
-    ALL, KEY_ROOM, LISTED_MAX, Listing, Numbers, TOKEN_BYTES_MAX, WANTED_MAX, Wanted,
+    ALL, LISTED_MAX, Listing, TOKEN_BYTES_MAX, WANTED_MAX, Wanted,
 };
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::of_inode;
-use rkyv::{Archive, Deserialize, Serialize};
-
-/// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
-pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;
 
 /// Most volumes that a tenure names.
 const VOLUMES_MAX: usize = 16;
-
-/// What a session has for its batches.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Tenure {
-    /// Only delegations with this stamp count, so a step of it ends all of them.
-    pub(crate) stamp: u64,
-    /// The volumes in which directories have got that stamp. [`VolumeId::NONE`] stands for any.
-    pub(crate) volumes: Vec<VolumeId>,
-    /// All are recalled, and batches of so many bytes have come since.
-    pub(crate) recalled_bytes: Option<u64>,
-    /// The number of the last batch.
-    pub(crate) batch: u64,
-    pub(crate) numbers: Numbers,
-}
 
 impl Reader<'_> {
     /// The session that has the delegation of a directory.

@@ -2,23 +2,12 @@
 
 use crate::Reader;
 use crate::limits::HANDLES_PER_SESSION_MAX;
+use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, Lineage, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
-use rkyv::{Archive, Deserialize, Serialize};
-
-/// An open file description.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Handle {
-    pub(crate) session: SessionId,
-    pub(crate) inode: InodeId,
-    /// The lineage at the open: after an outside change the handle is stale (§7).
-    pub(crate) lineage: Lineage,
-    /// Whether it ever got a write grant: then the end of its session fences the inode.
-    pub(crate) write: bool,
-}
 
 /// The records of a handle.
 fn rows(id: HandleId, h: &Handle) -> [(Vec<u8>, Vec<u8>); 2] {

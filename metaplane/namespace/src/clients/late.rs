@@ -10,11 +10,10 @@
 //! use by another client has a higher sequence ([`LastUse`]).
 
 use crate::Reader;
-use crate::clients::delegation::Tenure;
-use crate::clients::session::Session;
+use crate::state::client_records::{Session, Tenure};
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::weight_of;
 use crate::state::tables::*;
-use crate::tree::inline_data::weight_of;
 use ebb_dataplane_protocol::{Body, InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::batch::{Act, Applied, Batch, CHANGES_MAX, Change};
 use ebb_metaplane_protocol::command::OpOutcome;
@@ -62,26 +61,6 @@ impl Late {
     /// Whether another client has changed an inode, opened it for writing, or locked it since.
     pub(crate) fn is_used(&self, n: &Inode) -> bool {
         n.last.used > self.ended
-    }
-}
-
-/// The sequences of the last commands that have used an inode.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct LastUse {
-    /// The last change of its content, its attributes or its names.
-    changed: u64,
-    /// The last change, open for writing, or lock.
-    used: u64,
-}
-
-impl LastUse {
-    pub(crate) fn note_change(&mut self, sequence: u64) {
-        self.changed = self.changed.max(sequence);
-        self.note_use(sequence);
-    }
-
-    pub(crate) fn note_use(&mut self, sequence: u64) {
-        self.used = self.used.max(sequence);
     }
 }
 

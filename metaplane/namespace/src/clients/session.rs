@@ -1,9 +1,8 @@
 //! Sessions: leases of clients, remembered replies (I7), and the fence at their end (PROTOCOL §5).
 
 use crate::Reader;
-use crate::clients::delegation::Tenure;
-use crate::clients::handle::Handle;
 use crate::limits::*;
+use crate::state::client_records::{Handle, Session, Tenure};
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
 use crate::state::tables::*;
@@ -13,7 +12,6 @@ use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Up to this many sequences are looked up one by one.
@@ -21,24 +19,6 @@ const FORGET_SINGLY_MAX: u64 = 8;
 
 /// Handles that are closed at a time.
 const END_STEP: usize = 1_024;
-
-/// A client's session. Only the leader knows when it was last renewed.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Session {
-    pub(crate) client: u128,
-    pub(crate) label: String,
-    /// `None`: its client has the cluster key.
-    pub(crate) holder: Option<Holder>,
-    /// All replies below were received, and are deleted.
-    pub(crate) answered_below: Sequence,
-    /// Number of remembered replies.
-    pub(crate) replies: u64,
-    /// Number of open handles.
-    pub(crate) handles: u32,
-    /// Number of locked ranges.
-    pub(crate) locks: u32,
-    pub(crate) tenure: Tenure,
-}
 
 /// The numbers of a session's records in the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,12 +1,12 @@
 //! The steps of a flush before its first S3 call (PROTOCOL §3, §9): begin, seal, plan, abort.
 
+use crate::Reader;
 use crate::bucket::dangling::{Form, Intent, base_at};
 use crate::bucket::key_state::{Attempt, Mutation};
 use crate::bucket::lost_base::needs_lost_base;
 use crate::state::dirtiness::{Flush, Phase};
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::Ctx;
-use crate::tree::link::Source;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{FileView, InodeId};
 use ebb_metaplane_protocol::flush::*;
@@ -58,6 +58,40 @@ impl Content {
             // A marker of another program may have a body.
             copied: (is_long && !from_nodes) || (n.is_dir() && foreign),
             foreign,
+        }
+    }
+}
+
+/// The source for the object of a further name.
+enum Source {
+    /// The file's object, or a body that the leader writes.
+    Stored(Box<Content>),
+    /// The file must be stored first.
+    Unstored(InodeId),
+    /// The file's data was lost with a node: there is nothing to store.
+    Lost,
+}
+
+impl Reader<'_> {
+    /// The source for the object of a further name of `file`.
+    fn link_source(&self, file: InodeId) -> FsResult<Source> {
+        let Some(n) = self.find_inode(file)? else { return Ok(Source::Unstored(file)) };
+        if n.lost {
+            return Ok(Source::Lost);
+        }
+        let mut body = Content::of(&n, false, self.xattrs(&n)?);
+        (body.from_nodes, body.copied) = (false, false);
+        if n.kind.is_inline() {
+            return Ok(Source::Stored(Box::new(body)));
+        }
+        match n.view.backing.as_ref().filter(|_| !n.base_lost) {
+            Some(b) if n.attrs_complete => {
+                // As last stored: later writes come with the next store.
+                (body.attr.size, body.length, body.copied) = (b.length, b.length, b.length > 0);
+                body.link = Some(n.link_version(n.view.content, n.stored_meta));
+                Ok(Source::Stored(Box::new(body)))
+            }
+            _ => Ok(Source::Unstored(file)),
         }
     }
 }

@@ -8,8 +8,8 @@
 //! lose, the node leaves the map, and its store may not come back.
 
 use crate::Reader;
-use crate::clients::handle::Handle;
 use crate::nodes::members::Members;
+use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, Loaded};

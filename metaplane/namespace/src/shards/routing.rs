@@ -7,9 +7,9 @@
 //! delays writers, because grants name the map that they were made under (PROTOCOL R26).
 
 use crate::Reader;
-use crate::apply::done;
 use crate::nodes::map::refused;
 use crate::state::counters::Counter;
+use crate::state::reply::done;
 use crate::state::tables::{Ctx, FOUNDED, key};
 use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId};
 use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};

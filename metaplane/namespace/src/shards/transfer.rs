@@ -21,10 +21,10 @@
 
 use crate::Reader;
 use crate::bucket::key_state::{Expected, KeyState};
-use crate::clients::handle::Handle;
 use crate::clients::lock::Held;
 use crate::flush::walks::Walk;
 use crate::nodes::map::refused;
+use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::*;

@@ -84,10 +84,36 @@ pub(crate) enum Counter {
     ReservedBodyBytes = 48,
 }
 
+/// Counters that count records or bytes.
+pub(crate) const COUNTED: [Counter; 11] = [
+    Counter::Inodes,
+    Counter::UsedBytes,
+    Counter::DirtyInodes,
+    Counter::PendingKeys,
+    Counter::Sessions,
+    Counter::Tombstones,
+    Counter::Notices,
+    Counter::Moves,
+    Counter::LostFiles,
+    Counter::BodyBytes,
+    Counter::JobBodyBytes,
+];
+
+/// Counters for new numbers.
+pub(crate) const NUMBERS: [Counter; 7] = [
+    Counter::NextInode,
+    Counter::NextHandle,
+    Counter::NextSession,
+    Counter::NextNotice,
+    Counter::NextNode,
+    Counter::NextMove,
+    Counter::NextJob,
+];
+
 impl Counter {
     /// The counter of this number, if checks and repairs cover it.
     pub(crate) fn of(number: u8) -> Option<Self> {
-        let known = crate::check::COUNTED.into_iter().chain(crate::check::NUMBERS);
+        let known = COUNTED.into_iter().chain(NUMBERS);
         known.into_iter().find(|c| *c as u8 == number)
     }
 }

@@ -6,7 +6,7 @@
 //! until their command is done. The store still gets each read and each change of a record, as if
 //! there were no cache: the leases of clients depend on that (PROTOCOL R52).
 
-use crate::clients::session::Session;
+use crate::state::client_records::Session;
 use crate::state::inode::Inode;
 use crate::state::kv::{Kv, KvRead};
 use crate::state::tables::{INODE, META, SESSION};

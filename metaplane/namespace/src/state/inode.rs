@@ -6,13 +6,10 @@
 //! ([`crate::nodes::held`]).
 
 use crate::Reader;
-use crate::clients::late::LastUse;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
+use crate::state::inode_parts::{Charge, Directory, Kept, LastUse};
 use crate::state::tables::*;
-use crate::tree::directory::Directory;
-use crate::tree::inline_data::Kept;
-use crate::users::quota::Charge;
 use ebb_dataplane_protocol::{codec, *};
 use ebb_metaplane_protocol::attr::made_in;
 use ebb_metaplane_protocol::object::Etag;

@@ -9,12 +9,12 @@
 //! | `N` | file, inode of another name of it | – : see [`crate::tree::link`] |
 //! | `J` | link tag | the file, and its content when it was found: see [`crate::tree::link`] |
 //! | `D` | dirty since, inode | stage byte |
-//! | `S` | session | [`crate::clients::session::Session`] |
+//! | `S` | session | [`crate::state::client_records::Session`] |
 //! | `C` | client | session |
 //! | `e` | ended session | its tenure: see [`crate::clients::late`] |
 //! | `s` | user, slot of a ring | such a session; without a slot, their number |
 //! | `R` | session, sequence | the remembered reply |
-//! | `H` | handle | [`crate::clients::handle::Handle`] |
+//! | `H` | handle | [`crate::state::client_records::Handle`] |
 //! | `h` | session, inode, handle | write byte |
 //! | `O` | inode, handle | session |
 //! | `L` | inode | its locks: see [`crate::clients::lock`] |
@@ -55,8 +55,7 @@
 //! | `w` | shard | number of the last message taken from it |
 //! | `f` | shard | name of its Raft group; only in the first shard |
 
-use crate::Reader;
-use crate::state::kv::Kv;
+use crate::state::kv::{Kv, KvRead};
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 
 pub(crate) const META: u8 = b'M';
@@ -168,6 +167,10 @@ pub(crate) fn after(key: &[u8]) -> Vec<u8> {
 pub(crate) fn corrupt(what: &str) -> FsError {
     FsError::Io(format!("the metadata store holds an unreadable {what}"))
 }
+
+/// Reads of the state in a store.
+#[derive(Clone, Copy)]
+pub struct Reader<'a>(pub &'a dyn KvRead);
 
 impl Reader<'_> {
     /// All pairs whose key starts with `prefix`, from `from` on, at most `limit`.

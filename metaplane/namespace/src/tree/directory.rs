@@ -8,69 +8,11 @@ use crate::limits::KEY_BYTES_MAX;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::{Directory, Origin};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::job::{RESERVED, SPILLED};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult, Time};
-use rkyv::{Archive, Deserialize, Serialize};
-
-/// How far a directory's prefix was listed.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Origin {
-    /// Completely: a name without an entry doesn't exist.
-    Complete,
-    /// Up to this start-after token (empty: not at all).
-    Listing {
-        /// Where the next page begins.
-        continuation: String,
-    },
-}
-
-/// Additional state of a directory's inode.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Directory {
-    pub(crate) origin: Origin,
-    /// When it became completely listed.
-    pub(crate) listed: Time,
-    /// Incompletely listed directories of this subtree, with itself. A rename needs zero.
-    pub(crate) incomplete: u64,
-    /// Maximum length of the keys below, relative to this directory, so that a rename makes no key
-    /// too long.
-    pub(crate) deepest: u32,
-    /// The session that has the delegation of the names here, and the delegation's stamp
-    /// ([`crate::clients::delegation`]).
-    pub(crate) delegation: Option<(SessionId, u64)>,
-    /// While the directory is implied, a former marker at its key is deleted
-    /// ([`crate::tree::object`]).
-    pub(crate) wants_no_marker: bool,
-}
-
-impl Directory {
-    pub(crate) fn complete(now: Time) -> Self {
-        Self {
-            origin: Origin::Complete,
-            listed: now,
-            incomplete: 0,
-            deepest: 0,
-            delegation: None,
-            wants_no_marker: false,
-        }
-    }
-    pub(crate) fn is_complete(&self) -> bool {
-        matches!(self.origin, Origin::Complete)
-    }
-    pub(crate) fn listing() -> Self {
-        let origin = Origin::Listing { continuation: String::new() };
-        Self {
-            origin,
-            listed: Time(0),
-            incomplete: 1,
-            deepest: 0,
-            delegation: None,
-            wants_no_marker: false,
-        }
-    }
-}
 
 /// What the state machine knows of a name without S3.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::{Kept, weight_of};
 use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::share::has_room;
@@ -17,8 +18,6 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Limit of all bodies of a metadata shard. Those of jobs may have half of it.
 const BODIES_BYTES_MAX: u64 = 256 << 20;
-/// So many bytes of each body don't count: the other records of its file are no smaller.
-const FREE_BYTES: u64 = 2 << 10;
 
 /// A table of bodies that refuses some.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,26 +49,6 @@ impl Weight {
     fn has_share(self, more: u64, used: u64, size: u64) -> bool {
         let more = more + self.reserved;
         has_room(size as usize, (used + more) as usize, (self.stored + more) as usize)
-    }
-}
-
-/// What the table and the counters have of an inode's body.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
-    bytes: u32,
-    in_job: bool,
-}
-
-/// What a body adds to the limit.
-pub(crate) fn weight_of(bytes: usize) -> u64 {
-    (bytes as u64).saturating_sub(FREE_BYTES)
-}
-
-impl Kept {
-    /// What it adds to each counter.
-    pub(crate) fn counts(self) -> [(Counter, i64); 2] {
-        let weight = weight_of(self.bytes as usize) as i64;
-        [(Counter::BodyBytes, weight), (Counter::JobBodyBytes, weight * i64::from(self.in_job))]
     }
 }
 

@@ -8,7 +8,6 @@
 //! name is removed, the file takes the place of another name.
 
 use crate::Reader;
-use crate::flush::plan::Content;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::*;
@@ -17,16 +16,6 @@ use ebb_metaplane_protocol::attr::LINKS_MAX;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
-
-/// The source for the object of a further name.
-pub(crate) enum Source {
-    /// The file's object, or a body that the leader writes.
-    Stored(Box<Content>),
-    /// The file must be stored first.
-    Unstored(InodeId),
-    /// The file's data was lost with a node: there is nothing to store.
-    Lost,
-}
 
 impl Inode {
     /// The file, if this inode is a further name of it.
@@ -101,28 +90,6 @@ impl Reader<'_> {
             }
         }
         Ok(None)
-    }
-
-    /// The source for the object of a further name of `file`.
-    pub(crate) fn link_source(&self, file: InodeId) -> FsResult<Source> {
-        let Some(n) = self.find_inode(file)? else { return Ok(Source::Unstored(file)) };
-        if n.lost {
-            return Ok(Source::Lost);
-        }
-        let mut body = Content::of(&n, false, self.xattrs(&n)?);
-        (body.from_nodes, body.copied) = (false, false);
-        if n.kind.is_inline() {
-            return Ok(Source::Stored(Box::new(body)));
-        }
-        match n.view.backing.as_ref().filter(|_| !n.base_lost) {
-            Some(b) if n.attrs_complete => {
-                // As last stored: later writes come with the next store.
-                (body.attr.size, body.length, body.copied) = (b.length, b.length, b.length > 0);
-                body.link = Some(n.link_version(n.view.content, n.stored_meta));
-                Ok(Source::Stored(Box::new(body)))
-            }
-            _ => Ok(Source::Unstored(file)),
-        }
     }
 }
 

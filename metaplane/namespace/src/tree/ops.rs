@@ -2,13 +2,13 @@
 //! operation changes nothing.
 
 use crate::Reader;
-use crate::clients::handle::Handle;
 use crate::limits::SYMLINK_BYTES_MAX;
+use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::whole_runs;
 use crate::state::tables::{Ctx, GONE_HANDLE, be, key};
 use crate::tree::directory::check_name;
-use crate::tree::truncate::whole_runs;
 use crate::users::job::Jobs;
 use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};

@@ -5,11 +5,11 @@
 //! When its session ends, it is fenced and removed like any other.
 
 use crate::Reader;
-use crate::clients::handle::Handle;
+use crate::state::client_records::Handle;
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::weight_of;
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
-use crate::tree::inline_data::weight_of;
 use ebb_dataplane_protocol::{Body, GrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;

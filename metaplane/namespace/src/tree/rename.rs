@@ -4,10 +4,11 @@
 //! that has moved. A replaced inode is deleted; the next store at its key uses its etag.
 
 use crate::Reader;
-use crate::clients::delegation::PREFIX_BYTES_MAX;
+use crate::limits::PREFIX_BYTES_MAX;
 use crate::state::inode::Inode;
+use crate::state::inode_parts::Origin;
 use crate::state::tables::Ctx;
-use crate::tree::directory::{Origin, check_name};
+use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};

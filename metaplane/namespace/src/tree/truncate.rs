@@ -7,15 +7,11 @@
 use crate::limits::CLIPS_MAX;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
+use crate::state::inode_parts::whole_runs;
 use ebb_dataplane_protocol::grant::CUTS_MAX;
-use ebb_dataplane_protocol::{Cut, FILE_BYTES_MAX, Generation, RUN_BYTES, ViewVersion};
+use ebb_dataplane_protocol::{Cut, FILE_BYTES_MAX, Generation, ViewVersion};
 use ebb_metaplane_protocol::flush::Notice;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
-
-/// Rounds `end` up to whole runs, at least one.
-pub(crate) fn whole_runs(end: u64) -> u64 {
-    end.max(1).div_ceil(RUN_BYTES) * RUN_BYTES
-}
 
 impl Inode {
     /// Checks whether [`Self::resize`] is allowed now.

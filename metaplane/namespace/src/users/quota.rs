@@ -11,8 +11,8 @@
 use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::{Charge, Usage, weight_of};
 use crate::state::tables::*;
-use crate::tree::inline_data::weight_of;
 use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::roster::Limits;
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -27,25 +27,6 @@ const NAMELESS_FILES_MIN: u64 = 16_384;
 
 /// A volume with so many bytes more than its quota is *far over* it: its grants end.
 pub const FAR_BYTES: u64 = 1 << 30;
-
-/// What an inode adds to the account of its volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Charge {
-    pub(crate) volume: VolumeId,
-    pub(crate) usage: Usage,
-}
-
-/// How much of a quota is used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Usage {
-    pub(crate) names: u64,
-    pub(crate) bytes: u64,
-    /// The part of `bytes` that files without a name have.
-    pub(crate) nameless_bytes: u64,
-    pub(crate) nameless_files: u64,
-    /// The weight of its bodies ([`crate::tree::inline_data`]).
-    pub(crate) body_bytes: u64,
-}
 
 /// What the holders of delegations may still add without a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -243,7 +224,7 @@ impl Reader<'_> {
         let mut grant = self.make_grant(n, session, mode)?;
         if mode == GrantMode::Write && self.limits_bytes(n.volume) {
             grant.alloc_limit =
-                grant.alloc_limit.min(crate::tree::truncate::whole_runs(n.size.max(end)));
+                grant.alloc_limit.min(crate::state::inode_parts::whole_runs(n.size.max(end)));
         }
         Ok(grant)
     }
@@ -307,12 +288,4 @@ impl Accounts<'_> {
         }
         Ok(())
     }
-}
-
-impl Charge {
-    /// The charge of an inode that doesn't exist.
-    pub(crate) const NONE: Self = Self {
-        volume: VolumeId::NONE,
-        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0, body_bytes: 0 },
-    };
 }

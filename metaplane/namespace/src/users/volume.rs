@@ -11,8 +11,8 @@
 use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::Directory;
 use crate::state::tables::*;
-use crate::tree::directory::Directory;
 use ebb_dataplane_protocol::{
     FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
 };
