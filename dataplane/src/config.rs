@@ -1,5 +1,6 @@
 //! The configuration of a data node: one TOML file, checked at the start.
 
+pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_REST_S};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use serde::{Deserialize, Serialize};
@@ -24,12 +25,8 @@ const ARENA_BYTES_DEFAULT: u64 = 128 << 20;
 /// The default RAM for copies of blocks.
 pub const DRAM_BYTES_DEFAULT: u64 = 32 << 20;
 
-/// How many bytes a core scrubs per second by default: 1 TiB in three days.
-pub const SCRUB_BYTES_PER_S: u64 = 4 << 20;
 /// The default limit of a hand-over: less than the 90 s after which systemd kills.
 const HAND_OVER_S: u64 = 60;
-/// The default pause between two scrubs: a day.
-pub const SCRUB_REST_S: u64 = 24 * 3600;
 
 /// Configuration of a data node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -6,8 +6,8 @@
 
 use crate::clock;
 use crate::core::Report;
-use crate::mover::{Mailboxes, Trouble};
-use crate::reactor_glue::Mail;
+use crate::mail::{Mail, Mailboxes};
+use crate::mover::Trouble;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};

@@ -11,6 +11,7 @@ pub mod config;
 pub mod core;
 mod device_files;
 mod heartbeat;
+mod mail;
 mod mover;
 pub mod node;
 mod reactor_glue;

@@ -4,8 +4,7 @@
 //! core's request is refused when the queue is full (I9). No result is cached: each new link asks
 //! again, so a name may get another address.
 
-use crate::mover::Mailboxes;
-use crate::reactor_glue::Mail;
+use crate::mail::{Mail, Mailboxes};
 use ebb_ring::SendRefused;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;

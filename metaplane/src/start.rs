@@ -28,7 +28,7 @@ use ebb_http::metrics::Monitor;
 use ebb_metaplane_protocol::shards::Shard;
 use ebb_rpc::Identity;
 use ebb_rpc::awake::Instant;
-use ebb_voter::environment::Environment;
+use ebb_voter::raft::environment::Environment;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};

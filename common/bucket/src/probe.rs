@@ -20,11 +20,8 @@ use crate::{
     config::EtagForm,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Condition, Etag, Metadata, Part, UploadId},
+    types::{Condition, Etag, Metadata, PROBE_PREFIX, Part, UploadId},
 };
-
-/// Folder of the test objects, relative to the bucket's prefix.
-pub const PROBE_PREFIX: &str = ".ebb/probe/";
 
 /// A part copy counts as unsupported after so many replies that have no result.
 const PART_COPY_ATTEMPTS: usize = 3;

@@ -7,6 +7,9 @@ use std::{collections::BTreeMap, fmt, time::SystemTime};
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
 
+/// Folder of the objects of [`crate::probe`], relative to the bucket's prefix.
+pub const PROBE_PREFIX: &str = ".ebb/probe/";
+
 /// The metadata of an object. For user metadata, the name is in lower case without `x-amz-meta-`,
 /// and the value is printable ASCII. For other headers, the name is a colon and the header's name
 /// in lower case, such as `:content-type`; no user metadata has a colon in its name.

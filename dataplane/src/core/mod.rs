@@ -56,6 +56,7 @@ use ebb_store::Store;
 use grants::Grants;
 use lru::Lru;
 use placement::{Placement, Refusal};
+pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_REST_S};
 use std::collections::{BTreeMap, VecDeque};
 pub(crate) use upload::SMALL_RESERVE_BYTES;
 use upload::{PutTask, Upload, UploadId, UploadQueue};
@@ -101,8 +102,8 @@ impl Default for CoreLimits {
             grants: grants::GRANTS_MAX,
             views: grants::VIEWS_MAX,
             dram_bytes: 0,
-            scrub_bytes_per_s: crate::config::SCRUB_BYTES_PER_S,
-            scrub_rest_ms: crate::config::SCRUB_REST_S * 1000,
+            scrub_bytes_per_s: SCRUB_BYTES_PER_S,
+            scrub_rest_ms: SCRUB_REST_S * 1000,
         }
     }
 }

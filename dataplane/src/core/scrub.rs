@@ -11,6 +11,10 @@ use super::{Buffer, Command, Core, Pending, Purpose};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_store::{BLOCK, ScrubAt, ScrubPiece};
 
+/// How many bytes a core scrubs per second by default: 1 TiB in three days.
+pub const SCRUB_BYTES_PER_S: u64 = 4 << 20;
+/// The default pause between two scrubs: a day.
+pub const SCRUB_REST_S: u64 = 24 * 3600;
 /// Blocks of one read: as many as a small buffer holds.
 const STEP_BLOCKS: u32 = 16;
 /// The budget that unused time can add up to, at most.

@@ -8,13 +8,13 @@ mod work;
 
 use crate::clock;
 use crate::core::{FetchError, Job, JobDone, Work};
-use crate::reactor_glue::Mail;
+use crate::mail::{Mail, Mailboxes};
 use ebb_bucket::{Bucket, EtagForm};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::StoreOutcome;
-use ebb_ring::{Buf, MailSender, SendRefused};
+use ebb_ring::{Buf, SendRefused};
 use ebb_rpc::Seldom;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -27,9 +27,6 @@ const FETCHES_MAX: usize = 256;
 const FULL_PAUSE: Duration = Duration::from_millis(2);
 /// The pause after a probe of S3 has failed.
 const PROBE_PAUSE: Duration = Duration::from_secs(5);
-
-/// The mailboxes of the cores; set once the cores run.
-pub(crate) type Mailboxes = Arc<OnceLock<Vec<MailSender<Mail>>>>;
 
 /// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
 /// shows operators why files are not in S3.

@@ -19,14 +19,15 @@ mod slots;
 mod users;
 
 use crate::clock;
-use crate::core::{ConnRef, Core, CoreLimits, Event as CoreEvent, JobDone, Report};
+use crate::core::{ConnRef, Core, CoreLimits, Event as CoreEvent, Report};
+use crate::mail::Mail;
 use crate::mover::JobSender;
 use crate::resolve::ResolveSender;
 use conn::{Conn, Lane};
+use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::figures::SyncTimes;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, UserId};
 use ebb_ring::{
     Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,
     SetupError, TurnError, mailbox,
@@ -39,7 +40,7 @@ use net::{Net, NetEvent};
 use nix::time::{ClockId, clock_gettime};
 use peers::Peers;
 use std::collections::VecDeque;
-use std::net::{IpAddr, TcpListener};
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -53,35 +54,6 @@ const RETRY_MS: u64 = 10;
 const BUSY_MS: u64 = 20;
 /// How long a draining core waits for requests in progress.
 const DRAIN_MS: u64 = 5000;
-
-/// A message to a core.
-#[derive(Debug)]
-pub(crate) enum Mail {
-    /// An S3 job ended.
-    Job(JobDone<Buf>),
-    /// A new map or lease.
-    Placement {
-        /// This core.
-        me: CoreRef,
-        /// The map.
-        map: Arc<ClusterMap>,
-        /// The sessions of tokens, as of this lease.
-        sessions: Option<Arc<LiveSessions>>,
-        /// On the clock of [`clock::now_ms`].
-        lease_until_ms: u64,
-    },
-    /// A look-up of a name ended.
-    Resolved {
-        /// The name.
-        host: String,
-        /// Its address, if it has one.
-        ip: Option<IpAddr>,
-    },
-    /// Take no new requests, finish those in progress, end.
-    Drain,
-    /// End now.
-    Stop,
-}
 
 /// Everything that a core needs to start.
 pub(crate) struct CoreSetup {

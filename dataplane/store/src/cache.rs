@@ -6,23 +6,23 @@
 //! each further read buys one more turn, three at most. So a scan, which reads everything once,
 //! takes only a tenth of the space from data that is read often.
 //!
-//! The cache remembers evicted chunks ([`ghost`]). S3-FIFO lets those that come back soon into the
-//! main queue. That is right for a skewed load. But in epochs over a data set that is larger than
-//! the cache, all chunks come back, and each would displace one that is needed sooner. So unless
-//! the reads show a skewed load ([`End`]), such chunks enter a third queue, *back*. At its end a
-//! chunk is compared with the one that S3-FIFO would evict ([`Cache::displaces`]), and the loser
-//! goes. In epochs the cache then keeps the same chunks, and no order of evictions hits more.
+//! The cache remembers evicted chunks ([`crate::ghost`]). S3-FIFO lets those that come back soon
+//! into the main queue. That is right for a skewed load. But in epochs over a data set that is
+//! larger than the cache, all chunks come back, and each would displace one that is needed sooner.
+//! So unless the reads show a skewed load ([`End`]), such chunks enter a third queue, *back*. At
+//! its end a chunk is compared with the one that S3-FIFO would evict ([`Cache::displaces`]), and
+//! the loser goes. In epochs the cache then keeps the same chunks, and no order of evictions hits
+//! more.
 //!
 //! This module decides only the order, and none of its state is journaled. The eviction itself is a
 //! record. After a restart every chunk begins in the main queue.
 
-mod ghost;
 #[cfg(test)]
 mod tests;
 
 use crate::evicted::Evicted;
+use crate::ghost::{Ghost, Uses};
 use crate::index::ChunkKey;
-use ghost::{Ghost, Uses};
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -46,7 +46,7 @@ const SLACK: usize = 4096;
 
 /// The cache's clock counts uses of chunks. It wraps, so only differences have a meaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Tick(u32);
+pub(crate) struct Tick(u32);
 
 impl std::ops::Sub for Tick {
     type Output = u32;

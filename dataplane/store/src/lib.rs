@@ -27,6 +27,7 @@ pub mod error;
 mod evicted;
 mod extent;
 pub mod geometry;
+mod ghost;
 #[cfg(feature = "testing")]
 pub mod hostile;
 mod index;

@@ -4,7 +4,6 @@
 //! command, [`Voter::read`] reads the state linearizably. The metadata server (`ebb-metaplane`)
 //! works with these two calls. This crate doesn't know S3, data nodes or clients' requests.
 
-pub mod environment;
 pub mod leases;
 pub mod membership;
 pub mod raft;

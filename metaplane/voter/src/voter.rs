@@ -1,9 +1,9 @@
 //! A voter: log, state and Raft of one process. Submits commands and reads confirmed views.
 
-use crate::environment::Environment;
 use crate::leases::{SharedLeases, Waits};
 use crate::raft::compaction::Compaction;
 use crate::raft::disk::{self, Disk};
+use crate::raft::environment::Environment;
 use crate::raft::identity::VoterIdentity;
 use crate::raft::kv::{Moment, Reader as View};
 use crate::raft::log::{LogOptions, LogStore};

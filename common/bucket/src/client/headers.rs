@@ -15,8 +15,7 @@ use crate::{
     config::ARCHIVES,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    probe::PROBE_PREFIX,
-    types::Metadata,
+    types::{Metadata, PROBE_PREFIX},
 };
 
 const CONTENT_ENCODING: &str = "content-encoding";

@@ -253,7 +253,7 @@ fn queues_and_ghost_stay_bounded_when_chunks_go_without_eviction() {
     }
     while let Some((victim, _, _)) = cache.next(all.len() as u64, &mut all) {
         all.remove(&victim);
-        assert!(cache.ghost.memory_bytes() <= 13 * ghost::GHOST_MAX as u64);
+        assert!(cache.ghost.memory_bytes() <= 13 * crate::ghost::GHOST_MAX as u64);
     }
     assert!(all.is_empty());
 }

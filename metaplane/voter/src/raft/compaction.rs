@@ -16,7 +16,7 @@
 use super::Raft;
 use super::log::{Amount, LogStore};
 use super::state::{StateReader, StateSize};
-use crate::environment::Pace;
+use crate::raft::environment::Pace;
 use ebb_dataplane_protocol::disk::reserve_bytes;
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::WatchReceiver;

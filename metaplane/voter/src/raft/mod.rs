@@ -10,6 +10,7 @@ pub mod clock;
 pub(crate) mod compaction;
 pub mod dial;
 pub mod disk;
+pub mod environment;
 pub mod identity;
 pub mod kv;
 mod layers;
@@ -24,9 +25,12 @@ pub mod state;
 pub mod turn;
 pub mod wire;
 
+pub use state::Raft;
+
 use bytes::Bytes;
 use ebb_dataplane_protocol::codec::{self, Malformed};
 use ebb_metaplane_protocol::{CommandReply, LogEntry};
+use openraft::raft::responder::Responder;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use std::sync::Arc;
 
@@ -139,7 +143,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Entry =
         openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
     type Responder<T>
-        = propose::Callback<T>
+        = Callback<T>
     where
         T: openraft::OptionalSend + 'static;
     type Batch<T>
@@ -152,6 +156,15 @@ impl openraft::RaftTypeConfig for TypeConfig {
     #[cfg(test)]
     type AsyncRuntime = crate::sim::runtime::Seeded;
     type ErrorSource = openraft::impls::BoxedErrorSource;
+}
+
+/// Raft calls this with an entry's outcome, on the task that applied it. Saves a channel.
+pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
+
+impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
+    fn on_complete(self, result: T) {
+        (self.0)(result);
+    }
 }
 
 /// A position in the log.
@@ -168,5 +181,3 @@ pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Typ
 pub type Membership = openraft::Membership<u64, VoterNode>;
 /// The log position and membership of a snapshot.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-/// The Raft node.
-pub type Raft = openraft::Raft<TypeConfig, state::StateStore>;

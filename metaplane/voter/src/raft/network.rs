@@ -13,7 +13,7 @@ use super::pieces::{PieceSize, travel_time};
 use super::snapshot::SnapshotFile;
 use super::wire::{self, Greeting, Message, Piece};
 use super::{Raft, SnapshotMeta, TypeConfig, Vote, VoterNode};
-use crate::environment::Pace;
+use crate::raft::environment::Pace;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Header, Opcode, crc32c};
 use ebb_rpc::{Frame, RpcError};

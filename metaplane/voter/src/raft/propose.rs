@@ -8,7 +8,7 @@
 //! bytes are ahead of them. So a small command doesn't wait for all clients' files (PROTOCOL R144).
 
 use super::turn::{Taken, Turn};
-use super::{Applied, Proposal, Raft, TypeConfig};
+use super::{Applied, Callback, Proposal, Raft, TypeConfig};
 use crate::leases::Waits;
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::batch::Change;
@@ -20,7 +20,6 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::LinearizerOption;
-use openraft::raft::responder::Responder;
 use openraft::type_config::alias::WatchReceiverOf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -110,15 +109,6 @@ fn client_bytes(command: &Command) -> usize {
         Command::Client { op, .. } => op.body().map_or(0, |body| body.0.len()),
         Command::Shard(ShardCommand::Commit { payload, .. }) => payload.len(),
         _ => 0,
-    }
-}
-
-/// Raft calls this with an entry's outcome, on the task that applied it. Saves a channel.
-pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
-
-impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
-    fn on_complete(self, result: T) {
-        (self.0)(result);
     }
 }
 

@@ -295,6 +295,9 @@ fn closed() -> io::Error {
     io::Error::other("the metadata store is closed")
 }
 
+/// The Raft node.
+pub type Raft = openraft::Raft<TypeConfig, StateStore>;
+
 /// The state machine. Clones share it.
 #[derive(Clone)]
 pub struct StateStore {

@@ -4,7 +4,7 @@
 use super::net::Link;
 use super::runtime::Seeded;
 use super::world::{Life, World, address};
-use crate::environment::Pace;
+use crate::raft::environment::Pace;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
 use ebb_dataplane_protocol::{Body, ClusterId, Incarnation, InodeId, Sequence, SessionId};

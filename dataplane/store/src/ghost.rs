@@ -4,26 +4,26 @@
 //! used longest ago. A chunk is rarely mistaken for another; that affects only the order of
 //! evictions.
 
-use super::Tick;
+use crate::cache::Tick;
 
 /// Slots of a set.
 const WAYS: usize = 8;
 /// Slots for each chunk in the cache. Epochs over more chunks than these look like a scan.
 const SLOTS_PER_CHUNK: usize = 4;
 /// Chunks remembered, at most.
-pub(super) const GHOST_MAX: usize = 524_288;
+pub(crate) const GHOST_MAX: usize = 524_288;
 
 /// The last two uses of a chunk that was evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Uses {
-    pub(super) last: Tick,
+pub(crate) struct Uses {
+    pub(crate) last: Tick,
     /// The same as `last` if no earlier use is known.
-    pub(super) before: Tick,
+    pub(crate) before: Tick,
 }
 
 /// Slots with a part of the chunk's hash; 0: the slot is free.
 #[derive(Debug, Default)]
-pub(super) struct Ghost(Vec<[(u32, Uses); WAYS]>);
+pub(crate) struct Ghost(Vec<[(u32, Uses); WAYS]>);
 
 fn tag(hash: u64) -> u32 {
     (hash as u32).max(1)
@@ -31,7 +31,7 @@ fn tag(hash: u64) -> u32 {
 
 impl Ghost {
     /// Remembers a chunk. `chunks`: how many the cache has.
-    pub(super) fn add(&mut self, hash: u64, uses: Uses, now: Tick, chunks: usize) {
+    pub(crate) fn add(&mut self, hash: u64, uses: Uses, now: Tick, chunks: usize) {
         let sets = (chunks * SLOTS_PER_CHUNK).clamp(WAYS, GHOST_MAX).next_power_of_two() / WAYS;
         if sets > self.0.len() {
             let old = std::mem::replace(&mut self.0, vec![Default::default(); sets]);
@@ -51,14 +51,14 @@ impl Ghost {
     }
 
     /// Forgets a chunk that has come back, and returns its uses.
-    pub(super) fn take(&mut self, hash: u64) -> Option<Uses> {
+    pub(crate) fn take(&mut self, hash: u64) -> Option<Uses> {
         let at = (tag(hash) as usize).checked_rem(self.0.len())?;
         let slot = self.0[at].iter_mut().find(|slot| slot.0 == tag(hash))?;
         Some(std::mem::take(slot).1)
     }
 
     /// Heap bytes.
-    pub(super) fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         crate::memory::block(size_of_val(self.0.as_slice()))
     }
 }
