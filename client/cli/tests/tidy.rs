@@ -3,6 +3,9 @@
 //! Reads the files that git tracks, or, without git, all files except build output. Forbidden words
 //! are put together with `concat!`, so that this file passes its own checks.
 
+#[path = "tidy/imports.rs"]
+mod imports;
+
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
