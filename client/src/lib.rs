@@ -18,6 +18,8 @@
 //! 5. `known` caches the attributes in the replies, under leases.
 //! 6. `journal` keeps a copy of all unacknowledged work, in case a mount's server dies.
 //! 7. `base` has the errors, limits and counters that all steps use.
+//! 8. `delegated` and `lease` decide, without I/O, what the client may do without a request. They
+//!    are public so that simulations can drive them.
 //!
 //! Invariants kept here: I2 and I5 (writes carry the generation of a live grant; refused ones are
 //! repeated only under a new grant), I7 (each change and each data write has one session and
@@ -29,8 +31,10 @@
 mod base;
 mod calls;
 mod connection;
+pub mod delegated;
 mod journal;
 mod known;
+pub mod lease;
 mod open;
 mod paths;
 
@@ -47,7 +51,6 @@ pub use ebb_dataplane_protocol::{Body, InodeId};
 pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange};
 pub use ebb_metaplane_protocol::batch::Stat;
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
-pub use ebb_metaplane_protocol::lease::Counts as LeaseCounts;
 pub use ebb_metaplane_protocol::lock::{Lock, LockMode, Locked};
 pub use ebb_metaplane_protocol::object::HEADERS;
 pub use ebb_metaplane_protocol::op::Replace;
@@ -58,6 +61,7 @@ pub use journal::call::SystemCall;
 pub use journal::file::{Inherited, JOURNAL_FORMAT, Journal, Note};
 pub use journal::sequence::first_number;
 pub use known::leased::{Forget, Why};
+pub use lease::Counts as LeaseCounts;
 pub use open::append::Appended;
 pub use open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 pub use open::refresh::DropBytes;

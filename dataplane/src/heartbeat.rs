@@ -6,8 +6,8 @@
 
 use crate::clock;
 use crate::core::Report;
-use crate::mover::{LastS3Error, Mailboxes};
-use crate::reactor_glue::Mail;
+use crate::mail::{Mail, Mailboxes};
+use crate::mover::LastS3Error;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
@@ -167,7 +167,7 @@ pub(crate) struct Heartbeat {
     pub(crate) lease_until_ms: Arc<AtomicU64>,
     pub(crate) refresh: Arc<Notify>,
     pub(crate) s3_error: Arc<LastS3Error>,
-    pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_s3::Bucket>>,
+    pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_bucket::Bucket>>,
 }
 
 impl Heartbeat {
@@ -252,9 +252,9 @@ impl Heartbeat {
             dirty_groups: groups.into_iter().collect(),
             wishes: membership_requests,
             s3_error: self.s3_error.last(),
-            s3_requests: bucket.as_ref().map(ebb_s3::Bucket::requests).unwrap_or_default(),
-            s3_failing: bucket.as_ref().is_some_and(ebb_s3::Bucket::is_failing),
-            upload_steps: bucket.as_ref().map_or(0, ebb_s3::Bucket::upload_steps),
+            s3_requests: bucket.as_ref().map(ebb_bucket::Bucket::requests).unwrap_or_default(),
+            s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),
+            upload_steps: bucket.as_ref().map_or(0, ebb_bucket::Bucket::upload_steps),
             day: clock::day(),
             sessions: self.sessions.as_ref().map(|sessions| sessions.version),
         }

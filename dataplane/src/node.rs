@@ -10,16 +10,17 @@ use crate::config::{ConfigError, FLUSH_BYTES, NodeConfig, SHARE_MIN};
 use crate::core::{CoreLimits, Report};
 use crate::device_files::{DeviceFileError, DirectoryLock, Unopened};
 use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
+use crate::mail::{Mail, Mailboxes};
 use crate::mover;
-use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue, Mail};
+use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue};
 use crate::resolve;
 use crate::watched::NodeMetrics;
+use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{CoreId, CoreRef, Medium, NodeId};
-use ebb_metrics::Monitor;
+use ebb_http::metrics::Monitor;
 use ebb_ring::MailSender;
 use ebb_rpc::{Identity, MetaClient};
-use ebb_s3::{Bucket, BucketConfig};
 use serde::Serialize;
 use std::future::Future;
 use std::net::TcpListener;
@@ -56,7 +57,7 @@ pub enum NodeError {
     },
     /// The port for metrics cannot be bound.
     #[error(transparent)]
-    Metrics(#[from] ebb_metrics::ListenError),
+    Metrics(#[from] ebb_http::metrics::ListenError),
     /// The metadata plane refused the node.
     #[error(transparent)]
     Heartbeat(#[from] HeartbeatError),
@@ -178,7 +179,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     let (job_senders, job_queue) = mover::queue(files.len());
     let (resolvers, resolve_queue) = resolve::queue(files.len());
     let (bucket_tx, bucket_rx) = watch::channel(None);
-    let mailboxes: mover::Mailboxes = Arc::new(OnceLock::new());
+    let mailboxes: Mailboxes = Arc::new(OnceLock::new());
     let refresh = Arc::new(Notify::new());
     let reports: Vec<Arc<Mutex<Report>>> = files.iter().map(|_| Arc::default()).collect();
     let (ended_tx, mut ended) = mpsc::unbounded_channel();

@@ -3,6 +3,9 @@
 //! Reads the files that git tracks, or, without git, all files except build output. Forbidden words
 //! are put together with `concat!`, so that this file passes its own checks.
 
+#[path = "tidy/imports.rs"]
+mod imports;
+
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
@@ -15,18 +18,20 @@ const COLUMNS_MAX: usize = 100;
 const UNSAFE_HOMES: [&str; 2] = ["dataplane/ring/", "client/python/src/raw.rs"];
 /// Folders that ARCHITECTURE.md lists.
 const FOLDERS: &[&str] = &[
-    "dataplane/protocol",
+    "common/dataplane-protocol",
+    "common/metaplane-protocol",
+    "common/rpc",
+    "common/bucket",
+    "common/http",
     "dataplane/ring",
     "dataplane/store",
-    "dataplane/s3",
-    "metaplane/protocol",
     "metaplane/namespace",
     "controller",
-    "client/rpc",
+    "controller/local-s3",
     "client/fuse",
     "client/cli",
-    "bench/model",
-    "bench/history",
+    "tests/model",
+    "tests/history",
     "scripts",
     "docs/adr",
     "tests/e2e",
@@ -46,9 +51,9 @@ const ADR_HEADINGS: &[&str] =
 /// The only source that Cargo.lock may name.
 const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 /// Files with text of other authors.
-const FOREIGN: &[&str] = &["Cargo.lock", "fuzz/Cargo.lock", "LICENSE-APACHE", "LICENSE-MIT"];
+const FOREIGN: &[&str] = &["Cargo.lock", "tests/fuzz/Cargo.lock", "LICENSE-APACHE", "LICENSE-MIT"];
 /// Inputs of fuzz targets; some of them happen to be text.
-const BYTES: &str = "fuzz/seeds/";
+const BYTES: &str = "tests/fuzz/seeds/";
 
 /// A tracked text file.
 struct Source {
@@ -440,7 +445,8 @@ fn the_folders_are_where_the_architecture_says() {
 
 #[test]
 fn the_clients_folders_import_one_way() {
-    let order = ["base", "journal", "known", "connection", "open", "calls", "paths"];
+    let order =
+        ["lease", "delegated", "base", "journal", "known", "connection", "open", "calls", "paths"];
     let mut offenders = Vec::new();
     for Source { path, text } in sources() {
         let Some((folder, _)) = path.strip_prefix("client/src/").and_then(|p| p.split_once('/'))

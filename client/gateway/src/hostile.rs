@@ -1,4 +1,4 @@
-//! Sends any bytes to a gateway as a request, for `fuzz/` and the mutation test.
+//! Sends any bytes to a gateway as a request, for `tests/fuzz/` and the mutation test.
 //!
 //! The request takes the real path: HTTP, limits, logins, signatures, XML, and its handler up to
 //! the first call to the cluster, which fails at once. It is sent twice: as it is, and with a valid
@@ -10,7 +10,7 @@ use crate::front::Front;
 use crate::server::Gateway;
 use aws_sigv4::http_request as sigv4;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_s3::server::port::Answer;
+use ebb_http::port::Answer;
 use hyper_util::rt::TokioIo;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};

@@ -5,11 +5,11 @@ use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::connection::queue::Core;
 use crate::journal::call::{begin_effect, replayed_inode};
+use crate::delegated::{Decided, New, Now};
 use crate::open::file::{OpenFlags, OpenedFile, Owner};
 use crate::open::phase::Phase;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
-use ebb_metaplane_protocol::delegated::{Decided, New, Now};
 
 impl FileSystem {
     /// Lets `decide` queue a change of a name in `dir`. May request the directory's delegation

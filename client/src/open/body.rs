@@ -7,11 +7,11 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::journal::call::unless_aborted;
+use crate::delegated::Decided;
 use crate::open::inode::{OpenInode, State};
 use crate::open::phase::Phase;
 use ebb_dataplane_protocol::Body;
 use ebb_metaplane_protocol::batch::Stat;
-use ebb_metaplane_protocol::delegated::Decided;
 
 impl State {
     /// Whether the metadata plane doesn't know that the file is open: it is open at most once,

@@ -15,13 +15,13 @@ mod work;
 
 use crate::clock;
 use crate::core::{FetchError, Job, JobDone, Work};
-use crate::reactor_glue::Mail;
+use crate::mail::{Mail, Mailboxes};
+use ebb_bucket::{Bucket, EtagForm};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::StoreOutcome;
-use ebb_ring::{Buf, MailSender, SendRefused};
+use ebb_ring::{Buf, SendRefused};
 use ebb_rpc::Seldom;
-use ebb_s3::{Bucket, EtagForm};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -34,9 +34,6 @@ const FETCHES_MAX: usize = 256;
 const FULL_PAUSE: Duration = Duration::from_millis(2);
 /// The pause after a probe of S3 has failed.
 const PROBE_PAUSE: Duration = Duration::from_secs(5);
-
-/// The mailboxes of the cores; set once the cores run.
-pub(crate) type Mailboxes = Arc<OnceLock<Vec<MailSender<Mail>>>>;
 
 /// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
 /// shows operators why files are not in S3.
@@ -89,7 +86,7 @@ pub(crate) fn queue(cores: usize) -> (Vec<JobSender>, JobQueue) {
 /// then the server may refuse a PUT, which the leader repeats.
 pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
     while bucket.config().etag_form == EtagForm::Untested
-        && let Err(error) = ebb_s3::probe::probe(&bucket, &format!("node-{}", node.0)).await
+        && let Err(error) = ebb_bucket::probe::probe(&bucket, &format!("node-{}", node.0)).await
     {
         tracing::debug!(%error, "probing S3 failed; trying again");
         tokio::time::sleep(PROBE_PAUSE).await;

@@ -7,7 +7,7 @@
 //! each further read earns one more pass through the queue, three at most. So a scan, which reads
 //! everything once, takes only a tenth of the space from data that is read often.
 //!
-//! The cache remembers evicted chunks ([`ghost`]). S3-FIFO admits those that return soon to the
+//! The cache remembers evicted chunks ([`crate::ghost`]). S3-FIFO admits those that return soon to the
 //! main queue. That is right for a skewed load. But in training epochs over a data set that is
 //! larger than the cache, all chunks return, and each would displace one that is needed sooner. So
 //! unless the reads show a skewed load ([`LoadClassifier`]), returning chunks enter a third queue,
@@ -18,13 +18,12 @@
 //! This module decides only the order, and none of its state is journaled. The eviction itself is a
 //! record. After a restart every chunk begins in the main queue.
 
-mod ghost;
 #[cfg(test)]
 mod tests;
 
 use crate::evicted::Evicted;
+use crate::ghost::{Ghost, Uses};
 use crate::index::ChunkKey;
-use ghost::{Ghost, Uses};
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -51,7 +50,7 @@ const STALE_ENTRIES_SLACK: usize = 4096;
 
 /// The cache's clock counts uses of chunks. It wraps, so only differences have a meaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Tick(u32);
+pub(crate) struct Tick(u32);
 
 impl std::ops::Sub for Tick {
     type Output = u32;

@@ -1,14 +1,15 @@
 //! Dispatches commands to the modules.
 
 use crate::check::repair::Repairer;
-use crate::counters::Counter;
-use crate::directory::Directory;
 use crate::dump::Loader;
-use crate::entry_cache::EntryCache;
-use crate::inode::{Inode, Loaded};
-use crate::job::Jobs;
-use crate::kv::Kv;
-use crate::tables::Ctx;
+use crate::state::counters::Counter;
+use crate::state::entry_cache::EntryCache;
+use crate::state::inode::{Inode, Loaded};
+use crate::state::inode_parts::Directory;
+use crate::state::kv::Kv;
+use crate::state::reply::{done, refused};
+use crate::state::tables::Ctx;
+use crate::users::job::Jobs;
 use crate::{Machine, Reader};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::admin::Sizing;
@@ -44,20 +45,6 @@ fn begin(kv: &mut dyn Kv, now: Time) -> FsResult<Ctx<'_>> {
     ctx.sequence = ctx.kv.next(Counter::Sequence)?;
     ctx.made_at = ctx.sequence;
     Ok(ctx)
-}
-
-pub(crate) fn done(result: FsResult<()>) -> CommandReply {
-    match result {
-        Ok(()) => CommandReply::Done,
-        Err(e) => refused(&e),
-    }
-}
-
-fn refused(e: &FsError) -> CommandReply {
-    CommandReply::Refused(match e {
-        FsError::Invalid(why) => why.clone(),
-        e => e.to_string(),
-    })
 }
 
 fn or_refused<T>(result: FsResult<T>, reply: impl FnOnce(T) -> CommandReply) -> CommandReply {

@@ -2,22 +2,17 @@
 //! (Keys: `key_work`; notices: `notices`; names: `lookup_state`, `directory_origin`, `path_of`,
 //! `key_of`; sessions: `sessions`; grants: `grant_view`.)
 
-use crate::counters::Counter;
-use crate::dirtiness::Phase;
-use crate::kv::KvRead;
+use crate::flush::walks::Walk;
 use crate::limits::SYMLINK_BYTES_MAX;
-use crate::tables::*;
-use crate::walks::Walk;
+use crate::state::counters::Counter;
+use crate::state::dirtiness::Phase;
+use crate::state::tables::*;
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, VolumeId};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::xattr::{Xattrs, is_through_of, listing_is_enough_of, outside_ms_of};
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, Time};
-
-/// Reads of the state in a store.
-#[derive(Clone, Copy)]
-pub struct Reader<'a>(pub &'a dyn KvRead);
 
 /// Progress of a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -466,7 +461,7 @@ impl Reader<'_> {
             wake_nodes: self.counter(Counter::WakeNodes)? as u32,
             sizing: Sizing::from_bits(self.counter(Counter::Sizing)?),
             shutting_down: self.counter(Counter::ShuttingDown)? != 0,
-            is_down: self.counter(Counter::ShuttingDown)? == crate::map::SHUTDOWN_FINAL,
+            is_down: self.counter(Counter::ShuttingDown)? == crate::nodes::map::SHUTDOWN_FINAL,
             lost_files: self.lost_files()?,
             jobs: self.job_totals()?,
         })

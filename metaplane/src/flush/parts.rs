@@ -12,10 +12,10 @@ use super::store::length_of;
 use super::uploads::{OpenUpload, STAGED};
 use crate::nodes::cores;
 use crate::nodes::seal::Sealed;
+use ebb_bucket::{Condition, ErrorKind, Etag, Metadata, Part};
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
 use ebb_dataplane_protocol::{Backing, ClusterMap, RUN_BYTES, RunIndex};
 use ebb_metaplane_protocol::flush::StorePlan;
-use ebb_s3::{Condition, ErrorKind, Etag, Metadata, Part};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -29,7 +29,7 @@ const PART_ATTEMPTS: usize = 3;
 pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 
 // Each line of an object's checksums covers one stripe.
-const _: () = assert!(RUN_BYTES == ebb_s3::SUMMED_PART_BYTES);
+const _: () = assert!(RUN_BYTES == ebb_bucket::SUMMED_PART_BYTES);
 
 /// One list of checksums for each stripe. A list is empty if its checksums are unknown.
 pub(super) type Sums = Vec<Vec<u32>>;

@@ -14,7 +14,6 @@
 //! `membership.rs` founds the group, and adds and removes voters. `environment.rs` supplies disk,
 //! network and clock, which `sim/` replaces by simulated ones.
 
-pub mod environment;
 pub mod leases;
 pub mod membership;
 pub mod raft;

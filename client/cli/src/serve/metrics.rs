@@ -3,9 +3,9 @@
 
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Watched};
+use ebb_http::metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Watched};
+use ebb_http::port::Replies;
 use ebb_rpc::{Identity, LeaderClient};
-use ebb_s3::server::port::Replies;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -70,14 +70,18 @@ impl Watched for ControllerMetrics {
     fn write(&self, _: &mut Sheet) {}
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { ebb_metrics::voters(&self.leader().ok_or(NO_LEADER)?).await.map(drop) })
+        Box::pin(async {
+            ebb_http::metrics::voters(&self.leader().ok_or(NO_LEADER)?).await.map(drop)
+        })
     }
 
     fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
         Box::pin(async {
             let leader = self.leader()?;
-            let replies =
-                tokio::try_join!(ebb_metrics::status(&leader), ebb_metrics::voters(&leader));
+            let replies = tokio::try_join!(
+                ebb_http::metrics::status(&leader),
+                ebb_http::metrics::voters(&leader)
+            );
             replies.ok().map(|(status, voters)| ClusterFigures { status, voters })
         })
     }
@@ -105,7 +109,7 @@ pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
 
 impl Watched for S3Metrics {
     fn write(&self, sheet: &mut Sheet) {
-        ebb_metrics::replies(sheet, &self.0);
+        ebb_http::metrics::replies(sheet, &self.0);
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {

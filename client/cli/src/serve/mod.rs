@@ -20,7 +20,7 @@ use ebb_cli::signals::stop;
 use ebb_controller::Layout;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
-use ebb_metrics::{Monitor, memory_limit};
+use ebb_http::metrics::{Monitor, memory_limit};
 use panics::AfterPanic;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -199,11 +199,11 @@ fn stop_or_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError>
 }
 
 async fn s3(config: S3Config) -> Result<(), CliError> {
-    let failed = |e: ebb_s3::server::ServerError| CliError::s3(e.to_string());
+    let failed = |e: ebb_local_s3::ServerError| CliError::s3(e.to_string());
     let stopped = stop()?;
     let monitor = Monitor::open("s3", config.metrics).await;
     let monitor = monitor.map_err(|e| CliError::new(e.to_string()))?;
-    let server = ebb_s3::server::EmbeddedServer::start(config.server).await.map_err(failed)?;
+    let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(failed)?;
     monitor.watch(metrics::S3Metrics(server.replies()));
     if let Some(path) = &config.ready_file {
         write_ready(path, server.local_addr(), monitor.address(), None)?;

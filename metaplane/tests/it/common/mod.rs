@@ -2,8 +2,10 @@
 
 #![allow(unreachable_pub, reason = "shared by test binaries")]
 
+use ebb_bucket::{Bucket, Condition, ListRequest, Metadata, ObjectInfo};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterId, InodeId, Sequence, SessionId};
+use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane::{MetaConfig, MetaError};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::batch::{Applied, Batch, Wanted};
@@ -11,8 +13,6 @@ use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Identity, MetaClient};
-use ebb_s3::server::{EmbeddedServer, ServerConfig};
-use ebb_s3::{Bucket, Condition, ListRequest, Metadata, ObjectInfo};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use std::path::Path;
@@ -48,7 +48,6 @@ impl World {
             access_key: "tide".into(),
             secret_key: SECRET.into(),
             buckets: vec![BUCKET.into()],
-            admin: None,
         };
         let s3 = EmbeddedServer::start(config).await.expect("an S3 server");
         let bucket = Bucket::connect(s3.bucket_config(BUCKET)).await;

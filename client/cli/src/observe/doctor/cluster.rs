@@ -4,6 +4,7 @@ use super::{Findings, Installation, Level};
 use crate::cluster::local::{dead_controller_warning, local_layout};
 use crate::observe::watch::{self, Safety, Watcher};
 use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_bucket::{Bucket, ErrorKind};
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
@@ -14,7 +15,6 @@ use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::CutOff;
 use ebb_rpc::{Identity, MetaClient};
-use ebb_s3::{Bucket, ErrorKind};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 

@@ -12,11 +12,11 @@ mod cluster;
 mod machine;
 
 use clap::Args;
+use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::process;
-use ebb_s3::BucketConfig;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 

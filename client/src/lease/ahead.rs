@@ -1,0 +1,136 @@
+//! Decides which files an open fetches with its own (docs/PROTOCOL.md, R59).
+//!
+//! A program that reads a tree opens files in the order of their listings. Such opens make a *run*.
+//! An open that needs a request fetches twice as many files as the run has, depth first. A program
+//! that picks files makes no run, and nothing is fetched for it.
+//!
+//! `git status` lists nothing first, but looks names up in their order. Such look-ups make a run of
+//! their own, and fetch the next entries of their directory.
+
+use super::cache::Entry;
+use super::{Cache, Ticket};
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::attr::FileKind;
+use ebb_metaplane_protocol::lease::Lease;
+use ebb_metaplane_protocol::query::{AHEAD_MAX, Ahead, DirEntry};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::{Duration, Instant};
+
+/// A pause of this length ends a run.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Nothing is fetched ahead for a shorter run.
+const RUN_MIN: u32 = 2;
+/// The same for look-ups. Each path has a few.
+const LOOK_UPS_MIN: u32 = 8;
+/// Most entries that one open looks at.
+const STEPS_MAX: usize = 512;
+
+/// The opens that followed listings, or the look-ups that followed the order of names.
+#[derive(Default)]
+pub(super) struct Run {
+    length: u32,
+    last: Option<Instant>,
+}
+
+impl Run {
+    fn length_at(&self, now: Instant) -> u32 {
+        let is_recent = |at| now.saturating_duration_since(at) < PAUSE_MAX;
+        if self.last.is_some_and(is_recent) { self.length } else { 0 }
+    }
+
+    fn count(&mut self, follows: bool, now: Instant) {
+        let length = self.length_at(now);
+        self.length = if follows { (length + 1).min(AHEAD_MAX) } else { length / 2 };
+        self.last = Some(now);
+    }
+}
+
+impl Cache {
+    /// Counts a look-up that has needed a request. Must come before its reply is stored.
+    pub fn looked_up(&mut self, (dir, name): (InodeId, &[u8]), exists: bool, now: Instant) {
+        let names = self.dirs.get(&dir).map(|dir| &dir.names);
+        let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
+        let next = next.and_then(|(_, (entry, _))| self.kind_of(entry));
+        let is_last = next.is_none_or(|(inode, _)| self.good_attr(inode, now).is_none());
+        self.look_ups.count(exists && is_last, now);
+    }
+
+    /// How many entries to fetch with a look-up.
+    pub fn entries_ahead(&self, now: Instant) -> u32 {
+        Some(self.look_ups.length_at(now)).filter(|run| *run >= LOOK_UPS_MIN).unwrap_or(0)
+    }
+
+    /// Counts an open for reading. Must come before [`Self::borrow`].
+    pub fn opens(&mut self, inode: InodeId, now: Instant) {
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < PAUSE_MAX;
+        let opened = |file| self.loans.offers.get(file).map(|offer| offer.opened);
+        let follows = match opened(inode) {
+            Some(None) => true,
+            Some(Some(at)) if is_recent(at) => return,
+            _ => self.file_before(inode).and_then(opened).flatten().is_some_and(is_recent),
+        };
+        self.run.count(follows, now);
+    }
+
+    /// An inode's directory and name, if that directory was listed.
+    fn listed_place(&self, inode: InodeId) -> Option<(InodeId, &[u8])> {
+        let (dir, name) = self.attrs.get(&inode)?.place.as_ref()?;
+        self.dirs.get(dir)?.was_listed.then_some((*dir, name))
+    }
+
+    fn kind_of(&self, entry: &Entry) -> Option<(InodeId, FileKind)> {
+        let Entry::There(inode) = entry else { return None };
+        Some((*inode, self.attrs.get(inode)?.attr.kind))
+    }
+
+    /// The file before this one in its listing.
+    fn file_before(&self, inode: InodeId) -> Option<InodeId> {
+        let (dir, name) = self.listed_place(inode)?;
+        let before = self.dirs.get(&dir)?.names.range::<[u8], _>((Unbounded, Excluded(name)));
+        let mut before = before.rev().take(STEPS_MAX).filter_map(|(_, e)| self.kind_of(&e.0));
+        before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
+    }
+
+    /// What to fetch with a file: the next files without an offer, and directories without a
+    /// listing. `age_max` is that of [`Self::borrow`].
+    pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Ahead {
+        if self.run.length < RUN_MIN {
+            return Ahead::default();
+        }
+        let files = (2 * self.run.length).min(AHEAD_MAX);
+        let (mut next, mut at) = (Vec::new(), self.listed_place(inode));
+        for _ in 0..STEPS_MAX {
+            let Some((dir, after)) = at.filter(|_| next.len() < files as usize) else { break };
+            let names = self.dirs.get(&dir).map(|dir| &dir.names);
+            let entry = names.and_then(|n| n.range::<[u8], _>((Excluded(after), Unbounded)).next());
+            let Some((name, (entry, _))) = entry else {
+                at = self.listed_place(dir);
+                continue;
+            };
+            at = Some((dir, name));
+            match self.kind_of(entry) {
+                Some((file, FileKind::File)) if !self.is_offered(file, now, age_max) => {
+                    next.push(file);
+                }
+                Some((below, FileKind::Directory)) if self.is_listed(below, now) => {
+                    at = Some((below, b""));
+                }
+                Some((below, FileKind::Directory)) => next.push(below),
+                _ => {}
+            }
+        }
+        Ahead { next, files }
+    }
+
+    /// Caches the listings that came with a file.
+    pub fn store_listings(
+        &mut self,
+        ticket: Ticket,
+        lease: Lease,
+        all: &[(InodeId, Vec<DirEntry>)],
+    ) {
+        for (dir, entries) in all {
+            self.store_page(ticket, lease, *dir, entries, true);
+        }
+    }
+}

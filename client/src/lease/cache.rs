@@ -1,0 +1,539 @@
+//! The client's part: a cache of attributes, names, listings and lent files.
+
+use super::ahead::Run;
+use super::open_leases::Loans;
+use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::hash::HashMap;
+use ebb_metaplane_protocol::attr::{Attr, FileKind};
+use ebb_metaplane_protocol::lease::{DRIFT, Lease, Watch, Watched, shard_of};
+use ebb_metaplane_protocol::op::Name;
+use ebb_metaplane_protocol::query::{DirEntry, KnownPart, LeasedPage};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Maximum numbers of inodes and names. A client whose cache is full clears it.
+const ATTRS_MAX: usize = 100_000;
+const NAMES_MAX: usize = 100_000;
+/// How long attributes are used without a request. The leader compares with the bucket only inodes
+/// that clients asked for within the last minute, so clients have to ask for those in use.
+const ASKED_MAX: Duration = Duration::from_secs(30);
+/// The same for a dirty file. It may get an object at any moment, which the leader compares only
+/// from the next request on.
+const DIRTY_ASKED_MAX: Duration = Duration::from_secs(4);
+/// How long the absence of a name is cached, and so a listing. The bucket may have got the name
+/// meanwhile, and the leader looks there only for a request.
+const ABSENT_MAX: Duration = Duration::from_millis(1_000);
+/// Maximum number of inodes for which the time of their last removal is known.
+const DROPPED_MAX: usize = 65_536;
+
+pub(super) enum Entry {
+    There(InodeId),
+    Absent(Instant),
+}
+
+/// A directory in the cache.
+#[derive(Default)]
+pub(super) struct Dir {
+    /// Each with the metadata shard that reported it: the root has names of all shards.
+    pub(super) names: BTreeMap<Name, (Entry, u8)>,
+    /// Number of the latest lease.
+    number: u64,
+    /// Some of the names came with a page.
+    pub(super) was_listed: bool,
+    /// When these were all names, also in the bucket.
+    complete: Option<Instant>,
+}
+
+/// Attributes in the cache.
+pub(super) struct Known {
+    pub(super) attr: Attr,
+    /// Number of the lease.
+    number: u64,
+    asked: Instant,
+    /// The directory and the name under which the inode was last found. Only a hint.
+    pub(super) place: Option<(InodeId, Name)>,
+}
+
+/// State for one metadata shard. Each has its own leader, and so its own lease.
+#[derive(Default)]
+struct Grantor {
+    epoch: u64,
+    /// Number of the last call.
+    call: u64,
+    /// Replies to calls before this one are ignored.
+    first_call: u64,
+    forgotten: u64,
+    until: Option<Instant>,
+}
+
+/// The time of a request. Its reply may be outdated when it arrives.
+#[derive(Clone, Copy, Debug)]
+#[must_use]
+pub struct Ticket {
+    clock: u64,
+    at: Instant,
+}
+
+impl Ticket {
+    /// The moment before the request was sent.
+    pub fn at(self) -> Instant {
+        self.at
+    }
+}
+
+/// Statistics of a cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Look-ups that the cache answered.
+    pub hits: u64,
+    /// Look-ups that needed a request.
+    pub misses: u64,
+    /// Inodes recalled by the leader.
+    pub recalls: u64,
+    /// How often the cache was cleared.
+    pub resets: u64,
+}
+
+/// The client's part.
+#[derive(Default)]
+pub struct Cache {
+    /// By metadata shard.
+    grantors: BTreeMap<u8, Grantor>,
+    pub(super) attrs: HashMap<InodeId, Known>,
+    pub(super) dirs: HashMap<InodeId, Dir>,
+    pub(super) loans: Loans,
+    pub(super) run: Run,
+    pub(super) look_ups: Run,
+    names: usize,
+    /// Number of shards that share the root, if they reported its attributes together.
+    root_is_of: u8,
+    is_full: bool,
+    /// Counts removals from the cache.
+    clock: u64,
+    dropped: HashMap<InodeId, u64>,
+    /// For some of these inodes: the latest lease whose reply came too late to be cached. The
+    /// leader has noted it, and forgets it only if this client names it (R84).
+    unused: HashMap<InodeId, u64>,
+    /// The number of this client's operations in flight that change an inode. Nothing is cached of
+    /// such an inode.
+    changing: HashMap<InodeId, u32>,
+    /// Replies to requests from before this time aren't cached.
+    floor: u64,
+    counts: Counts,
+    /// Numbers of calls are above this one.
+    calls_above: u64,
+}
+
+impl Cache {
+    /// An empty cache for a session whose earlier calls had no higher number than `call`.
+    pub fn after(call: u64) -> Self {
+        Self { calls_above: call, ..Self::default() }
+    }
+
+    /// Makes the next [`Watch`] call to a metadata shard. One at a time; its reply goes to
+    /// [`Self::answered`].
+    pub fn watch(&mut self, shard: u8) -> Watch {
+        let of = self.grantors.entry(shard).or_default();
+        of.call = of.call.max(self.calls_above) + 1;
+        let (epoch, call, forgotten) = (of.epoch, of.call, of.forgotten);
+        let mut watch = Watch { epoch, call, forgotten, ..Watch::default() };
+        self.loans.add_returns(shard, &mut watch);
+        watch
+    }
+
+    /// Takes the reply to a call that was sent at `sent`. Removes recalled inodes from the cache
+    /// before it returns.
+    pub fn answered(&mut self, shard: u8, watch: &Watch, sent: Instant, answer: &Watched) {
+        let of = self.grantors.entry(shard).or_default();
+        if watch.call < of.first_call {
+            return;
+        }
+        if answer.epoch != of.epoch {
+            let (epoch, call, first_call) = (answer.epoch, of.call, of.first_call);
+            *of = Grantor { epoch, call, first_call, ..Grantor::default() };
+            // This also clears data of other shards, whose leases go on: it happens rarely.
+            self.clear();
+        }
+        if answer.epoch == 0 {
+            return;
+        }
+        for inode in &answer.recalled {
+            self.drop_inode(*inode);
+        }
+        self.counts.recalls += answer.recalled.len() as u64;
+        for (inode, _) in &answer.wanted {
+            self.drop_inode(*inode);
+        }
+        let of = self.grantors.entry(shard).or_default();
+        of.forgotten = of.forgotten.max(answer.through);
+        let lease = Duration::from_millis(answer.lease_ms.into());
+        if let Some(lease) = lease.checked_sub(DRIFT) {
+            of.until = of.until.max(Some(sent + lease));
+        }
+    }
+
+    /// Clears the cache, because it is full or the session is a new one. Returns the inodes whose
+    /// attributes it had.
+    pub fn reset(&mut self) -> Vec<InodeId> {
+        let had = self.attrs.keys().copied().collect();
+        self.clear();
+        for of in self.grantors.values_mut() {
+            *of = Grantor { call: of.call, first_call: of.call + 1, ..Grantor::default() };
+        }
+        had
+    }
+
+    /// Whether the cache had no room for a reply.
+    pub fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    fn clear(&mut self) {
+        self.loans.offers.clear().into_iter().for_each(|inode| self.end_loan(inode));
+        self.attrs.clear();
+        self.dirs.clear();
+        self.names = 0;
+        (self.is_full, self.root_is_of) = (false, 0);
+        self.clock += 1;
+        self.floor = self.clock;
+        self.dropped.clear();
+        self.unused.clear();
+        self.counts.resets += 1;
+    }
+
+    /// Until when data of a shard is valid.
+    pub fn until(&self, shard: u8) -> Option<Instant> {
+        self.grantors.get(&shard)?.until
+    }
+
+    /// Attributes, and until when they are valid.
+    fn attr_until(&self, inode: InodeId) -> Option<(&Attr, Instant)> {
+        let known = self.attrs.get(&inode)?;
+        let until = match inode {
+            InodeId::ROOT if self.root_is_of > 1 => {
+                (0..self.root_is_of).map(|shard| self.until(shard)).min().flatten()
+            }
+            _ => self.until(shard_of(known.number)),
+        };
+        let Attr { dirty, in_job, kind, .. } = known.attr;
+        let awaits_object = dirty && !in_job && kind != FileKind::Directory;
+        let age_max = if awaits_object { DIRTY_ASKED_MAX } else { ASKED_MAX };
+        Some((&known.attr, until?.min(known.asked + age_max)))
+    }
+
+    /// Like [`Self::attr`], but not counted as a look-up.
+    pub fn good_attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
+        self.attr_until(inode).filter(|(_, until)| now < *until).map(|(attr, _)| attr)
+    }
+
+    /// Attributes, if the cache has valid ones.
+    pub fn attr(&mut self, inode: InodeId, now: Instant) -> Option<Attr> {
+        let known = self.good_attr(inode, now).cloned();
+        self.count(known)
+    }
+
+    /// How long these attributes are valid, if the cache has the same.
+    pub fn lease_on(&self, attr: &Attr, now: Instant) -> Option<Duration> {
+        let (known, until) = self.attr_until(attr.inode)?;
+        if known == attr { until.checked_duration_since(now) } else { None }
+    }
+
+    /// How long a cached name is valid, if it belongs to that inode.
+    pub fn lease_on_name(
+        &self,
+        (dir, name): (InodeId, &[u8]),
+        inode: InodeId,
+        now: Instant,
+    ) -> Option<Duration> {
+        match self.dirs.get(&dir)?.names.get(name)? {
+            (Entry::There(there), shard) if *there == inode => {
+                self.until(*shard)?.checked_duration_since(now)
+            }
+            _ => None,
+        }
+    }
+
+    /// An entry of a directory, or its absence, if the cache knows it.
+    pub fn lookup(&mut self, dir: InodeId, name: &[u8], now: Instant) -> Option<Option<Attr>> {
+        let entry = self.dirs.get(&dir).and_then(|dir| dir.names.get(name));
+        let known = entry.filter(|(_, shard)| self.until(*shard).is_some_and(|until| now < until));
+        let known = match known.map(|e| &e.0) {
+            // The attributes may come from another shard, to which the inode moved.
+            Some(Entry::There(inode)) => self.good_attr(*inode, now).cloned().map(Some),
+            Some(Entry::Absent(since)) => {
+                (now.saturating_duration_since(*since) < ABSENT_MAX).then_some(None)
+            }
+            None => None,
+        };
+        self.count(known)
+    }
+
+    fn count<T>(&mut self, known: Option<T>) -> Option<T> {
+        match &known {
+            Some(_) => self.counts.hits += 1,
+            None => self.counts.misses += 1,
+        }
+        known
+    }
+
+    /// Notes the time of a request. Must come before the request is sent.
+    pub fn asks(&self, now: Instant) -> Ticket {
+        Ticket { clock: self.clock, at: now }
+    }
+
+    /// Whether a reply may be cached: the inode was not removed from the cache since the request.
+    pub(super) fn may_keep(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+        lease.epoch != 0
+            && self.grantors.get(&shard_of(lease.epoch)).is_some_and(|of| of.epoch == lease.epoch)
+            && ticket.clock >= self.floor
+            && self.dropped.get(&inode).is_none_or(|at| *at <= ticket.clock)
+            && !self.changing.contains_key(&inode)
+    }
+
+    /// Like [`Self::may_keep`], and notes the lease of a reply that isn't cached.
+    fn takes(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+        let may_keep = self.may_keep(ticket, lease, inode);
+        let is_of_epoch = lease.epoch == self.epoch(shard_of(lease.epoch));
+        if !may_keep && is_of_epoch && self.dropped.contains_key(&inode) {
+            let latest = self.unused.entry(inode).or_default();
+            *latest = lease.number.max(*latest);
+        }
+        may_keep
+    }
+
+    /// The epoch of a shard's new loans; 0: no loans.
+    pub fn epoch(&self, shard: u8) -> u64 {
+        self.grantors.get(&shard).map_or(0, |of| of.epoch)
+    }
+
+    /// Caches attributes from a reply.
+    pub fn store(&mut self, ticket: Ticket, lease: Lease, attr: &Attr) {
+        if !self.takes(ticket, lease, attr.inode) {
+            return;
+        }
+        if self.attrs.len() >= ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
+            self.is_full = true;
+            return;
+        }
+        // Between two shards, the one asked last has the inode: the other one has recalled it.
+        let is_newer =
+            |known: u64| shard_of(known) != shard_of(lease.number) || known < lease.number;
+        if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.number)) {
+            let (attr, number) = (attr.clone(), lease.number);
+            let place = self.attrs.get_mut(&attr.inode).and_then(|known| known.place.take());
+            self.attrs.insert(attr.inode, Known { attr, number, asked: ticket.at, place });
+        }
+    }
+
+    /// Caches the attributes of a root that several shards share. They are valid only as long as
+    /// the lease of each shard.
+    pub fn store_root(&mut self, ticket: Ticket, leases: &[Lease], attr: &Attr) {
+        let keeps = |(shard, lease): (u8, &Lease)| {
+            shard_of(lease.epoch) == shard && self.may_keep(ticket, *lease, attr.inode)
+        };
+        if (0..).zip(leases).all(keeps)
+            && let (Some(first), Ok(shards)) = (leases.first(), u8::try_from(leases.len()))
+        {
+            let (number, asked) = (first.number, ticket.at);
+            let known = Known { attr: attr.clone(), number, asked, place: None };
+            self.attrs.insert(attr.inode, known);
+            self.root_is_of = shards;
+        }
+    }
+
+    /// Caches an entry, or its absence, from a reply.
+    pub fn store_entry(
+        &mut self,
+        ticket: Ticket,
+        lease: Lease,
+        (dir, name): (InodeId, &[u8]),
+        attr: Option<&Attr>,
+    ) {
+        if let Some(attr) = attr {
+            self.store(ticket, lease, attr);
+        }
+        if !self.takes(ticket, lease, dir) {
+            return;
+        }
+        if self.names >= NAMES_MAX {
+            self.is_full = true;
+            return;
+        }
+        let entry = attr.map_or(Entry::Absent(ticket.at), |a| Entry::There(a.inode));
+        if let Some(known) = attr.and_then(|attr| self.attrs.get_mut(&attr.inode)) {
+            known.place = Some((dir, name.to_vec()));
+        }
+        let Dir { names, number, .. } = self.dirs.entry(dir).or_default();
+        *number = lease.number.max(*number);
+        let entry = (entry, shard_of(lease.number));
+        self.names += usize::from(names.insert(name.to_vec(), entry).is_none());
+    }
+
+    /// Caches the entries of a page, as far as the leases allow. `is_all`: they are all entries of
+    /// the directory, and were just compared with the bucket.
+    pub(super) fn store_page(
+        &mut self,
+        ticket: Ticket,
+        lease: Lease,
+        dir: InodeId,
+        page: &[DirEntry],
+        is_all: bool,
+    ) {
+        if self.attrs.len() + page.len() > ATTRS_MAX || self.names + page.len() >= NAMES_MAX {
+            return;
+        }
+        for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
+            self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
+        }
+        if self.takes(ticket, lease, dir) {
+            // An empty directory counts as a name, so that their number is bounded, too.
+            let cached = self.dirs.entry(dir).or_default();
+            self.names += usize::from(!std::mem::replace(&mut cached.was_listed, true));
+            cached.number = lease.number.max(cached.number);
+            if is_all && page.iter().all(|e| e.known == KnownPart::Attrs) {
+                cached.complete = cached.complete.max(Some(ticket.at));
+            }
+        }
+        if is_all {
+            self.compared(page, ticket.at);
+        }
+    }
+
+    /// Caches the reply to a request for the page after a name.
+    pub fn store_listed(
+        &mut self,
+        ticket: Ticket,
+        (dir, after): (InodeId, &[u8]),
+        page: &LeasedPage,
+    ) {
+        let is_all = page.compared && page.end && after.is_empty();
+        self.store_page(ticket, page.lease, dir, &page.entries, is_all);
+        if page.compared && !is_all {
+            self.compared(&page.entries, ticket.at);
+        }
+    }
+
+    /// Whether the cache has all names of a directory.
+    pub(super) fn is_listed(&self, dir: InodeId, now: Instant) -> bool {
+        self.dirs.get(&dir).is_some_and(|dir| {
+            dir.complete.is_some_and(|at| now.saturating_duration_since(at) < ABSENT_MAX)
+                && self.until(shard_of(dir.number)).is_some_and(|until| now < until)
+        })
+    }
+
+    /// All entries of a directory, if the cache has them, and they are at most `limit`.
+    pub fn listing(&mut self, dir: InodeId, limit: usize, now: Instant) -> Option<Vec<DirEntry>> {
+        let names = self.dirs.get(&dir).filter(|_| self.is_listed(dir, now)).map(|dir| &dir.names);
+        let entry = |(name, (entry, _)): (&Name, &(Entry, u8))| {
+            let Entry::There(inode) = entry else { return None };
+            let known = KnownPart::Attrs;
+            let attr = self.good_attr(*inode, now).cloned();
+            Some(attr.map(|attr| DirEntry { name: name.clone(), attr, known }))
+        };
+        let names = names.filter(|names| names.len() <= limit);
+        let entries = names.and_then(|names| names.iter().filter_map(entry).collect());
+        self.count(entries)
+    }
+
+    /// Makes sure that replies to earlier requests for this inode aren't cached.
+    pub(super) fn note_drop(&mut self, inode: InodeId) {
+        self.clock += 1;
+        if self.dropped.len() >= DROPPED_MAX {
+            self.dropped.clear();
+            self.unused.clear();
+            self.floor = self.clock;
+        }
+        self.dropped.insert(inode, self.clock);
+    }
+
+    /// Removes an inode. Returns the number of the latest lease on it.
+    fn drop_inode(&mut self, inode: InodeId) -> Option<u64> {
+        self.note_drop(inode);
+        self.withdraw(inode);
+        let names = self.drop_names(inode);
+        self.drop_attr(inode).max(names)
+    }
+
+    /// Removes attributes. Returns the number of the latest lease on them.
+    fn drop_attr(&mut self, inode: InodeId) -> Option<u64> {
+        self.attrs.remove(&inode).map(|a| a.number).max(self.unused.remove(&inode))
+    }
+
+    /// Removes the names in a directory. Returns the number of the latest lease on them.
+    fn drop_names(&mut self, dir: InodeId) -> Option<u64> {
+        let dir = self.dirs.remove(&dir)?;
+        self.names -= dir.names.len() + usize::from(dir.was_listed);
+        Some(dir.number)
+    }
+
+    /// The inode of a cached name, even if the name is no longer valid.
+    pub fn remembers(&self, dir: InodeId, name: &[u8]) -> Option<InodeId> {
+        match self.dirs.get(&dir)?.names.get(name)?.0 {
+            Entry::There(inode) => Some(inode),
+            Entry::Absent(_) => None,
+        }
+    }
+
+    /// Whether a directory had an entry when it was cached.
+    pub fn has_entry(&self, dir: InodeId) -> bool {
+        let exists = |(entry, _): &(Entry, u8)| matches!(entry, Entry::There(_));
+        self.dirs.get(&dir).is_some_and(|dir| dir.names.values().any(exists))
+    }
+
+    /// Removes the inodes that an operation is about to change. Returns those that were cached, for
+    /// the operation to list, so that the leader needn't recall them.
+    pub fn forgets(&mut self, inodes: &[InodeId]) -> Vec<(InodeId, u64)> {
+        inodes.iter().filter_map(|i| Some((*i, self.drop_inode(*i)?))).collect()
+    }
+
+    /// Removes one name of a directory, and the directory's attributes, before an operation that
+    /// changes them. An empty name stands for the attributes alone. Returns the number of the
+    /// latest lease on the directory, and whether other names stay cached.
+    pub fn forgets_name(&mut self, dir: InodeId, name: &[u8]) -> Option<(u64, bool)> {
+        self.note_drop(dir);
+        self.withdraw(dir);
+        let number = self.drop_attr(dir);
+        let Some(Dir { names, number: latest, complete, .. }) = self.dirs.get_mut(&dir) else {
+            return Some((number?, false));
+        };
+        *complete = None;
+        self.names -= usize::from(names.remove(name).is_some());
+        *latest = number.unwrap_or(0).max(*latest);
+        let (latest, keeps) = (*latest, !names.is_empty());
+        if !keeps {
+            self.drop_names(dir);
+        }
+        Some((latest, keeps))
+    }
+
+    /// Caches nothing more of an inode until [`Self::end_change`]. Must follow the removal of what
+    /// an operation changes. Returns the entry for the operation's [`super::Kept`]: the promise
+    /// holds in the present epoch of `shard`.
+    pub fn begin_change(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
+        *self.changing.entry(inode).or_default() += 1;
+        (inode, self.epoch(shard))
+    }
+
+    /// Ends an operation's [`Self::begin_change`] for all its inodes. `store` caches its reply. If
+    /// the operation may still be applied, [`Self::reset`] must come first.
+    pub fn end_change(&mut self, inodes: &[InodeId], store: impl FnOnce(&mut Self)) {
+        for inode in inodes {
+            if let Some(others @ 1..) = self.changing.remove(inode).map(|all| all - 1) {
+                self.changing.insert(*inode, others);
+            }
+        }
+        store(self);
+        // A query that is still in flight may have been answered before the change.
+        inodes.iter().for_each(|inode| self.note_drop(*inode));
+    }
+
+    #[cfg(test)]
+    pub(super) fn take_epoch(&mut self, shard: u8, epoch: u64) {
+        self.grantors.entry(shard).or_default().epoch = epoch;
+    }
+
+    /// Statistics so far.
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+}

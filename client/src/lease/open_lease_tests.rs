@@ -1,0 +1,511 @@
+//! Simulates files that are open without handles, with new leaders, and messages that come late or
+//! twice. No file may be deleted that a client has open.
+
+#![expect(clippy::disallowed_methods, reason = "a test's own settings, and its first `Instant`")]
+
+use super::ahead_tests::lent;
+use super::*;
+use ebb_dataplane_protocol::hash::HashSet;
+use ebb_dataplane_protocol::seeds::seeds;
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::{LEASE, Lease, Watch, Watched};
+use ebb_voter::leases::{Leases, Lent};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use std::time::Instant;
+
+const FILES: usize = 4;
+const CLIENTS: usize = 3;
+const AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The part of the rules that a test leaves out.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Break {
+    Nothing,
+    /// A client uses a loan of an earlier leader, or from before a recall.
+    UsedUnasked,
+    /// A new leader doesn't ask for loans of earlier ones.
+    EarlierForgotten,
+    /// Loans end with the lease.
+    EndsWithLease,
+    /// A late return ends later loans, too.
+    NoNumbers,
+    /// A client's report about one epoch is applied to another.
+    SettledEarly,
+    /// A file without a name is lent.
+    LentWithoutName,
+    /// A reply is used though the file was returned after its request.
+    UsedAfterReturn,
+    /// An offer doesn't keep its loan.
+    OfferIsNoUse,
+    /// A client returns a file before it has a handle.
+    HandleComesLater,
+    /// Files are deleted while clients have them open.
+    NobodyAsked,
+}
+
+#[derive(Clone)]
+enum Message {
+    /// The first file is that of the open.
+    Lend {
+        files: Vec<InodeId>,
+        ask: (u64, Ticket),
+    },
+    Lent {
+        files: Vec<InodeId>,
+        ask: (u64, Ticket),
+        lease: Option<Lease>,
+    },
+    Watch {
+        watch: Watch,
+        sent: Instant,
+    },
+    Watched {
+        watch: Watch,
+        sent: Instant,
+        answer: Watched,
+    },
+    Open {
+        file: InodeId,
+        local: u64,
+    },
+    Opened {
+        file: InodeId,
+        local: u64,
+        exists: bool,
+    },
+}
+
+#[derive(Clone, Copy)]
+enum Hold {
+    Loan(Lease),
+    Asked,
+    /// Has a loan, and asks for a handle in its place.
+    Taking(Lease),
+    Handle,
+}
+
+#[derive(Default)]
+struct Client {
+    cache: Cache,
+    open: BTreeMap<u64, (InodeId, Hold)>,
+    wanted: HashSet<InodeId>,
+    paused: Option<Instant>,
+    calling: Option<(Watch, Instant)>,
+}
+
+/// A file in the log.
+#[derive(Default)]
+struct File {
+    named: bool,
+    /// A leader has found that no client has it on loan.
+    reaped: bool,
+    handles: BTreeMap<usize, usize>,
+}
+
+struct Sim {
+    rng: StdRng,
+    without: Break,
+    now: Instant,
+    leases: Leases,
+    lent: Lent,
+    term: u64,
+    serves_from: Instant,
+    files: BTreeMap<InodeId, File>,
+    last: u64,
+    clients: Vec<Client>,
+    net: Vec<(Instant, usize, Message)>,
+    /// Commands on their way into the log.
+    reaps: Vec<(Instant, InodeId)>,
+    /// How often a file was used without a handle, got a handle later, was deleted, and was
+    /// opened under an offer.
+    counts: [u64; 4],
+}
+
+fn session(client: usize) -> SessionId {
+    SessionId(client as u64 + 1)
+}
+
+impl Sim {
+    fn new(seed: u64, without: Break) -> Self {
+        let now = Instant::now();
+        let mut sim = Self {
+            rng: StdRng::seed_from_u64(seed),
+            without,
+            now,
+            leases: Leases::default(),
+            lent: Lent::default(),
+            term: 0,
+            serves_from: now,
+            files: BTreeMap::new(),
+            last: 0,
+            clients: (0..CLIENTS).map(|_| Client::default()).collect(),
+            net: Vec::new(),
+            reaps: Vec::new(),
+            counts: [0; 4],
+        };
+        for client in &mut sim.clients {
+            client.cache.loans.uses_replies_from_before_a_return =
+                without == Break::UsedAfterReturn;
+        }
+        sim.lead();
+        sim
+    }
+
+    fn ms(&mut self, most: u64) -> Duration {
+        Duration::from_millis(self.rng.random_range(0..=most))
+    }
+
+    fn send(&mut self, client: usize, message: Message) {
+        let most = if self.rng.random_ratio(1, 10) { 3_000 } else { 30 };
+        let may_repeat = matches!(message, Message::Lend { .. } | Message::Watch { .. });
+        for _ in 0..if may_repeat && self.rng.random_ratio(1, 10) { 2 } else { 1 } {
+            let at = self.now + self.ms(most);
+            self.net.push((at, client, message.clone()));
+        }
+    }
+
+    fn lead(&mut self) {
+        self.term += 1;
+        self.leases.lead(0, self.term);
+        self.lent.lead(self.term);
+        self.serves_from = self.now + LEASE;
+    }
+
+    /// Each command is a log entry, proposed by the present leader.
+    fn step(&mut self) -> Result<(), String> {
+        let pause = self.ms(20);
+        self.now += pause;
+        let client = self.rng.random_range(0..CLIENTS);
+        match self.rng.random_range(0..100) {
+            0..20 => self.open(client),
+            20..35 => self.close(client),
+            35..45 => {
+                let named: Vec<InodeId> =
+                    self.files.iter().filter(|f| f.1.named).map(|f| *f.0).collect();
+                if let Some(file) = named.choose(&mut self.rng) {
+                    self.files.entry(*file).or_default().named = false;
+                    self.leases.applied(&[], &[*file], None, self.now);
+                }
+            }
+            45..60 if self.files.values().filter(|f| f.named).count() < FILES => {
+                self.last += 1;
+                let file = File { named: true, ..File::default() };
+                self.files.insert(InodeId(self.last), file);
+            }
+            60..61 => {
+                let pause = self.ms(2_500);
+                self.clients[client].paused = Some(self.now + pause);
+            }
+            61 if self.rng.random_ratio(1, 8) => self.lead(),
+            62..75 => self.reap(),
+            // Offers get old, or make room for others.
+            75..85 => {
+                if let Some(file) = self.any_file() {
+                    self.clients[client].cache.withdraw(file);
+                }
+            }
+            _ => {}
+        }
+        for client in 0..CLIENTS {
+            if self.clients[client].paused.is_none_or(|until| until <= self.now) {
+                self.act(client);
+            }
+        }
+        while let Some(i) = self.net.iter().position(|m| {
+            let to_client = matches!(
+                m.2,
+                Message::Lent { .. } | Message::Watched { .. } | Message::Opened { .. }
+            );
+            let paused = self.clients[m.1].paused.is_some_and(|until| until > self.now);
+            m.0 <= self.now && !(to_client && paused)
+        }) {
+            let (_, client, message) = self.net.swap_remove(i);
+            self.deliver(client, message);
+        }
+        self.apply()?;
+        if self.without == Break::EndsWithLease {
+            for c in 0..CLIENTS {
+                if self.leases.grant(session(c), &[], self.now).is_none() {
+                    self.lent.forget(session(c));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The leader looks for files that may be deleted.
+    fn reap(&mut self) {
+        if self.now < self.serves_from {
+            return;
+        }
+        if self.lent.is_new() {
+            let all = (0..CLIENTS).map(session);
+            let none = self.without == Break::EarlierForgotten;
+            self.lent.earlier(self.term, all.filter(|_| !none));
+        }
+        let unnamed = self.files.iter().filter(|f| !f.1.named && !f.1.reaped).map(|f| *f.0);
+        for file in unnamed.collect::<Vec<_>>() {
+            if self.lent.may_go(file, |_| ()) || self.without == Break::NobodyAsked {
+                let at = self.now + self.ms(100);
+                self.reaps.push((at, file));
+            }
+        }
+    }
+
+    /// Applies the commands that are in the log by now.
+    fn apply(&mut self) -> Result<(), String> {
+        while let Some(i) = self.reaps.iter().position(|r| r.0 <= self.now) {
+            let (_, file) = self.reaps.swap_remove(i);
+            if let Some(file) = self.files.get_mut(&file) {
+                file.reaped = true;
+            }
+        }
+        let goes = |f: &File| f.reaped && f.handles.values().all(|count| *count == 0);
+        let gone = self.files.iter().filter(|f| goes(f.1)).map(|f| *f.0);
+        for file in gone.collect::<Vec<_>>() {
+            for (no, client) in self.clients.iter().enumerate() {
+                let uses = |hold: &Hold| matches!(hold, Hold::Loan(_) | Hold::Taking(_));
+                if client.open.values().any(|(f, hold)| *f == file && uses(hold)) {
+                    return Err(format!("client {no} has file {file} open, which was deleted"));
+                }
+            }
+            self.files.remove(&file);
+            self.counts[2] += 1;
+        }
+        Ok(())
+    }
+
+    fn any_file(&mut self) -> Option<InodeId> {
+        Vec::from_iter(self.files.keys().copied()).choose(&mut self.rng).copied()
+    }
+
+    fn open(&mut self, client: usize) {
+        let files: Vec<InodeId> = (0..3).filter_map(|_| self.any_file()).collect();
+        let c = &mut self.clients[client];
+        let Some(&file) = files.first().filter(|_| c.cache.epoch(0) != 0) else { return };
+        self.last += 1;
+        if let Some(borrowed) = c.cache.borrow(file, self.now, AGE_MAX) {
+            c.open.insert(self.last, (file, Hold::Loan(borrowed.lease)));
+            self.counts[3] += 1;
+            return;
+        }
+        let ask = (self.last, c.cache.asks(self.now));
+        c.open.insert(self.last, (file, Hold::Asked));
+        self.send(client, Message::Lend { files, ask });
+    }
+
+    fn close(&mut self, client: usize) {
+        let locals: Vec<u64> = self.clients[client].open.keys().copied().collect();
+        let Some(local) = locals.choose(&mut self.rng) else { return };
+        let c = &mut self.clients[client];
+        match c.open.remove(local) {
+            Some((file, Hold::Loan(_) | Hold::Taking(_))) => c.cache.end_loan(file),
+            Some((file, Hold::Handle)) => self.release(client, file),
+            // A client that gives up an open doesn't wait for the reply.
+            Some((_, Hold::Asked)) | None => {}
+        }
+    }
+
+    fn release(&mut self, client: usize, file: InodeId) {
+        if let Some(file) = self.files.get_mut(&file)
+            && let Some(count) = file.handles.get_mut(&client)
+        {
+            *count -= 1;
+        }
+    }
+
+    /// A client sends its call, and asks for handles for recalled files.
+    fn act(&mut self, client: usize) {
+        let (now, without) = (self.now, self.without);
+        let c = &mut self.clients[client];
+        if let Some((watch, sent)) = &c.calling
+            && now >= *sent + LEASE
+        {
+            c.cache.not_sent(watch);
+            c.calling = None;
+        }
+        let mut out = Vec::new();
+        let epoch = c.cache.epoch(0);
+        for (local, (file, hold)) in &mut c.open {
+            if let Hold::Loan(lease) = *hold
+                && (lease.epoch != epoch || c.wanted.contains(file))
+            {
+                *hold = Hold::Taking(lease);
+                out.push(Message::Open { file: *file, local: *local });
+                if without == Break::HandleComesLater {
+                    c.cache.end_loan(*file);
+                }
+            }
+        }
+        let old = |hold: &Hold| matches!(hold, Hold::Loan(l) | Hold::Taking(l) if l.epoch != epoch);
+        if epoch != 0 && !c.open.values().any(|(_, hold)| old(hold)) {
+            c.cache.settled(epoch);
+        }
+        if c.calling.is_none() {
+            let watch = c.cache.watch(0);
+            c.calling = Some((watch.clone(), now));
+            out.push(Message::Watch { watch, sent: now });
+        }
+        out.into_iter().for_each(|message| self.send(client, message));
+    }
+
+    fn deliver(&mut self, client: usize, message: Message) {
+        let (now, without) = (self.now, self.without);
+        let serves = now >= self.serves_from;
+        match message {
+            Message::Lend { mut files, ask } => {
+                let own = files[0];
+                let may = |f: &File| f.named || without == Break::LentWithoutName;
+                files.retain(|file| self.files.get(file).is_some_and(may));
+                let may = serves && files.first() == Some(&own);
+                let lease = may.then(|| self.leases.grant(session(client), &files, now)).flatten();
+                files.retain(|f| {
+                    lease.is_some_and(|l| self.lent.lend(session(client), *f, l.number))
+                });
+                self.send(client, Message::Lent { files, ask, lease });
+            }
+            Message::Lent { files, ask: (local, mut ticket), lease } => {
+                let c = &mut self.clients[client];
+                // Each request has one reply.
+                let Some(&(own, Hold::Asked)) = c.open.get(&local) else { return };
+                c.open.remove(&local);
+                let Some(lease) = lease else { return };
+                if without == Break::UsedUnasked {
+                    ticket = c.cache.asks(now);
+                }
+                for file in files {
+                    if !c.cache.store_lent(ticket, lease, &lent(file)) {
+                        continue;
+                    }
+                    if file == own && !c.open.contains_key(&local) {
+                        c.cache.borrow_fetched(lent(file), now).expect("it is offered");
+                        c.open.insert(local, (file, Hold::Loan(lease)));
+                        self.counts[0] += 1;
+                    }
+                    if without == Break::OfferIsNoUse {
+                        c.cache.end_loan(file);
+                    }
+                }
+            }
+            Message::Watch { mut watch, sent } => {
+                if !serves {
+                    return;
+                }
+                if without == Break::NoNumbers {
+                    watch.returned.iter_mut().for_each(|r| r.1 = u64::MAX);
+                }
+                self.lent.returned(session(client), &watch.returned);
+                let mut answer = self.leases.watch(session(client), &watch, now);
+                if watch.settled != 0 && watch.settled == answer.epoch
+                    || without == Break::SettledEarly
+                {
+                    self.lent.settled(session(client), answer.epoch);
+                }
+                answer.wanted = self.lent.wanted(session(client));
+                self.send(client, Message::Watched { watch, sent, answer });
+            }
+            Message::Watched { watch, sent, answer } => {
+                let c = &mut self.clients[client];
+                if c.calling.as_ref().is_none_or(|(w, _)| w.call != watch.call) {
+                    return;
+                }
+                c.calling = None;
+                c.cache.answered(0, &watch, sent, &answer);
+                c.cache.wanted(&answer.wanted);
+                c.wanted = answer.wanted.iter().map(|w| w.0).collect();
+            }
+            Message::Open { file, local } => {
+                let exists = self.files.get_mut(&file).is_some_and(|f| {
+                    *f.handles.entry(client).or_default() += 1;
+                    true
+                });
+                self.send(client, Message::Opened { file, local, exists });
+            }
+            Message::Opened { file, local, exists } => {
+                let c = &mut self.clients[client];
+                match c.open.get_mut(&local) {
+                    Some((_, hold @ Hold::Taking(_))) if exists => {
+                        *hold = Hold::Handle;
+                        if without != Break::HandleComesLater {
+                            c.cache.end_loan(file);
+                        }
+                        self.counts[1] += 1;
+                    }
+                    _ if exists => self.release(client, file),
+                    Some(_) => {
+                        c.open.remove(&local);
+                        c.cache.end_loan(file);
+                    }
+                    None => {}
+                }
+            }
+        }
+    }
+}
+
+fn run(seed: u64, without: Break) -> Result<[u64; 4], String> {
+    let mut sim = Sim::new(seed, without);
+    for _ in 0..4_000 {
+        sim.step()?;
+    }
+    // When all clients have closed all files, all files must be deleted.
+    for client in 0..CLIENTS {
+        sim.clients[client].paused = None;
+        while !sim.clients[client].open.is_empty() {
+            sim.close(client);
+        }
+    }
+    sim.files.values_mut().for_each(|f| f.named = false);
+    for _ in 0..2_000 {
+        sim.now += Duration::from_millis(10);
+        for client in 0..CLIENTS {
+            sim.act(client);
+            while !sim.clients[client].open.is_empty() {
+                sim.close(client);
+            }
+        }
+        while let Some(i) = sim.net.iter().position(|m| m.0 <= sim.now) {
+            let (_, client, message) = sim.net.swap_remove(i);
+            sim.deliver(client, message);
+        }
+        sim.reap();
+        sim.apply()?;
+    }
+    if sim.files.is_empty() { Ok(sim.counts) } else { Err("files are left".into()) }
+}
+
+#[test]
+fn no_file_is_deleted_while_a_client_has_it_open() {
+    let seeds = seeds(300);
+    let mut counts = [0; 4];
+    for seed in seeds.clone() {
+        let found = run(seed, Break::Nothing).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
+        counts.iter_mut().zip(found).for_each(|(c, f)| *c += f);
+    }
+    println!("seeds {seeds:?}; lent, handles late, gone, offered: {counts:?}");
+    assert!(counts.iter().all(|c| *c > (seeds.end - seeds.start) * 10), "{counts:?}");
+}
+
+#[test]
+fn each_rule_of_it_is_needed() {
+    for without in [
+        Break::UsedUnasked,
+        Break::EarlierForgotten,
+        Break::EndsWithLease,
+        Break::NoNumbers,
+        Break::SettledEarly,
+        Break::LentWithoutName,
+        Break::UsedAfterReturn,
+        Break::OfferIsNoUse,
+        Break::HandleComesLater,
+        Break::NobodyAsked,
+    ] {
+        let found = (0..300).find(|seed| run(*seed, without).is_err());
+        println!("{without:?}: seed {found:?}");
+        assert!(found.is_some(), "{without:?}: no seed fails without this part");
+    }
+}

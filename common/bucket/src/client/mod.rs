@@ -1,0 +1,396 @@
+//! [`Bucket`]: the S3 client of all planes. A value has one bucket and prefix, and is cheap to
+//! clone.
+//!
+//! A PUT takes this path:
+//!
+//! 1. `write.rs` builds the request, with a body from `body.rs`, headers from `headers.rs`, and a
+//!    signing time from `short_lived.rs`.
+//! 2. This file waits until the link has capacity (`link.rs`) and the rate limit allows a request
+//!    (`throttle.rs`).
+//! 3. The SDK's client (`connect.rs`) signs with keys from `credentials.rs`, and sends. `counts.rs`
+//!    counts the attempt.
+//! 4. `classify.rs` turns a failure into an error kind, which decides about a retry.
+//!
+//! `read.rs`, `list.rs` and `multipart.rs` build the other requests. These rules hold for all:
+//!
+//! * Retries: the SDK's own are off. Reads (GET up to its first byte, HEAD, LIST) are tried
+//!   `read_attempts` times, with a growing, random pause. A mutation that may have been done is
+//!   never sent again (I3, I7): only the owner of the key's state may retry, after it has looked at
+//!   the object. After a SlowDown S3 did nothing, so every request is repeated (`throttle.rs`).
+//! * Bounded (I9): at most `concurrency` requests are in flight. A GET counts until its body is
+//!   read or dropped, so never hold more open bodies than that. Requests that move many bytes
+//!   leave a quarter of that number to the others (R146).
+//! * To drop the future of a mutation is the same as to lose its reply.
+
+mod blank;
+mod body;
+mod brief;
+mod classify;
+mod connect;
+mod counts;
+mod credentials;
+mod foreign_xml;
+mod headers;
+mod link;
+mod list;
+mod multipart;
+mod read;
+mod self_signed;
+mod sums;
+mod throttle;
+mod web_identity;
+mod write;
+
+use async_recursion::async_recursion as boxed;
+use std::{
+    future::Future,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant, SystemTime},
+};
+
+use aws_sdk_s3::{Client, error::SdkError, primitives::ByteStream};
+use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
+use aws_smithy_types::error::metadata::ProvideErrorMetadata;
+use ebb_dataplane_protocol::figures::S3Requests;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+
+pub use body::{GetBody, UploadBody};
+pub use brief::BRIEF_LIFE;
+pub use read::decode;
+pub use sums::SUMMED_PART_BYTES;
+
+use crate::{
+    config::{BucketConfig, EtagForm},
+    error::{ErrorKind, S3Error},
+    operation::Operation,
+    types::{Etag, KEY_BYTES_MAX, SMALL_PUT_BYTES_MAX},
+};
+
+/// The first pause between two tries of a read; it doubles up to `RETRY_PAUSE_MAX`.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// A bucket and a prefix in it.
+#[derive(Clone)]
+pub struct Bucket {
+    inner: Arc<Inner>,
+    /// The time with which this handle signs a PUT, a COPY or a DELETE: see [`Bucket::until`].
+    signed_at: Option<SystemTime>,
+    /// Failed requests of this handle are not counted as errors: see [`Bucket::probing`].
+    is_probing: bool,
+    /// The form that a probe tries, in place of the one in [`Shared`].
+    tried_form: Option<EtagForm>,
+}
+
+struct Inner {
+    client: Client,
+    config: BucketConfig,
+    prefix: String,
+    permits: Arc<Semaphore>,
+    /// A large PUT, and each change of a multipart upload, takes one of these permits before a
+    /// normal one.
+    large_permits: Semaphore,
+    sums: sums::SumsCache,
+    shared: Arc<Shared>,
+    /// A handle with separate permits, for reads by callers that already hold a permit.
+    nested: Option<Bucket>,
+}
+
+/// What all requests of a process have found out about the server.
+#[derive(Default)]
+struct Shared {
+    throttle: throttle::Throttle,
+    link: link::Link,
+    clock: brief::ServerClock,
+    counts: counts::Counts,
+    /// The result of the first probe.
+    etag_form: OnceLock<EtagForm>,
+}
+
+/// Limit of the requests in flight through `Inner::nested`.
+const NESTED_REQUESTS_MAX: usize = 8;
+
+impl std::fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Bucket").field("config", &self.inner.config).finish_non_exhaustive()
+    }
+}
+
+impl Bucket {
+    /// Reads the environment and profile files for everything that `config` leaves open. Sends
+    /// nothing: a wrong endpoint or key shows only at the first call ([`Bucket::check`]).
+    #[boxed]
+    pub async fn connect(config: BucketConfig) -> Self {
+        let shared = Arc::new(Shared::default());
+        let client = shared.clock.set_by(&connect::client(&config).await);
+        let over = |most: usize, nested| {
+            let inner = Inner {
+                client: client.clone(),
+                config: config.clone(),
+                prefix: config.key_prefix(),
+                permits: Arc::new(Semaphore::new(most)),
+                large_permits: Semaphore::new(most - most / 4),
+                sums: sums::SumsCache::default(),
+                shared: Arc::clone(&shared),
+                nested,
+            };
+            Self { inner: Arc::new(inner), signed_at: None, is_probing: false, tried_form: None }
+        };
+        over(config.concurrency.clamp(1, 4096), Some(over(NESTED_REQUESTS_MAX, None)))
+    }
+
+    /// A number that grows while uploads send bytes, unless the last upload has failed.
+    pub fn upload_steps(&self) -> u64 {
+        self.inner.shared.link.steps()
+    }
+
+    /// Returns a handle for the probe, whose requests are meant to be refused.
+    pub(crate) fn probing(&self, form: EtagForm) -> Self {
+        Self { is_probing: true, tried_form: Some(form), ..self.clone() }
+    }
+
+    /// The form of `If-Match` that a probe of this process has found.
+    pub fn etag_form(&self) -> Option<EtagForm> {
+        self.inner.shared.etag_form.get().copied()
+    }
+
+    pub(crate) fn set_etag_form(&self, form: EtagForm) {
+        let _ = self.inner.shared.etag_form.set(form);
+    }
+
+    /// The value of `If-Match` for an etag.
+    fn if_match(&self, etag: &Etag) -> String {
+        match self.tried_form.or(self.etag_form()).unwrap_or(self.config().etag_form) {
+            EtagForm::Bare => etag.as_str().to_owned(),
+            EtagForm::Quoted | EtagForm::Untested => etag.quoted(),
+        }
+    }
+
+    /// The requests that were sent so far.
+    pub fn requests(&self) -> S3Requests {
+        self.inner.shared.counts.state().requests
+    }
+
+    /// Whether the last request failed.
+    pub fn is_failing(&self) -> bool {
+        self.inner.shared.counts.state().is_failing
+    }
+
+    pub fn config(&self) -> &BucketConfig {
+        &self.inner.config
+    }
+
+    /// Checks that the bucket exists and the credentials may use it. Lists the prefix, because
+    /// HeadBucket needs the right to list the whole bucket.
+    #[boxed]
+    pub async fn check(&self) -> Result<(), S3Error> {
+        let (delimiter, max_keys) = (Some("/".to_owned()), Some(1));
+        let request = crate::ListRequest { delimiter, max_keys, ..Default::default() };
+        self.list_once(&request).await.map(drop)
+    }
+
+    /// Creates the bucket, unless it exists.
+    #[boxed]
+    pub async fn create_if_missing(&self) -> Result<(), S3Error> {
+        match self.check().await {
+            Err(e) if e.kind == ErrorKind::NoSuchBucket => {}
+            other => return other,
+        }
+        let op = Operation::CreateBucket;
+        let create = || self.client().create_bucket().bucket(self.name()).send();
+        match self.send(op, "", Duration::ZERO, create).await {
+            // Another client created it between the two calls.
+            Err(e) if e.kind == ErrorKind::Conflict => self.check().await,
+            result => result.map(drop),
+        }
+    }
+
+    fn client(&self) -> &Client {
+        &self.inner.client
+    }
+
+    fn name(&self) -> &str {
+        &self.inner.config.bucket
+    }
+
+    /// The full key in the form for the SDK.
+    fn full_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
+        self.server_key(op, key).map(blank::mark)
+    }
+
+    /// The full key on the server.
+    fn server_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
+        let full = format!("{}{key}", self.inner.prefix);
+        if full.is_empty() || full.len() > KEY_BYTES_MAX {
+            let message = format!("a key has 1 to {KEY_BYTES_MAX} bytes, this one {}", full.len());
+            return Err(S3Error::new(ErrorKind::Invalid, op, key, message));
+        }
+        Ok(full)
+    }
+
+    /// Removes the prefix from a full key. A key outside the prefix is an error of the server.
+    fn relative(&self, op: Operation, full: String) -> Result<String, S3Error> {
+        match full.strip_prefix(self.inner.prefix.as_str()) {
+            Some(key) if self.inner.prefix.is_empty() => {
+                debug_assert_eq!(key.len(), full.len());
+                Ok(full)
+            }
+            Some(key) => Ok(key.to_owned()),
+            None => {
+                let message = format!("the listing leaves prefix '{}'", self.inner.prefix);
+                Err(S3Error::new(ErrorKind::Integrity, op, full, message))
+            }
+        }
+    }
+
+    /// `bucket/key`, percent-encoded, as the source of a copy.
+    fn copy_source(&self, op: Operation, key: &str) -> Result<String, S3Error> {
+        let full = self.server_key(op, key)?;
+        Ok(format!("{}/{}", self.name(), percent_encode(&full, "/")))
+    }
+
+    async fn permit(&self, op: Operation, key: &str) -> Result<OwnedSemaphorePermit, S3Error> {
+        Arc::clone(&self.inner.permits).acquire_owned().await.map_err(|_| {
+            S3Error::new(ErrorKind::Connect, op, key, "the bucket's client is shutting down")
+        })
+    }
+
+    /// Waits until one more large request may begin. The semaphore is never closed.
+    async fn large_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.inner.large_permits.acquire().await.ok()
+    }
+
+    /// Sends a read with retries. Also returns the permit, because a GET keeps it.
+    async fn read<T, E, F>(
+        &self,
+        op: Operation,
+        key: &str,
+        call: impl FnMut() -> F,
+    ) -> Result<(T, OwnedSemaphorePermit), S3Error>
+    where
+        F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
+        E: ProvideErrorMetadata + std::error::Error + 'static,
+    {
+        debug_assert!(!op.is_mutation());
+        self.send(op, key, Duration::ZERO, call).await
+    }
+
+    /// Sends a request with a body, when the link has room for it.
+    async fn upload<T, E, F>(
+        &self,
+        op: Operation,
+        key: &str,
+        body: &UploadBody,
+        mut call: impl FnMut(ByteStream) -> F,
+    ) -> Result<T, S3Error>
+    where
+        F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
+        E: ProvideErrorMetadata + std::error::Error + 'static,
+    {
+        let link = &self.inner.shared.link;
+        let (_large, share) = match op == Operation::Put && body.len() <= SMALL_PUT_BYTES_MAX {
+            true => (None, link.admit_small(body.len()).await),
+            false => (self.large_permit().await, link.admit(body.len()).await),
+        };
+        let with_body = || call(body.clone().into_stream(link.step_counter()));
+        let result = self.send(op, key, share.allowance(), with_body).await;
+        if !result.as_ref().is_err_and(|e| e.kind == ErrorKind::Late) {
+            share.end(result.as_ref().err());
+        }
+        result.map(|(reply, _)| reply)
+    }
+
+    /// Sends a request, with the retries that the head of this module describes. `longer` is added
+    /// to the timeout of each attempt.
+    async fn send<T, E, F>(
+        &self,
+        op: Operation,
+        key: &str,
+        longer: Duration,
+        mut call: impl FnMut() -> F,
+    ) -> Result<(T, OwnedSemaphorePermit), S3Error>
+    where
+        F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
+        E: ProvideErrorMetadata + std::error::Error + 'static,
+    {
+        let (config, throttle) = (&self.inner.config, &self.inner.shared.throttle);
+        use Operation::{AbortMultipart, CompleteMultipart, CreateMultipart, UploadPartCopy};
+        // Requests with a body have already taken their large permit, before the link's window.
+        let _large = match op {
+            CreateMultipart | UploadPartCopy | CompleteMultipart | AbortMultipart => {
+                self.large_permit().await
+            }
+            _ => None,
+        };
+        let permit = self.permit(op, key).await?;
+        let attempts = if op.is_mutation() { 1 } else { config.read_attempts.clamp(1, 16) };
+        let (begun, mut attempt) = (Instant::now(), 1);
+        loop {
+            let turn = throttle.turn().await;
+            if op == Operation::Put && self.is_late() {
+                return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
+            }
+            let (counts, sent) = (&self.inner.shared.counts, Instant::now());
+            counts.sent(op);
+            let result =
+                match tokio::time::timeout(config.timeouts.request() + longer, call()).await {
+                    Ok(result) => result.map_err(|e| classify::classify(op, key, e)),
+                    Err(_) => Err(classify::silent(op, key)),
+                };
+            counts.ended(sent.elapsed(), result.as_ref().err().filter(|_| !self.is_probing));
+            let throttled = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Throttled);
+            throttle.answered(turn, throttled);
+            let error = match result {
+                Ok(value) => return Ok((value, permit)),
+                Err(error) => error,
+            };
+            let waits = throttled && begun.elapsed() < config.timeouts.throttled();
+            let repeats = error.is_transient() && attempt < attempts;
+            if !waits && !repeats {
+                return Err(self.explained(error));
+            }
+            tracing::debug!(%error, attempt, "an S3 request failed, trying again");
+            tokio::time::sleep(retry_pause(attempt)).await;
+            attempt += 1;
+        }
+    }
+
+    /// Adds advice to an error's message, such as the permission that a refused request needs.
+    fn explained(&self, mut error: S3Error) -> S3Error {
+        if error.kind == ErrorKind::Denied {
+            let (rights, bucket, prefix) = (error.op.rights(), self.name(), &self.inner.prefix);
+            let key = &error.key;
+            error.message += &format!("; this needs the right {rights} for {bucket}/{prefix}{key}");
+        } else if error.message.contains("RequestTimeTooSkewed") {
+            error.message +=
+                "; the request was under way too long, or this machine's clock is wrong";
+        } else if error.message.contains("ExpiredToken") {
+            error.message += "; renew the credentials. New AWS_ variables take effect only after \
+                              `ebb down --keep` and `ebb up`";
+        }
+        error
+    }
+}
+
+/// Percent-encodes everything except letters, digits, `-_.~` and the characters in `plain`.
+fn percent_encode(text: &str, plain: &str) -> String {
+    let mut encoded = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        let letter = char::from(byte);
+        if letter.is_ascii_alphanumeric() || "-_.~".contains(letter) || plain.contains(letter) {
+            encoded.push(letter);
+        } else {
+            encoded.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    encoded
+}
+
+/// A doubling pause. Half of it is random, so that many clients do not retry at the same time.
+fn retry_pause(attempt: u32) -> Duration {
+    let full = RETRY_PAUSE_MIN.saturating_mul(1 << attempt.min(10)).min(RETRY_PAUSE_MAX);
+    let mut random = [0u8; 1];
+    // If this fails, the pause only lacks its jitter.
+    let _ = getrandom::fill(&mut random);
+    full / 2 + full.mul_f64(f64::from(random[0]) / 510.0)
+}

@@ -1,0 +1,362 @@
+//! Reads: GET of a range under If-Match, and HEAD.
+//!
+//! I10: a reply's etag, range and length are compared with the request, in case a server ignores a
+//! header, and the bytes with their checksums. The parent module retries.
+
+use async_recursion::async_recursion as boxed;
+use std::{ops::Range, time::SystemTime};
+
+use aws_sdk_s3::{
+    operation::get_object::GetObjectOutput, primitives::DateTime, types::ChecksumMode,
+};
+use bytes::Bytes;
+
+use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_kms_encrypted};
+use crate::{
+    checksums::{Checksums, Comparison, UNIT_BYTES},
+    error::{ErrorKind, S3Error},
+    operation::Operation,
+    types::{Etag, ListRequest, Metadata, ObjectInfo},
+};
+
+/// How often bytes are read that do not match their checksums. This succeeds even if every third
+/// reply is damaged.
+const CORRUPT_ATTEMPTS: u32 = 8;
+
+impl Bucket {
+    /// GET, as a stream. `range` is clipped to the object; `None` is the whole object. With `etag`
+    /// the request carries If-Match, and a reply with another etag is `Integrity`.
+    ///
+    /// A range that starts at or past the end is `Invalid` (S3's 416), so an empty object can only
+    /// be read without a range.
+    #[boxed]
+    pub async fn get(
+        &self,
+        key: &str,
+        etag: Option<&Etag>,
+        range: Option<Range<u64>>,
+    ) -> Result<GetBody, S3Error> {
+        let op = Operation::Get;
+        let full = self.full_key(op, key)?;
+        let fail = |kind, text: String| Err(S3Error::new(kind, op, key, text));
+        let header = match &range {
+            Some(r) if r.start >= r.end => {
+                return fail(ErrorKind::Invalid, format!("empty range {}..{}", r.start, r.end));
+            }
+            // Servers parse these as signed numbers; no object is that long.
+            Some(r) => Some(format!("bytes={}-{}", r.start, (r.end - 1).min(i64::MAX as u64))),
+            None => None,
+        };
+        let (reply, permit) = self
+            .read(op, key, || {
+                self.client()
+                    .get_object()
+                    .bucket(self.name())
+                    .key(&full)
+                    .set_if_match(etag.map(|etag| self.if_match(etag)))
+                    .set_range(header.clone())
+                    // S3 has no checksums of ranges. The SDK compares those of whole objects.
+                    .set_checksum_mode(range.is_none().then_some(ChecksumMode::Enabled))
+                    .send()
+            })
+            .await?;
+
+        let Some(found) = reply.e_tag().map(Etag::new) else {
+            return fail(ErrorKind::Integrity, "reply without an etag".to_owned());
+        };
+        if let Some(asked) = etag
+            && *asked != found
+        {
+            let text = format!("asked for etag {asked}, the reply is of {found}");
+            return fail(ErrorKind::Integrity, text);
+        }
+        let length = match reply.content_length().map(u64::try_from) {
+            Some(Ok(length)) => length,
+            _ => return fail(ErrorKind::Integrity, "reply without a length".to_owned()),
+        };
+        let (sent, size) = match reply.content_range() {
+            Some(text) => match parse_content_range(text) {
+                Some(parsed) => parsed,
+                None => {
+                    let text = format!("unreadable Content-Range '{text}'");
+                    return fail(ErrorKind::Integrity, text);
+                }
+            },
+            None => (0..length, length),
+        };
+        let wanted = match &range {
+            Some(r) => r.start..r.end.min(size),
+            None => 0..size,
+        };
+        if sent != wanted || length != wanted.end.saturating_sub(wanted.start) {
+            let text = format!("asked for {wanted:?} of {size}, got {sent:?} in {length} bytes");
+            return fail(ErrorKind::Integrity, text);
+        }
+        let info = ObjectInfo {
+            etag: found,
+            size,
+            last_modified: system_time(reply.last_modified()),
+            metadata: metadata(reply.metadata()),
+        };
+        let compared = match Checksums::from_metadata(&info.metadata, size) {
+            Some(known) => Comparison::new(known, &info.etag, &wanted, size),
+            None if wanted == (0..size) && etag_may_be_md5(&reply) => Comparison::whole(&info.etag),
+            None => Comparison::Nothing,
+        };
+        Ok(GetBody {
+            info,
+            range: wanted,
+            stream: reply.body,
+            received: 0,
+            key: key.to_owned(),
+            idle: self.config().timeouts.idle(),
+            compared,
+            doubt: None,
+            _permit: permit,
+        })
+    }
+
+    /// GET of a range, as a stream; see [`Bucket::get`].
+    pub async fn get_range(
+        &self,
+        key: &str,
+        etag: Option<&Etag>,
+        range: Range<u64>,
+    ) -> Result<GetBody, S3Error> {
+        self.get(key, etag, Some(range)).await
+    }
+
+    /// GET of a range into memory; see [`Bucket::fetch`].
+    pub async fn get_bytes(
+        &self,
+        key: &str,
+        etag: Option<&Etag>,
+        range: Range<u64>,
+    ) -> Result<Bytes, S3Error> {
+        let mut all = Vec::new();
+        self.fetch(key, etag, range, None, |at, piece| {
+            all.truncate(at);
+            all.extend_from_slice(piece);
+        })
+        .await?;
+        Ok(all.into())
+    }
+
+    /// GET of a range. `take` gets the bytes in order, each piece with its place in the range; it
+    /// gets them again from the start if a body breaks or does not match its checksums. The range
+    /// is clipped to the object. Returns the number of bytes. Checks the units ([`UNIT_BYTES`])
+    /// that begin in the range, and the whole object if `size` is given and the range covers it.
+    pub async fn fetch(
+        &self,
+        key: &str,
+        etag: Option<&Etag>,
+        range: Range<u64>,
+        size: Option<u64>,
+        mut take: impl FnMut(usize, &[u8]),
+    ) -> Result<u64, S3Error> {
+        let length = range.end.saturating_sub(range.start);
+        // Reads to the end of a unit, so that the unit can be checked.
+        let end = range.end.checked_next_multiple_of(UNIT_BYTES).unwrap_or(range.end);
+        let asked = match length {
+            0 => Some(range),
+            _ if range.start == 0 && size == Some(range.end) => None,
+            _ => Some(range.start..end),
+        };
+        let attempts = self.config().read_attempts.clamp(1, 16);
+        let (mut attempt, mut doubt) = (1, None);
+        loop {
+            let error =
+                match self.fetch_once(key, etag, size, asked.clone(), length, &mut take).await {
+                    Ok((taken, None)) => return Ok(taken),
+                    // The same bytes twice: the recorded checksums belong to other bytes.
+                    Ok((taken, found)) if found == doubt => return Ok(taken),
+                    Ok((_, found)) => {
+                        doubt = found;
+                        let text = "the bytes do not match, and differ in each reply";
+                        S3Error::new(ErrorKind::Corrupt, Operation::Get, key, text)
+                    }
+                    Err(e) => e,
+                };
+            let most = match error.kind {
+                ErrorKind::Corrupt => CORRUPT_ATTEMPTS,
+                ErrorKind::Integrity | ErrorKind::Timeout => attempts,
+                // `get` has already retried these errors.
+                _ => return Err(error),
+            };
+            if attempt >= most {
+                return Err(error);
+            }
+            tracing::debug!(%error, attempt, "an S3 body is incomplete or damaged, reading it again");
+            tokio::time::sleep(super::retry_pause(attempt)).await;
+            attempt += 1;
+        }
+    }
+
+    /// Returns how many bytes `take` got, and the result of [`GetBody::doubt`].
+    async fn fetch_once(
+        &self,
+        key: &str,
+        etag: Option<&Etag>,
+        size: Option<u64>,
+        range: Option<Range<u64>>,
+        length: u64,
+        take: &mut impl FnMut(usize, &[u8]),
+    ) -> Result<(u64, Option<u32>), S3Error> {
+        // The checksums of a multipart object are in a separate object.
+        let of_parts =
+            etag.filter(|e| e.is_of_parts()).zip(size.filter(|n| *n > SUMMED_PART_BYTES));
+        let start = range.as_ref().map_or(0, |r| r.start);
+        let sums = async {
+            match of_parts {
+                Some((etag, size)) => Some(self.sums(key, etag, size, start).await),
+                None => None,
+            }
+        };
+        let (body, sums) = tokio::join!(self.get(key, etag, range), sums);
+        let mut body = body?;
+        if let Some(sums) = sums {
+            body.compare_with(&sums);
+        }
+        let mut taken = 0;
+        while let Some(piece) = body.next().await? {
+            let wanted = (length - taken).min(piece.len() as u64);
+            take(taken as usize, &piece[..wanted as usize]);
+            taken += wanted;
+        }
+        Ok((taken, body.doubt()))
+    }
+
+    #[boxed]
+    pub async fn head(&self, key: &str) -> Result<ObjectInfo, S3Error> {
+        let op = Operation::Head;
+        let full = self.full_key(op, key)?;
+        let head = || self.client().head_object().bucket(self.name()).key(&full).send();
+        let (reply, _permit) = match self.read(op, key, head).await {
+            Err(e) if e.kind == ErrorKind::Denied && self.is_unlisted(key).await => {
+                return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
+            }
+            Err(e) if classify::lacks_reason(&e) => return Err(self.reason_of(e).await),
+            reply => reply?,
+        };
+        let (Some(etag), Some(Ok(size))) =
+            (reply.e_tag(), reply.content_length().map(u64::try_from))
+        else {
+            let text = "reply without etag or length";
+            return Err(S3Error::new(ErrorKind::Integrity, op, key, text));
+        };
+        // SeaweedFS answers for each folder, with the etag of an object of no parts.
+        if key.ends_with('/') && Etag::new(etag).as_str().trim_matches('"').ends_with("-0") {
+            return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
+        }
+        let mut metadata = metadata(reply.metadata());
+        metadata.extend(headers::of_head(&reply));
+        let last_modified = system_time(reply.last_modified());
+        Ok(ObjectInfo { etag: Etag::new(etag), size, last_modified, metadata })
+    }
+
+    /// Whether a listing shows that a key doesn't exist. S3 may answer a HEAD of such a key with
+    /// 403, if the right to list is limited to a prefix.
+    async fn is_unlisted(&self, key: &str) -> bool {
+        let request = ListRequest { prefix: key.into(), max_keys: Some(1), ..Default::default() };
+        let page = self.list(&request).await;
+        page.is_ok_and(|page| page.objects.first().is_none_or(|first| first.key != key))
+    }
+
+    /// The reason why a HEAD was refused: the reply to a GET of one byte has it.
+    async fn reason_of(&self, refused: S3Error) -> S3Error {
+        match self.get(&refused.key, None, Some(0..1)).await {
+            // 416: the object is empty, and could be read.
+            Err(e) if (e.is_lasting() || e.is_transient()) && !e.message.contains("HTTP 416") => {
+                S3Error { op: refused.op, ..e }
+            }
+            // The cause is gone, for example because the credentials were renewed meanwhile.
+            _ => S3Error { kind: ErrorKind::Server, ..refused },
+        }
+    }
+}
+
+/// Whether an object's etag may be the MD5 of its bytes, and the SDK has no better checksum.
+fn etag_may_be_md5(reply: &GetObjectOutput) -> bool {
+    let sums = [
+        reply.checksum_crc32(),
+        reply.checksum_crc32_c(),
+        reply.checksum_crc64_nvme(),
+        reply.checksum_sha1(),
+        reply.checksum_sha256(),
+    ];
+    // A checksum with a `-` is of parts, and the SDK does not compare it.
+    let compared = sums.iter().flatten().any(|sum| !sum.contains('-'));
+    let by_kms = is_kms_encrypted(reply.server_side_encryption());
+    let by_customer = reply.sse_customer_algorithm().is_some();
+    !(compared || by_kms || by_customer)
+}
+
+pub(super) fn system_time(time: Option<&DateTime>) -> SystemTime {
+    time.and_then(|t| SystemTime::try_from(*t).ok()).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+fn metadata(map: Option<&std::collections::HashMap<String, String>>) -> Metadata {
+    map.map(|m| m.iter().map(|(k, v)| (k.to_ascii_lowercase(), v.clone())).collect())
+        .unwrap_or_default()
+}
+
+/// `bytes 0-99/1234` as (range, size).
+fn parse_content_range(text: &str) -> Option<(Range<u64>, u64)> {
+    let (range, size) = text.trim().strip_prefix("bytes ")?.split_once('/')?;
+    let (first, last) = range.split_once('-')?;
+    let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+    let size = size.parse().ok()?;
+    (first <= last && last < size).then_some((first..last + 1, size))
+}
+
+/// Decodes `encoding-type=url`. A `%` without a valid escape stays as it is, and so does a text
+/// that is not UTF-8 after decoding.
+pub fn decode(text: &str, encoded: bool) -> String {
+    if !encoded || !text.contains(['%', '+']) {
+        return text.to_owned();
+    }
+    let bytes = text.as_bytes();
+    let mut plain = Vec::with_capacity(bytes.len());
+    let mut at = 0;
+    while at < bytes.len() {
+        let escape = (bytes[at] == b'%').then(|| bytes.get(at + 1..at + 3)).flatten();
+        let value = escape
+            .and_then(|hex| std::str::from_utf8(hex).ok())
+            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        match (value, bytes[at]) {
+            (Some(value), _) => {
+                plain.push(value);
+                at += 3;
+            }
+            (None, b'+') => {
+                plain.push(b' ');
+                at += 1;
+            }
+            (None, other) => {
+                plain.push(other);
+                at += 1;
+            }
+        }
+    }
+    String::from_utf8(plain).unwrap_or_else(|_| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_ranges_parse_or_are_refused() {
+        assert_eq!(parse_content_range("bytes 0-99/1234"), Some((0..100, 1234)));
+        for bad in ["bytes 5-4/10", "bytes 0-10/10", "0-1/2", "bytes */10", "bytes 0-1/*", ""] {
+            assert_eq!(parse_content_range(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn url_encoded_keys_decode() {
+        assert_eq!(decode("a%2Fb%20c+d%2B", true), "a/b c d+");
+        assert_eq!(decode("a%2Fb", false), "a%2Fb");
+        assert_eq!(decode("100%", true), "100%");
+    }
+}

@@ -1,0 +1,89 @@
+//! The S3 operations of this crate, with their names in errors, fault switches and logs.
+//!
+//! I3 depends on `is_mutation`: if the reply to a mutation is lost, the mutation counts neither as
+//! done nor as failed.
+
+use std::fmt;
+
+/// One kind of S3 request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Operation {
+    Get,
+    Head,
+    List,
+    Put,
+    CreateMultipart,
+    UploadPart,
+    UploadPartCopy,
+    CompleteMultipart,
+    AbortMultipart,
+    ListParts,
+    ListMultipartUploads,
+    Copy,
+    Delete,
+    DeleteMany,
+    HeadBucket,
+    CreateBucket,
+    ListBuckets,
+}
+
+impl Operation {
+    /// Whether the operation changes data on the server.
+    pub fn is_mutation(self) -> bool {
+        use Operation::*;
+        match self {
+            Get | Head | List | ListParts | ListMultipartUploads | HeadBucket | ListBuckets => {
+                false
+            }
+            Put | CreateMultipart | UploadPart | UploadPartCopy | CompleteMultipart
+            | AbortMultipart | Copy | Delete | DeleteMany | CreateBucket => true,
+        }
+    }
+
+    /// The actions that a policy must allow, as AWS and MinIO name them.
+    pub fn rights(self) -> &'static str {
+        use Operation::*;
+        match self {
+            Get | Head => "s3:GetObject",
+            List | HeadBucket => "s3:ListBucket",
+            Put | CreateMultipart | UploadPart | CompleteMultipart => "s3:PutObject",
+            Copy | UploadPartCopy => "s3:GetObject for the source, and s3:PutObject",
+            AbortMultipart => "s3:AbortMultipartUpload",
+            ListParts => "s3:ListMultipartUploadParts",
+            ListMultipartUploads => "s3:ListBucketMultipartUploads",
+            Delete | DeleteMany => "s3:DeleteObject",
+            CreateBucket => "s3:CreateBucket",
+            ListBuckets => "s3:ListAllMyBuckets",
+        }
+    }
+
+    /// The name used in configuration, errors and logs.
+    pub fn name(self) -> &'static str {
+        use Operation::*;
+        match self {
+            Get => "get",
+            Head => "head",
+            List => "list",
+            Put => "put",
+            CreateMultipart => "create_multipart",
+            UploadPart => "upload_part",
+            UploadPartCopy => "upload_part_copy",
+            CompleteMultipart => "complete_multipart",
+            AbortMultipart => "abort_multipart",
+            ListParts => "list_parts",
+            ListMultipartUploads => "list_multipart_uploads",
+            Copy => "copy",
+            Delete => "delete",
+            DeleteMany => "delete_many",
+            HeadBucket => "head_bucket",
+            CreateBucket => "create_bucket",
+            ListBuckets => "list_buckets",
+        }
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}

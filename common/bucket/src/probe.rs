@@ -1,0 +1,429 @@
+//! Tests which conditions a server really supports.
+//!
+//! S3 servers accept headers that they do not know, so an unsupported condition looks like success.
+//! Therefore each test sends a request whose condition is false. The server must refuse it *and*
+//! leave the object unchanged. The test objects are under `.ebb/probe/<random>/` and are deleted
+//! afterwards. PROTOCOL §8 says what happens without a condition.
+//!
+//! The probe also finds out which optional permissions are missing. Without the permission to
+//! delete, each server reuses one folder, so that its test objects don't pile up.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use async_recursion::async_recursion as boxed;
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all, try_join_all};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    client::Bucket,
+    config::EtagForm,
+    error::{ErrorKind, S3Error},
+    operation::Operation,
+    types::{Condition, Etag, Metadata, PROBE_PREFIX, Part, UploadId},
+};
+
+/// A part copy counts as unsupported after this many ambiguous replies.
+const PART_COPY_ATTEMPTS: usize = 3;
+
+/// The conditions that a server supports. `false` also if it refuses the whole request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Conditions {
+    pub put_if_absent: bool,
+    pub put_if_match: bool,
+    pub get_if_match: bool,
+    pub delete_if_match: bool,
+    pub complete_if_absent: bool,
+    pub complete_if_match: bool,
+    pub copy_source_if_match: bool,
+    pub copy_if_absent: bool,
+    pub copy_if_match: bool,
+    /// Not a condition, but tested here too: whether UploadPartCopy works. Without it, clean ranges
+    /// are downloaded and uploaded again.
+    pub part_copy: bool,
+    /// Whether UploadPartCopy has a condition on its source. Without it, a HEAD follows each part.
+    pub part_copy_if_match: bool,
+    /// The credentials lack s3:DeleteObject.
+    pub delete_denied: bool,
+    /// The credentials lack s3:AbortMultipartUpload.
+    pub abort_denied: bool,
+    /// The credentials lack s3:GetObjectTagging.
+    pub tags_denied: bool,
+    /// Whether the requests of [`Bucket::brief`] work, and expire.
+    pub brief_requests: bool,
+    /// The server has folders of its own, as SeaweedFS has. There a key that ends in '/' keeps no
+    /// metadata, can't be copied, and exists for If-None-Match as soon as a key below it does.
+    pub bare_markers: bool,
+}
+
+impl Conditions {
+    /// All conditions, as the embedded server and AWS support them.
+    pub const ALL: Self = Self {
+        put_if_absent: true,
+        put_if_match: true,
+        get_if_match: true,
+        delete_if_match: true,
+        complete_if_absent: true,
+        complete_if_match: true,
+        copy_source_if_match: true,
+        copy_if_absent: true,
+        copy_if_match: true,
+        part_copy: true,
+        part_copy_if_match: true,
+        delete_denied: false,
+        abort_denied: false,
+        tags_denied: false,
+        brief_requests: true,
+        bare_markers: false,
+    };
+
+    /// Names of the unsupported conditions that nothing replaces, for warnings.
+    pub fn missing(&self) -> Vec<&'static str> {
+        let all = [
+            ("put_if_absent", self.put_if_absent),
+            ("put_if_match", self.put_if_match),
+            ("get_if_match", self.get_if_match),
+            ("delete_if_match", self.delete_if_match || self.delete_denied),
+            ("complete_if_absent", self.complete_if_absent),
+            ("complete_if_match", self.complete_if_match),
+            ("copy_source_if_match", self.copy_source_if_match),
+            ("copy_if_absent", self.copy_if_absent),
+            ("copy_if_match", self.copy_if_match),
+        ];
+        all.into_iter().filter(|(_, honoured)| !honoured).map(|(name, _)| name).collect()
+    }
+}
+
+/// Tests every condition. Returns an error only if plain requests fail (no bucket, no access, no
+/// server); an unsupported condition is not an error. `who` differs between callers that may probe
+/// at the same time. Afterwards `bucket` sends `If-Match` in the form that the server takes.
+#[boxed]
+pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
+    let (mut form, mut found) = (EtagForm::Quoted, test(bucket, who, EtagForm::Quoted).await?);
+    if !(found.put_if_match && found.complete_if_match) {
+        let bare = test(bucket, who, EtagForm::Bare).await?;
+        if bare.missing().len() < found.missing().len() {
+            (form, found) = (EtagForm::Bare, bare);
+        }
+    }
+    bucket.set_etag_form(form);
+    Ok(found)
+}
+
+/// Tests every condition with one form of `If-Match`.
+async fn test(bucket: &Bucket, who: &str, form: EtagForm) -> Result<Conditions, S3Error> {
+    let (bucket, mut random) = (&bucket.probing(form), [0u8; 8]);
+    getrandom::fill(&mut random).map_err(|e| {
+        let text = format!("no random bytes for a test key: {e}");
+        S3Error::new(ErrorKind::Invalid, Operation::Put, PROBE_PREFIX, text)
+    })?;
+    let folder = format!("{PROBE_PREFIX}{}/", hex::encode(random));
+    let delete_denied = is_denied(bucket.delete(&format!("{folder}delete"), None).await)?;
+    let folder = if delete_denied { format!("{PROBE_PREFIX}{who}/") } else { folder };
+    let run = Probe { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
+    let found = run.all().await;
+    let swept = run.sweep().await;
+    let found = found?;
+    swept?;
+    Ok(found)
+}
+
+struct Probe<'a> {
+    bucket: &'a Bucket,
+    folder: String,
+    delete_denied: bool,
+    abort_denied: AtomicBool,
+}
+
+/// Whether the credentials lack the right for the request.
+fn is_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error> {
+    match reply {
+        Err(e) if e.kind == ErrorKind::Denied => Ok(true),
+        reply => reply.map(|()| false),
+    }
+}
+
+/// An etag that no test object has.
+fn wrong() -> Etag {
+    Etag::new("00000000000000000000000000000000")
+}
+
+/// Whether the server refused the request. Errors that do not depend on the condition are returned.
+fn refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+    match reply {
+        Ok(_) => Ok(false),
+        Err(e) => match e.kind {
+            ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::NotFound => Ok(true),
+            // The server refuses this form of the request, so it does not support the condition.
+            ErrorKind::Invalid => Ok(false),
+            _ => Err(e),
+        },
+    }
+}
+
+/// Whether the server did the request. `false` also if it does not support the request.
+fn worked<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+    match reply {
+        Ok(_) => Ok(true),
+        Err(e) => match e.kind {
+            ErrorKind::PreconditionFailed
+            | ErrorKind::Conflict
+            | ErrorKind::NotFound
+            | ErrorKind::Invalid => Ok(false),
+            _ => Err(e),
+        },
+    }
+}
+
+impl Probe<'_> {
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.folder)
+    }
+
+    /// Stores a known object and returns its etag.
+    async fn fresh(&self, name: &str) -> Result<Etag, S3Error> {
+        let body = Bytes::from(format!("probe of {name}"));
+        self.bucket.put(&self.key(name), body, &Metadata::new(), &Condition::None).await
+    }
+
+    /// Whether the object is still the one with `etag`.
+    async fn is_still(&self, name: &str, etag: &Etag) -> Result<bool, S3Error> {
+        match self.bucket.head(&self.key(name)).await {
+            Ok(info) => Ok(info.etag == *etag),
+            Err(e) if e.is_not_found() => Ok(false),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Tries a PUT whose condition is false, and then, for If-Match, one whose condition is true.
+    async fn put(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
+        let etag = self.fresh(name).await?;
+        let (key, none) = (self.key(name), Metadata::new());
+        let other = Bytes::from_static(b"another body");
+        let no = refused(self.bucket.put(&key, other.clone(), &none, &bad).await)?;
+        if !no || !self.is_still(name, &etag).await? {
+            return Ok(false);
+        }
+        if !good {
+            return Ok(true);
+        }
+        worked(self.bucket.put(&key, other, &none, &Condition::IfMatch(etag)).await)
+    }
+
+    async fn upload(&self, name: &str) -> Result<(UploadId, Vec<Part>), S3Error> {
+        let key = self.key(name);
+        let upload = self.bucket.create_multipart(&key, &Metadata::new()).await?;
+        let body = Bytes::from_static(b"the only part");
+        let part = self.bucket.upload_part(&key, &upload, 1, body).await?;
+        Ok((upload, vec![part]))
+    }
+
+    /// Ends an upload. Without the right to abort it, completes it.
+    async fn end(&self, key: &str, upload: &UploadId, parts: &[Part]) -> Result<(), S3Error> {
+        if is_denied(self.bucket.abort_multipart(key, upload).await)? {
+            self.abort_denied.store(true, Ordering::Relaxed);
+            worked(self.bucket.complete_multipart(key, upload, parts, &Condition::None).await)?;
+        }
+        Ok(())
+    }
+
+    async fn complete(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
+        let etag = self.fresh(name).await?;
+        let key = self.key(name);
+        let (upload, parts) = self.upload(name).await?;
+        let reply = self.bucket.complete_multipart(&key, &upload, &parts, &bad).await;
+        let no = refused(reply)?;
+        let mut honoured = no && self.is_still(name, &etag).await?;
+        if no {
+            self.end(&key, &upload, &parts).await?;
+        }
+        if honoured && good {
+            // Without the right to abort, `end` has replaced the object.
+            let etag = self.fresh(name).await?;
+            let (upload, parts) = self.upload(name).await?;
+            let condition = Condition::IfMatch(etag);
+            let reply = self.bucket.complete_multipart(&key, &upload, &parts, &condition).await;
+            honoured = worked(reply)?;
+            if !honoured {
+                self.end(&key, &upload, &parts).await?;
+            }
+        }
+        Ok(honoured)
+    }
+
+    async fn copy_source(&self) -> Result<bool, S3Error> {
+        let (from, to) = (self.key("copy-source"), self.key("copied"));
+        refused(self.bucket.copy(&from, Some(&wrong()), &to, None, &Condition::None).await)
+    }
+
+    async fn copy(&self, name: &str, source: &Etag, bad: Condition) -> Result<bool, S3Error> {
+        let etag = self.fresh(name).await?;
+        let (from, to) = (self.key("copy-source"), self.key(name));
+        let reply = self.bucket.copy(&from, Some(source), &to, None, &bad).await;
+        Ok(refused(reply)? && self.is_still(name, &etag).await?)
+    }
+
+    /// Runs the tests concurrently. Each has its own keys, except for the source of copies.
+    async fn all(&self) -> Result<Conditions, S3Error> {
+        let source = &self.fresh("copy-source").await?;
+        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 14] = [
+            Box::pin(self.put("put-absent", Condition::IfAbsent, false)),
+            Box::pin(self.put("put-match", Condition::IfMatch(wrong()), true)),
+            Box::pin(self.get()),
+            Box::pin(async { Ok(!self.delete_denied && self.delete().await?) }),
+            Box::pin(self.complete("complete-absent", Condition::IfAbsent, false)),
+            Box::pin(self.complete("complete-match", Condition::IfMatch(wrong()), true)),
+            Box::pin(self.copy_source()),
+            Box::pin(self.copy("copy-absent", source, Condition::IfAbsent)),
+            Box::pin(self.copy("copy-match", source, Condition::IfMatch(wrong()))),
+            Box::pin(self.part_copy()),
+            Box::pin(self.part_copy_if_match(source)),
+            Box::pin(self.brief_requests()),
+            Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
+            Box::pin(self.bare_markers()),
+        ];
+        // Each test runs to its end, so that none leaves an upload behind.
+        let mut found = join_all(tests).await.into_iter();
+        let mut next = || found.next().unwrap_or(Ok(false));
+        let (put_if_absent, put_if_match) = (next()?, next()?);
+        let (get_if_match, delete_if_match) = (next()?, next()?);
+        let (complete_if_absent, complete_if_match) = (next()?, next()?);
+        let (copy_source_if_match, copy_if_absent, copy_if_match) = (next()?, next()?, next()?);
+        let (part_copy, part_copy_if_match) = (next()?, next()?);
+        let (brief_requests, tags_denied) = (next()?, next()?);
+        Ok(Conditions {
+            brief_requests,
+            tags_denied,
+            bare_markers: next()?,
+            put_if_absent,
+            put_if_match,
+            get_if_match,
+            delete_if_match,
+            complete_if_absent,
+            complete_if_match,
+            copy_source_if_match,
+            copy_if_absent,
+            copy_if_match,
+            part_copy,
+            part_copy_if_match,
+            delete_denied: self.delete_denied,
+            abort_denied: self.abort_denied.load(Ordering::Relaxed),
+        })
+    }
+
+    async fn get(&self) -> Result<bool, S3Error> {
+        let etag = self.fresh("get").await?;
+        let key = self.key("get");
+        let bad = self.bucket.get(&key, Some(&wrong()), None).await;
+        if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
+            // The client's own comparison of etags found this: the server ignored the condition.
+            return Ok(false);
+        }
+        let good = self.bucket.get(&key, Some(&etag), None).await.map(drop);
+        Ok(refused(bad.map(drop))? && worked(good)?)
+    }
+
+    async fn delete(&self) -> Result<bool, S3Error> {
+        let etag = self.fresh("delete").await?;
+        let key = self.key("delete");
+        let no = refused(self.bucket.delete(&key, Some(&wrong())).await)?;
+        if !no || !self.is_still("delete", &etag).await? {
+            return Ok(false);
+        }
+        worked(self.bucket.delete(&key, Some(&etag)).await)
+    }
+
+    /// Copies one part into a new upload, and ends the upload. Returns the reply to the copy.
+    async fn copy_part(
+        &self,
+        name: &str,
+        source: Option<&Etag>,
+    ) -> Result<Result<Part, S3Error>, S3Error> {
+        let (from, to) = (self.key("copy-source"), self.key(name));
+        let upload = self.bucket.create_multipart(&to, &Metadata::new()).await?;
+        let copy = || self.bucket.upload_part_copy(&to, &upload, 1, &from, source, Some(0..4));
+        let mut reply = copy().await;
+        for _ in 1..PART_COPY_ATTEMPTS {
+            if reply.as_ref().is_err_and(S3Error::is_ambiguous) {
+                reply = copy().await;
+            }
+        }
+        self.end(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
+        // A server that doesn't know the request may take it for an UploadPart without bytes.
+        Ok(reply.map_err(|e| match e.is_ambiguous() {
+            true => S3Error { kind: ErrorKind::Invalid, ..e },
+            false => e,
+        }))
+    }
+
+    async fn part_copy(&self) -> Result<bool, S3Error> {
+        worked(self.copy_part("parts", None).await?)
+    }
+
+    async fn part_copy_if_match(&self, source: &Etag) -> Result<bool, S3Error> {
+        Ok(refused(self.copy_part("parts-match", Some(&wrong())).await?)?
+            && worked(self.copy_part("parts-match", Some(source)).await?)?)
+    }
+
+    async fn brief_requests(&self) -> Result<bool, S3Error> {
+        let (from, to) = (&self.key("copy-source"), &self.key("brief"));
+        let copy =
+            |by: Bucket| async move { by.copy(from, None, to, None, &Condition::None).await };
+        let Some((short_lived, expired)) = self.bucket.brief().zip(self.bucket.expired()) else {
+            return Ok(false);
+        };
+        let is_refused = match copy(expired).await {
+            Ok(_) => false,
+            Err(e) if e.kind == ErrorKind::Timeout || e.is_lasting() => true,
+            Err(e) => return Err(e),
+        };
+        // Retries, because a new leader relies on the previous leader's result, and one slow reply
+        // must not change that.
+        let mut works = copy(short_lived).await.is_ok();
+        for _ in 0..2 {
+            let Some(short_lived) = self.bucket.brief().filter(|_| !works) else { break };
+            works = copy(short_lived).await.is_ok();
+        }
+        Ok(is_refused && works)
+    }
+
+    async fn bare_markers(&self) -> Result<bool, S3Error> {
+        let (key, name) = (self.key("marker/"), "probe");
+        let metadata = Metadata::from([(name.to_owned(), "kept".to_owned())]);
+        // A server that refuses markers can still store files.
+        if !worked(self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await)? {
+            return Ok(false);
+        }
+        let found = self.bucket.head(&key).await;
+        if !self.delete_denied {
+            self.bucket.delete(&key, None).await?;
+        }
+        match found {
+            Ok(info) => Ok(!info.metadata.contains_key(name)),
+            Err(e) if e.is_not_found() => Ok(true),
+            Err(e) => Err(e),
+        }
+    }
+
+    async fn sweep(&self) -> Result<(), S3Error> {
+        let names = [
+            "put-absent",
+            "put-match",
+            "get",
+            "delete",
+            "complete-absent",
+            "complete-match",
+            "copy-source",
+            "copied",
+            "copy-absent",
+            "copy-match",
+            "parts",
+            "parts-match",
+            "brief",
+        ];
+        let keys = names.into_iter().filter(|_| !self.delete_denied).map(|name| self.key(name));
+        let deletes = keys.map(|key| async move { self.bucket.delete(&key, None).await });
+        try_join_all(Vec::from_iter(deletes)).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,189 @@
+//! The values of S3's protocol as newtypes: etags, upload ids, conditions, listings.
+//!
+//! Keys here are always relative to the bucket's prefix. Etags are kept without their quotes.
+
+use std::{collections::BTreeMap, fmt, time::SystemTime};
+
+use md5::{Digest as _, Md5};
+use serde::{Deserialize, Serialize};
+
+/// Folder of the objects of [`crate::probe`], relative to the bucket's prefix.
+pub const PROBE_PREFIX: &str = ".ebb/probe/";
+
+/// The metadata of an object. For user metadata, the name is in lower case without `x-amz-meta-`,
+/// and the value is printable ASCII. For other headers, the name is a colon and the header's name
+/// in lower case, such as `:content-type`; no user metadata has a colon in its name.
+pub type Metadata = BTreeMap<String, String>;
+/// The most user metadata that an object may have, names and values together. Some servers also
+/// count the prefix of the headers' names.
+pub const METADATA_BYTES_MAX: usize = 2048;
+
+/// How many bytes of [`METADATA_BYTES_MAX`] the metadata uses, by the strictest way to count.
+pub fn metadata_bytes(metadata: &Metadata) -> usize {
+    let user = metadata.iter().filter(|(name, _)| !name.starts_with(':'));
+    user.map(|(name, value)| "x-amz-meta-".len() + name.len() + value.len()).sum()
+}
+
+/// An entity tag, without quotes. Equal tags mean equal content of the object, and nothing else.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Etag(String);
+
+impl Etag {
+    /// Accepts the header form (`"abc"`, `W/"abc"`) and the bare form (`abc`).
+    pub fn new(text: impl AsRef<str>) -> Self {
+        let text = text.as_ref().trim();
+        let text = text.strip_prefix("W/").unwrap_or(text);
+        let bare = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
+        Self(bare.to_owned())
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Whether the object was uploaded in parts.
+    pub fn is_of_parts(&self) -> bool {
+        self.0.contains('-')
+    }
+
+    /// The etag that S3 gives to an object of these parts: the MD5 of their MD5s, and their number.
+    /// `None`: a part's etag is not an MD5.
+    pub fn of_parts(parts: &[Part]) -> Option<Self> {
+        let mut md5 = Md5::new();
+        for part in parts {
+            md5.update(hex::decode(part.etag.as_str()).ok().filter(|bytes| bytes.len() == 16)?);
+        }
+        Some(Self(format!("{}-{}", hex::encode(md5.finalize()), parts.len())))
+    }
+
+    /// The quoted form, for headers and for the XML of CompleteMultipartUpload.
+    pub fn quoted(&self) -> String {
+        format!("\"{}\"", self.0)
+    }
+}
+
+impl fmt::Display for Etag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The server's id of a multipart upload.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct UploadId(String);
+
+impl UploadId {
+    pub fn new(id: impl Into<String>) -> Self {
+        Self(id.into())
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for UploadId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The least size in bytes of every part except the last.
+pub const PART_BYTES_MIN: u64 = 5 * 1024 * 1024;
+/// A PUT of up to this many bytes is small: it never waits for a part or a larger PUT (R146).
+pub const SMALL_PUT_BYTES_MAX: u64 = 1 << 20;
+/// Highest part number, S3's own limit.
+pub const PART_NUMBER_MAX: u32 = 10_000;
+/// Longest full key in bytes, S3's own limit.
+pub const KEY_BYTES_MAX: usize = 1024;
+
+/// A part as CompleteMultipartUpload names it. Numbers are 1..=10000, ascending.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    pub number: u32,
+    pub etag: Etag,
+    /// CRC-32C of each unit of the part, if known.
+    #[serde(default)]
+    pub crcs: Vec<u32>,
+}
+
+/// A part as the server lists it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedPart {
+    pub number: u32,
+    pub etag: Etag,
+    pub size: u64,
+}
+
+/// The condition on the destination key under which a mutation happens.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum Condition {
+    #[default]
+    None,
+    /// `If-None-Match: *`
+    IfAbsent,
+    /// `If-Match: "etag"`
+    IfMatch(Etag),
+}
+
+/// What HEAD returns of an object. For GET, `size` is also that of the whole object.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObjectInfo {
+    pub etag: Etag,
+    pub size: u64,
+    pub last_modified: SystemTime,
+    pub metadata: Metadata,
+}
+
+/// The request for one page of a listing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ListRequest {
+    pub prefix: String,
+    pub delimiter: Option<String>,
+    /// Only keys after this one. Ignored by servers when `continuation` is given.
+    pub start_after: Option<String>,
+    /// The `next` of the previous page.
+    pub continuation: Option<String>,
+    /// At most this many keys and prefixes together; the server's limit (1000) also holds.
+    pub max_keys: Option<u32>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedObject {
+    pub key: String,
+    pub size: u64,
+    pub etag: Etag,
+    pub last_modified: SystemTime,
+}
+
+/// One page: keys and common prefixes, each in byte order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ListPage {
+    pub objects: Vec<ListedObject>,
+    pub prefixes: Vec<String>,
+    /// Token of the next page, if there is one.
+    pub next: Option<String>,
+}
+
+/// A multipart upload that is neither completed nor aborted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedUpload {
+    pub key: String,
+    pub upload: UploadId,
+    pub initiated: Option<SystemTime>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn etag_forms_are_one_value() {
+        for form in ["abc-2", "\"abc-2\"", " \"abc-2\" ", "W/\"abc-2\""] {
+            assert_eq!(Etag::new(form).as_str(), "abc-2", "{form}");
+        }
+        assert_eq!(Etag::new("x").quoted(), "\"x\"");
+    }
+}

@@ -1,0 +1,56 @@
+//! Metrics that several kinds of processes have: of the process itself, and of an HTTP port.
+
+use super::sheet::Sheet;
+use crate::port::Replies;
+use nix::time::{ClockId, clock_gettime};
+use std::time::{Duration, SystemTime};
+
+/// The resident memory of this process in bytes: the current value, and the peak.
+pub fn resident_bytes() -> (u64, u64) {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let bytes = |name: &str| {
+        let rest = status.lines().find_map(|line| line.strip_prefix(name));
+        let kib = rest.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
+        kib.unwrap_or(0) << 10
+    };
+    (bytes("VmRSS:"), bytes("VmHWM:"))
+}
+
+pub(crate) fn write(metrics: &mut Sheet, role: &str, started: SystemTime) {
+    let labels = [("role", role), ("version", env!("CARGO_PKG_VERSION"))];
+    metrics.gauge("ebb_build_info", "The role and the version of the process.").with(&labels, true);
+    let used = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from);
+    metrics
+        .counter("process_cpu_seconds", "Processor time of the process.")
+        .is(used.unwrap_or_default().as_secs_f64());
+    metrics.gauge("process_resident_memory_bytes", "Memory of the process.").is(resident_bytes().0);
+    metrics
+        .gauge("process_start_time_seconds", "When the process started, in Unix time.")
+        .is(started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
+}
+
+/// Writes the metrics of a port for S3 clients.
+pub fn replies(metrics: &mut Sheet, replies: &Replies) {
+    metrics
+        .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")
+        .by("code", replies.by_class());
+    metrics
+        .counter("ebb_http_wait_seconds", "Time until the head of a reply, summed over replies.")
+        .is(replies.waited().as_secs_f64());
+}
+
+/// The lowest memory limit of this process's control groups and those above them, in bytes.
+pub fn memory_limit() -> Option<u64> {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let limits = groups.lines().filter_map(|line| {
+        let (root, file, group) = match line.split_once(':')?.1.split_once(":/")? {
+            ("", group) => ("/sys/fs/cgroup", "memory.max", group),
+            ("memory", group) => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => return None,
+        };
+        let read = |dir: &std::path::Path| std::fs::read_to_string(dir.join(file)).ok();
+        let own = std::path::Path::new(root).join(group);
+        own.ancestors().filter_map(|group| read(group)?.trim().parse().ok()).min()
+    });
+    limits.min()
+}

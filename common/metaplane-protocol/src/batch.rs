@@ -1,0 +1,262 @@
+//! Changes that a client has made without a request, as they go to the leader (docs/PROTOCOL.md,
+//! R143). `client/src/delegated` makes them.
+
+use crate::attr::{Attr, FileKind, Time};
+use crate::op::Name;
+use crate::query::DirEntry;
+use ebb_dataplane_protocol::{Body, InodeId, Lineage, PgCount, SessionId};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Most changes of one batch.
+pub const CHANGES_MAX: usize = 512;
+/// Most bytes of a batch ([`Change::bytes`]).
+pub const BYTES_MAX: usize = 768 << 10;
+/// The same for a token, whose requests are smaller.
+pub const TOKEN_BYTES_MAX: usize = 160 << 10;
+/// Most directories that one batch gets delegated.
+pub const WANTED_MAX: usize = 32;
+/// Most names in them.
+pub const LISTED_MAX: u32 = 4_096;
+/// The keys that a client makes by itself are at most so many bytes longer than the prefix of a
+/// directory that the leader has delegated to it.
+pub const KEY_ROOM: usize = 400;
+/// Stands for all delegations of a session in a metadata shard. The root is never delegated.
+pub const ALL: InodeId = InodeId::ROOT;
+/// The reason in `Again` when a directory is delegated to another session.
+pub const DELEGATED: &str = "delegated";
+/// The bytes of a change, beside its name and its body.
+const CHANGE_BYTES: usize = 160;
+
+/// The attributes that the holder of a delegation decides.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Stat {
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// Last access.
+    pub atime: Time,
+    /// Last change of the content.
+    pub mtime: Time,
+    /// Last change of any kind.
+    pub ctime: Time,
+}
+
+impl From<&Attr> for Stat {
+    fn from(&Attr { mode, uid, gid, atime, mtime, ctime, .. }: &Attr) -> Self {
+        Self { mode, uid, gid, atime, mtime, ctime }
+    }
+}
+
+/// A change in a delegated directory.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Change {
+    /// The directory.
+    pub dir: InodeId,
+    /// The inode that it makes, changes or removes.
+    pub inode: InodeId,
+    /// What it does.
+    pub act: Act,
+}
+
+/// What a [`Change`] does.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Act {
+    /// Makes the inode, which has one of the session's [`Numbers`] and the origin of the directory.
+    /// A new directory is delegated to the session.
+    Make {
+        /// Its name.
+        name: Name,
+        /// The new mtime and ctime of the directory.
+        at: Time,
+        /// A file, a directory or a symbolic link.
+        kind: FileKind,
+        /// Its attributes.
+        stat: Stat,
+        /// The bytes of a file, or the target of a link. `None`: the file is open, and its body may
+        /// follow.
+        body: Option<Body>,
+    },
+    /// Sets attributes, unless another tool has replaced the object.
+    Set {
+        /// The lineage that the client knows.
+        lineage: Lineage,
+        /// The new attributes.
+        stat: Stat,
+        /// The body of a file that was made without one.
+        body: Option<Body>,
+    },
+    /// Removes a name, unless another tool has replaced the object, or added one below it.
+    Remove {
+        /// The name.
+        name: Name,
+        /// The new mtime and ctime of the directory.
+        at: Time,
+        /// The lineage that the client knows.
+        lineage: Lineage,
+    },
+    /// Ends the delegation of the directory, or of [`ALL`].
+    Return,
+}
+
+impl Change {
+    /// The return of a delegation, or of [`ALL`].
+    pub fn returns(dir: InodeId) -> Self {
+        Self { dir, inode: dir, act: Act::Return }
+    }
+
+    /// The name that it adds or removes.
+    pub fn name(&self) -> Option<&[u8]> {
+        match &self.act {
+            Act::Make { name, .. } | Act::Remove { name, .. } => Some(name),
+            Act::Set { .. } | Act::Return => None,
+        }
+    }
+
+    /// The bytes of its file, or the target of its link.
+    pub fn body(&self) -> Option<&Body> {
+        match &self.act {
+            Act::Make { body, .. } | Act::Set { body, .. } => body.as_ref(),
+            Act::Remove { .. } | Act::Return => None,
+        }
+    }
+
+    /// An upper limit of its length in a request.
+    pub fn bytes(&self) -> usize {
+        CHANGE_BYTES + self.name().map_or(0, <[u8]>::len) + self.body().map_or(0, |b| b.0.len())
+    }
+}
+
+/// The directories that a client asks to have delegated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Wanted {
+    /// At most [`WANTED_MAX`]. A call waits for the first.
+    pub dirs: Vec<InodeId>,
+    /// The leader adds the directories below each one, depth first.
+    pub is_deep: bool,
+    /// Limit of the names in all of them, at most [`LISTED_MAX`].
+    pub names_max: u32,
+}
+
+/// Changes in one metadata shard, in the order in which they were made.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Batch {
+    /// The session in which the changes were made. 0 stands for that of the request.
+    pub session: SessionId,
+    /// The metadata shard.
+    pub shard: u8,
+    /// Rises with each batch of a session. A batch that is sent again changes nothing.
+    pub number: u64,
+    /// At most [`CHANGES_MAX`], of at most [`BYTES_MAX`].
+    pub changes: Vec<Change>,
+    /// Delegations to get after the changes.
+    pub wanted: Wanted,
+    /// The leader sets this flag if it takes no new names. It recalls all delegations.
+    pub must_end: bool,
+}
+
+impl Batch {
+    /// Whether the changes are of an earlier session than the one that sends them.
+    pub fn is_late_in(&self, sender: SessionId) -> bool {
+        ![SessionId(0), sender].contains(&self.session)
+    }
+
+    /// Each return by itself, and the other changes that follow each other in one directory.
+    pub fn runs(&self) -> impl Iterator<Item = &[Change]> {
+        self.changes.chunk_by(|a, b| a.dir == b.dir && a.act != Act::Return && b.act != Act::Return)
+    }
+
+    /// Adds a change. Attributes and a body join the last change, if that is of the same inode.
+    pub fn push(&mut self, mut change: Change) {
+        if let Act::Set { stat: new, body: given, .. } = &mut change.act
+            && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
+            // The etag follows from the ctime of a `Make`, and from the one that comes with a body.
+            && (given.is_some() || matches!(last.act, Act::Set { .. }))
+            && matches!(last.act, Act::Make { kind: FileKind::File, .. } | Act::Set { .. })
+            && let Act::Make { stat, body, .. } | Act::Set { stat, body, .. } = &mut last.act
+            && body.is_none()
+        {
+            (*stat, *body) = (*new, given.take());
+            return;
+        }
+        self.changes.push(change);
+    }
+}
+
+/// Inode numbers that only one session may use, without their origin: rising, half-open ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Numbers(pub Vec<(u64, u64)>);
+
+impl Numbers {
+    /// The lowest number.
+    pub fn first(&self) -> Option<u64> {
+        self.0.first().map(|(start, _)| *start)
+    }
+
+    /// How many there are.
+    pub fn count(&self) -> u64 {
+        self.0.iter().map(|(start, end)| end - start).sum()
+    }
+
+    /// Drops the numbers below `next`.
+    pub fn skip_to(&mut self, next: u64) {
+        self.0.retain(|(_, end)| *end > next);
+        if let Some((start, _)) = self.0.first_mut() {
+            *start = next.max(*start);
+        }
+    }
+
+    /// Drops a number and all below it. `false`: it was none of these.
+    pub fn take(&mut self, number: u64) -> bool {
+        self.skip_to(number);
+        let is_there = self.first() == Some(number);
+        self.skip_to(number.saturating_add(1));
+        is_there
+    }
+}
+
+/// What the state machine has done with a batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Applied {
+    /// All numbers that the session has.
+    pub numbers: Numbers,
+    /// The wanted directories that it has got.
+    pub delegated: Vec<InodeId>,
+    /// The session has to return all delegations.
+    pub is_recalled: bool,
+    /// The directories of changes that were dropped: their job has ended, or they broke a rule.
+    pub dropped_in: Vec<InodeId>,
+    /// The batch is late, and the end of a job is not the reason for them.
+    pub is_lost: bool,
+}
+
+/// A directory that was just delegated.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Listing {
+    /// Its attributes.
+    pub attr: Attr,
+    /// All its entries.
+    pub entries: Vec<DirEntry>,
+}
+
+/// Reply to a batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Batched {
+    /// What the log remembers.
+    pub applied: Applied,
+    /// The new delegations.
+    pub listings: Vec<Listing>,
+    /// The leader's time.
+    pub now: Time,
+    /// S3 refuses deletes, so each removal needs a request (docs/PROTOCOL.md, R106).
+    pub is_delete_denied: bool,
+    /// A memory node is half full, so new files get [`origin_on_devices`].
+    pub is_memory_short: bool,
+}
+
+/// The origin of a directory's new file that must not go to a memory node.
+pub fn origin_on_devices(dir: InodeId) -> u16 {
+    if dir.pool() == PgCount::MEMORY_POOL { dir.origin() & 0xFF } else { dir.origin() }
+}

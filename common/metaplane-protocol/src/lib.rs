@@ -1,0 +1,163 @@
+//! Requests, commands and replies of the metadata plane. No I/O.
+//!
+//! A request on a metadata port is one frame of opcode `Meta` whose body is an encoded [`Request`];
+//! the reply's body is an encoded [`Response`]. Client mutations ([`op::Op`]) carry
+//! `(session, sequence)` and take effect exactly once (I7). [`command::Command`] is what goes into
+//! the Raft log: an operation, or a result of the leader's own work (flush, S3, sessions, nodes).
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod admin;
+pub mod attr;
+pub mod batch;
+pub mod bill;
+pub mod check;
+pub mod command;
+pub mod dump;
+pub mod error;
+pub mod flush;
+pub mod history;
+#[cfg(feature = "testing")]
+pub mod hostile;
+pub mod job;
+pub mod lease;
+pub mod lock;
+pub mod node;
+pub mod object;
+pub mod op;
+pub mod placement;
+pub mod query;
+pub mod rights;
+pub mod roster;
+pub mod shards;
+pub mod touches;
+pub mod xattr;
+
+pub use admin::{AdminCall, AdminReply, ClusterStatus};
+pub use attr::{Attr, FileKind, Time};
+pub use command::{Command, CommandReply, LogEntry};
+pub use error::{FsError, FsResult};
+pub use job::{JobHints, JobInfo, JobTotals};
+pub use node::{NodeCall, NodeReply};
+pub use op::{Op, OpReply, Opened};
+pub use query::{Query, QueryReply};
+
+use ebb_dataplane_protocol::{InodeId, Sequence, SessionId, UserId};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// A request on a metadata port.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub enum Request {
+    /// A mutation of a session, exactly once.
+    Mutate {
+        /// The session.
+        session: SessionId,
+        /// Unique in the session; a retry repeats it.
+        sequence: Sequence,
+        /// Every request below was answered: its remembered reply may go.
+        answered_below: Sequence,
+        /// The operation.
+        op: Op,
+        /// Inodes that the client removed from its cache before this operation, each with the
+        /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
+        dropped: Vec<(InodeId, u64)>,
+        /// Inodes that the operation needn't recall from this client (the leader's `Kept`), each
+        /// with the client's epoch; at most [`lease::DROPPED_MAX`].
+        kept: Vec<(InodeId, u64)>,
+    },
+    /// A linearizable read.
+    Query {
+        /// The caller's session. The query waits for names that are delegated to another session.
+        /// 0: no session.
+        session: SessionId,
+        /// The query.
+        query: Query,
+    },
+    /// Opens, renews and closes sessions.
+    Session(SessionCall),
+    /// From a data node.
+    Node(NodeCall),
+    /// From the controller or an operator.
+    Admin(AdminCall),
+    /// From a metadata server, to another metadata shard ([`shards`]).
+    Shard(shards::ShardCall),
+}
+
+/// The answer to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub enum Response {
+    /// Answers `Mutate`.
+    Op(FsResult<OpReply>),
+    /// As `Op`, with the leases that the client got.
+    Leased(OpReply, Box<lease::Changed>),
+    /// Answers `Query`.
+    Query(FsResult<QueryReply>),
+    /// Answers `Session`.
+    Session(FsResult<SessionReply>),
+    /// Answers `Node`.
+    Node(FsResult<NodeReply>),
+    /// Answers `Admin`.
+    Admin(FsResult<AdminReply>),
+    /// Answers `Shard`.
+    Shard(FsResult<shards::ShardReply>),
+}
+
+impl Response {
+    /// Its error, if it has one.
+    pub fn error(&self) -> Option<&FsError> {
+        match self {
+            Self::Op(r) => r.as_ref().err(),
+            Self::Leased(..) => None,
+            Self::Query(r) => r.as_ref().err(),
+            Self::Session(r) => r.as_ref().err(),
+            Self::Node(r) => r.as_ref().err(),
+            Self::Admin(r) => r.as_ref().err(),
+            Self::Shard(r) => r.as_ref().err(),
+        }
+    }
+}
+
+/// Session traffic.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum SessionCall {
+    /// Opens a session. `client` is 128 random bits, so that a retry finds the session it opened.
+    Open {
+        /// The client's identity.
+        client: u128,
+        /// Shown in `ebb status` (host name, mount point).
+        label: String,
+    },
+    /// Ends the session: its handles are released, its write grants fenced.
+    Close(SessionId),
+    /// Says what the client removed from its cache, and asks what to remove next ([`lease`]). The
+    /// reply may take up to [`lease::HOLD`]. It renews the session, and must come well within
+    /// `ttl_ms`.
+    Watch(SessionId, lease::Watch),
+}
+
+impl SessionCall {
+    /// The watch call of a tool that has no cache. It gets no lease, and its reply comes at once.
+    pub fn renewal(session: SessionId) -> Self {
+        Self::Watch(session, lease::Watch::default())
+    }
+}
+
+/// Replies to [`SessionCall`]s.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum SessionReply {
+    /// The session and how long it lives without renewal, in ms.
+    Opened {
+        /// The session.
+        session: SessionId,
+        /// Its lease.
+        ttl_ms: u64,
+        /// Number of metadata shards.
+        shards: u8,
+        /// What data nodes ask of a client without the cluster key (docs/PROTOCOL.md, R117).
+        pass: (UserId, [u8; 32]),
+    },
+    /// The session is closed.
+    Done,
+    /// Answers `Watch`.
+    Watched(lease::Watched),
+}

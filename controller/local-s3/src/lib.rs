@@ -1,0 +1,197 @@
+//! The embedded S3 server: serves a directory as S3, for tests and for machines without S3.
+//!
+//! The server is safe for real data: one file per object, durable before it is acknowledged, and
+//! atomic conditions. A kill -9 at any time leaves the old object or the new one. An object with a
+//! damaged header is reported and not served (I3, I4, I10). The server is one process on one disk:
+//! no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
+//!
+//! A PUT arrives at `ebb_http::port`, which has the connections. `http` applies the [`fault`] that
+//! a test has set, if any. s3s checks the signature and parses the request, and `service` passes it
+//! to `objects`, or to `multipart` for a part. `stage` writes the body to a synced file without a
+//! key, with the header of `format`. `bucket` (for a part: `uploads`) takes the key's lock, checks
+//! the condition, renames the file, and replies when `durable` has synced the folder. A GET streams
+//! the file through `body`; a LIST walks the index in `listing`. `store` has the directory with all
+//! buckets.
+//!
+//! The tests in `tests/` run the client of `ebb-bucket` against this server, and so test both.
+
+mod body;
+mod bucket;
+mod durable;
+pub mod fault;
+mod format;
+mod http;
+mod listing;
+mod multipart;
+mod objects;
+mod service;
+mod stage;
+mod store;
+mod uploads;
+
+use async_recursion::async_recursion as boxed;
+use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
+
+use ebb_bucket::{BucketConfig, Timestamp};
+use ebb_http::{access, port};
+use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
+use serde::{Deserialize, Serialize};
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
+
+use service::internal;
+
+use crate::fault::Faults;
+
+/// The configuration of a server.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ServerConfig {
+    /// The directory for the objects, created if missing. Only one server may use it at a time.
+    pub dir: PathBuf,
+    /// The address to listen on; with port 0 the system chooses one.
+    pub listen: SocketAddr,
+    pub access_key: String,
+    pub secret_key: String,
+    /// Buckets to create at the start if they are missing.
+    #[serde(default)]
+    pub buckets: Vec<String>,
+}
+
+impl std::fmt::Debug for ServerConfig {
+    /// Secrets stay out of logs.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ServerConfig")
+            .field("dir", &self.dir)
+            .field("listen", &self.listen)
+            .field("buckets", &self.buckets)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Why a server does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    #[error("cannot use directory {dir}: {source}")]
+    Directory { dir: PathBuf, source: io::Error },
+    #[error("another S3 server is running in {dir}; stop it or choose another directory")]
+    InUse { dir: PathBuf },
+    #[error(
+        "{dir} is of another program (its FORMAT file has '{found}'); choose another directory"
+    )]
+    Format { dir: PathBuf, found: String },
+    #[error(
+        "cannot listen on {address}: {source}; choose an address of this machine, and a free port (0 for any)"
+    )]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error("'{name}' is not a bucket name (3 to 63 lower-case letters, digits, '-', '.')")]
+    BucketName { name: String },
+}
+
+/// A running server. Dropping the handle stops it like a kill: connections are closed, and
+/// everything acknowledged stays.
+pub struct EmbeddedServer {
+    config: ServerConfig,
+    local: SocketAddr,
+    faults: Faults,
+    replies: Arc<port::Replies>,
+    store: Arc<store::Store>,
+    stop: watch::Sender<bool>,
+    task: JoinHandle<()>,
+}
+
+impl std::fmt::Debug for EmbeddedServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EmbeddedServer")
+            .field("local", &self.local)
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}
+
+async fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), ServerError> {
+    let failed = |source| ServerError::Listen { address, source };
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    let local = listener.local_addr().map_err(failed)?;
+    Ok((listener, local))
+}
+
+impl EmbeddedServer {
+    /// Reads the header of every object, and starts to serve on the current tokio runtime.
+    #[boxed]
+    pub async fn start(config: ServerConfig) -> Result<Self, ServerError> {
+        let (dir, buckets) = (config.dir.clone(), config.buckets.clone());
+        let opened = tokio::task::spawn_blocking(move || store::Store::open(&dir, &buckets)).await;
+        let store = Arc::new(opened.unwrap_or_else(|e| {
+            Err(ServerError::Directory { dir: config.dir.clone(), source: io::Error::other(e) })
+        })?);
+        let (listener, local) = listen(config.listen).await?;
+        let faults = Faults::default();
+        let (stop, stopped) = watch::channel(false);
+
+        let mut builder = S3ServiceBuilder::new(service::Service { store: Arc::clone(&store) });
+        builder.set_auth(SimpleAuth::from_single(
+            config.access_key.clone(),
+            config.secret_key.clone(),
+        ));
+        builder.set_access(access::Signed);
+        let replies = Arc::<port::Replies>::default();
+        let port = http::port(builder.build(), faults.clone());
+        let port = port::Port { answer: replies.count(port.answer), ..port };
+        let serving = port::serve(listener, port, stopped);
+        let task = tokio::spawn(serving);
+        let server = Self { config, local, faults, replies, store, stop, task };
+        if server.damaged() > 0 {
+            tracing::error!(damaged = server.damaged(), "objects are damaged and not served");
+        }
+        Ok(server)
+    }
+
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local
+    }
+
+    /// `http://address:port`
+    pub fn endpoint(&self) -> String {
+        format!("http://{}", self.local)
+    }
+
+    /// The configuration for a client of a bucket here.
+    pub fn bucket_config(&self, bucket: &str) -> BucketConfig {
+        BucketConfig::new(bucket)
+            .with_endpoint(self.endpoint())
+            .with_credentials(self.config.access_key.clone(), self.config.secret_key.clone())
+    }
+
+    pub fn replies(&self) -> Arc<port::Replies> {
+        Arc::clone(&self.replies)
+    }
+
+    pub fn faults(&self) -> &Faults {
+        &self.faults
+    }
+
+    /// Damaged object files found at the start and not replaced since; the log has their names.
+    pub fn damaged(&self) -> usize {
+        self.store.buckets().iter().map(|bucket| bucket.damaged_count()).sum()
+    }
+
+    /// Takes no new connections, and returns when all requests in progress are finished.
+    pub async fn shutdown(mut self) {
+        let _ = self.stop.send(true);
+        if let Err(error) = (&mut self.task).await {
+            tracing::error!(%error, "a server task failed");
+        }
+    }
+}
+
+impl Drop for EmbeddedServer {
+    fn drop(&mut self) {
+        let _ = self.stop.send(true);
+        self.task.abort();
+    }
+}
+
+/// The current time, for object times.
+fn now_ns() -> i64 {
+    Timestamp::from(std::time::SystemTime::now()).0
+}

@@ -1,0 +1,226 @@
+//! Listings: one page of an ordered index, with the order and the groups of S3. No I/O.
+//!
+//! Keys are ordered by bytes. With a delimiter, keys with the same text up to the first delimiter
+//! after the prefix form one entry. The walk skips the rest of such a group, so the cost depends on
+//! the length of the page and not of the group.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Included, Unbounded},
+};
+
+/// The parameters of a listing.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Query<'a> {
+    pub(super) prefix: &'a str,
+    /// Empty: no delimiter.
+    pub(super) delimiter: &'a str,
+    pub(super) after: After,
+    pub(super) max: usize,
+}
+
+/// Where a page starts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum After {
+    #[default]
+    Start,
+    Key(String),
+    /// After all keys that begin with this.
+    Group(String),
+}
+
+impl After {
+    /// The continuation token, which clients cannot read.
+    pub(super) fn to_token(&self) -> Option<String> {
+        match self {
+            After::Start => None,
+            After::Key(key) => Some(hex::encode(format!("k{key}"))),
+            After::Group(group) => Some(hex::encode(format!("g{group}"))),
+        }
+    }
+
+    pub(super) fn from_token(token: &str) -> Option<Self> {
+        let text = String::from_utf8(hex::decode(token).ok()?).ok()?;
+        match text.as_bytes().first()? {
+            b'k' => Some(After::Key(text[1..].to_owned())),
+            b'g' => Some(After::Group(text[1..].to_owned())),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Page<T> {
+    pub(super) entries: Vec<(String, T)>,
+    pub(super) groups: Vec<String>,
+    /// The start of the next page, if there is one.
+    pub(super) next: Option<After>,
+}
+
+/// The smallest byte string above all that begin with `prefix`. UTF-8 has no byte 0xFF, so the last
+/// byte can always be increased.
+fn past(prefix: &str) -> Option<Vec<u8>> {
+    let mut bytes = prefix.as_bytes().to_vec();
+    *bytes.last_mut()? += 1;
+    Some(bytes)
+}
+
+/// The group that a key belongs to.
+fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
+    if query.delimiter.is_empty() {
+        return None;
+    }
+    let rest = key.get(query.prefix.len()..)?;
+    let at = rest.find(query.delimiter)?;
+    key.get(..query.prefix.len() + at + query.delimiter.len())
+}
+
+/// The start after a `marker` of the old listing API; a group's marker is after the group.
+pub(super) fn after_marker(marker: &str, prefix: &str, delimiter: &str) -> After {
+    let query = Query { prefix, delimiter, ..Query::default() };
+    if marker.is_empty() {
+        After::Start
+    } else if marker.starts_with(prefix) && group_of(marker, &query) == Some(marker) {
+        After::Group(marker.to_owned())
+    } else {
+        After::Key(marker.to_owned())
+    }
+}
+
+pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) -> Page<T> {
+    let mut found = Page { entries: Vec::new(), groups: Vec::new(), next: None };
+    let mut last = After::Start;
+    let mut from = match &query.after {
+        After::Start => Unbounded,
+        After::Key(key) => Excluded(key.clone().into_bytes()),
+        After::Group(group) => past(group).map_or(Unbounded, Included),
+    };
+    let first = Included(query.prefix.as_bytes().to_vec());
+    let begins_before = match &from {
+        Unbounded => true,
+        Included(at) | Excluded(at) => at.as_slice() < query.prefix.as_bytes(),
+    };
+    if begins_before {
+        from = first;
+    }
+    loop {
+        let next = index.range((from, Unbounded)).next();
+        // All keys are UTF-8, so this never skips one.
+        let Some((key, value)) = next.and_then(|(k, v)| Some((std::str::from_utf8(k).ok()?, v)))
+        else {
+            return found;
+        };
+        if !key.starts_with(query.prefix) {
+            return found;
+        }
+        if found.entries.len() + found.groups.len() >= query.max {
+            // There are more keys. A request for zero entries isn't told so.
+            found.next = (query.max > 0).then_some(last);
+            return found;
+        }
+        match group_of(key, query) {
+            Some(group) => {
+                found.groups.push(group.to_owned());
+                last = After::Group(group.to_owned());
+                from = past(group).map_or(Unbounded, Included);
+            }
+            None => {
+                found.entries.push((key.to_owned(), value.clone()));
+                last = After::Key(key.to_owned());
+                from = Excluded(key.as_bytes().to_vec());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The definition, implemented in the simplest way: group, sort, cut.
+    fn reference(keys: &[String], query: &Query<'_>) -> Vec<(String, bool)> {
+        let mut all: Vec<(String, bool)> = Vec::new();
+        for key in keys.iter().filter(|k| k.starts_with(query.prefix)) {
+            let rest = &key[query.prefix.len()..];
+            let entry = match rest.find(query.delimiter) {
+                Some(at) if !query.delimiter.is_empty() => {
+                    (key[..query.prefix.len() + at + query.delimiter.len()].to_owned(), true)
+                }
+                _ => (key.clone(), false),
+            };
+            if all.last() != Some(&entry) {
+                all.push(entry);
+            }
+        }
+        all
+    }
+
+    /// A small xorshift generator. Failures print the seed.
+    struct Random(u64);
+    impl Random {
+        fn below(&mut self, n: u64) -> u64 {
+            self.0 ^= self.0 << 13;
+            self.0 ^= self.0 >> 7;
+            self.0 ^= self.0 << 17;
+            self.0 % n
+        }
+        fn text(&mut self, longest: u64) -> String {
+            let alphabet = ["a", "b", "/", "//", "é", "\u{10FFFF}", "~", " "];
+            (0..self.below(longest + 1)).map(|_| alphabet[self.below(8) as usize]).collect()
+        }
+    }
+
+    #[test]
+    fn pages_joined_are_the_whole_listing() {
+        for seed in 1..=2000u64 {
+            let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+            let index: BTreeMap<Vec<u8>, ()> = (0..random.below(40))
+                .map(|_| (format!("k{}", random.text(6)).into_bytes(), ()))
+                .collect();
+            let keys: Vec<String> = index
+                .keys()
+                .map(|k| String::from_utf8(k.clone()).expect("keys are UTF-8"))
+                .collect();
+            let prefix = ["", "k", "ka", "k/", "ké"][random.below(5) as usize];
+            let delimiter = ["", "/", "//", "é"][random.below(4) as usize];
+            let max = 1 + random.below(5) as usize;
+            let mut query = Query { prefix, delimiter, after: After::Start, max };
+            let wanted = reference(&keys, &query);
+            let mut got: Vec<(String, bool)> = Vec::new();
+            let mut pages = 0;
+            loop {
+                let page = page(&index, &query);
+                assert!(page.entries.len() + page.groups.len() <= max, "seed {seed}");
+                let mut both: Vec<(String, bool)> =
+                    page.entries.into_iter().map(|(k, ())| (k, false)).collect();
+                both.extend(page.groups.into_iter().map(|g| (g, true)));
+                both.sort();
+                got.extend(both);
+                pages += 1;
+                assert!(pages <= keys.len() + 1, "seed {seed}: does not end");
+                let Some(after) = page.next else { break };
+                let token = after.to_token().expect("a token");
+                query.after = After::from_token(&token).expect("our own token");
+            }
+            assert_eq!(got, wanted, "seed {seed} prefix {prefix:?} delimiter {delimiter:?} {max}");
+        }
+    }
+
+    #[test]
+    fn start_after_a_key_inside_a_group_still_shows_the_group() {
+        let index: BTreeMap<Vec<u8>, ()> =
+            ["a/1", "a/2", "b"].map(|k| (k.as_bytes().to_vec(), ())).into();
+        let query = Query { delimiter: "/", after: After::Key("a/1".into()), max: 10, prefix: "" };
+        let found = page(&index, &query);
+        assert_eq!(found.groups, ["a/"]);
+        assert_eq!(after_marker("a/", "", "/"), After::Group("a/".into()));
+        assert_eq!(after_marker("a/1", "", "/"), After::Key("a/1".into()));
+    }
+
+    #[test]
+    fn foreign_tokens_are_refused() {
+        for bad in ["", "zz", "00", hex::encode("x").as_str(), hex::encode([b'k', 0xFF]).as_str()] {
+            assert_eq!(After::from_token(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! The leases on metadata that clients cache (docs/PROTOCOL.md, R52 to R55). Used where commands
+//! are applied and where replies wait. [`ebb_metaplane_protocol::lease`] has the rules.
+//!
+//! When a client reads an inode, [`Leases`] (`table`) notes that the client has cached it. When a
+//! command changes the inode, the table queues a recall for that client's next watch call. The
+//! command's reply waits until the client has confirmed the recall, or its lease has expired.
+//! `open_leases` lists the files that clients have open without a handle in the log (R59).
+//!
+//! Those two files have no I/O and no clock. This file adds the lock, the clock and the waiting.
+//! `client/src/lease` simulates them together with the client's cache.
+
+mod open_leases;
+mod table;
+
+pub use open_leases::Lent;
+pub use table::{Kept, Leases};
+
+use ebb_dataplane_protocol::hash::{HashMap, HashSet};
+use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
+use ebb_metaplane_protocol::lease::{HOLD, Lease, Watch, Watched};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+use tokio::sync::Notify;
+
+/// The numbers of the changes whose recalls a reply must wait for.
+pub type Waits = Vec<u64>;
+
+/// The leases, shared by the tasks that apply commands and those that reply.
+#[derive(Default)]
+pub struct SharedLeases {
+    state: Mutex<LeaseState>,
+    /// No client has a lease, and no reply waits.
+    idle: AtomicBool,
+    /// Some change still waits for recalls, so replies that show it have to wait.
+    changes: AtomicBool,
+    /// Notified when all recalls of a change are answered, or their leases have ended.
+    settled: Notify,
+}
+
+#[derive(Default)]
+struct LeaseState {
+    leases: Leases,
+    open_leases: Lent,
+    /// Waiting `Watch` calls, which the next recall answers.
+    watch_calls: HashMap<SessionId, Arc<Notify>>,
+    /// Sessions that get no new leases of any kind, because their user has too many (R122).
+    withheld: HashSet<SessionId>,
+    /// The recalled delegations, by their holder.
+    names: HashMap<SessionId, HashSet<InodeId>>,
+    /// For each command in flight, the directories whose entries its own client keeps cached.
+    kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
+}
+
+impl LeaseState {
+    fn grant(&mut self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
+        let is_allowed = !self.withheld.contains(&session);
+        is_allowed.then(|| self.leases.grant(session, inodes, Instant::now())).flatten()
+    }
+}
+
+/// The guard of [`SharedLeases::exempt_from_recall`]. Dropping it ends the exemption from recalls.
+pub struct RecallExemption<'a>(&'a SharedLeases, (SessionId, Sequence));
+
+impl Drop for RecallExemption<'_> {
+    fn drop(&mut self) {
+        self.0.state().kept.remove(&self.1);
+    }
+}
+
+impl std::fmt::Debug for SharedLeases {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SharedLeases").field("held", &self.state().leases.held()).finish()
+    }
+}
+
+impl SharedLeases {
+    pub fn new() -> Self {
+        Self { idle: AtomicBool::new(true), ..Self::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, LeaseState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the leases, and updates the flags.
+    fn with<T>(&self, f: impl FnOnce(&mut LeaseState) -> T) -> T {
+        let mut state = self.state();
+        let before = state.leases.change_count();
+        let result = f(&mut state);
+        let after = state.leases.change_count();
+        self.idle.store(state.leases.is_idle(), Ordering::SeqCst);
+        self.changes.store(after > 0, Ordering::SeqCst);
+        if after < before {
+            self.settled.notify_waiters();
+        }
+        result
+    }
+
+    /// This node leads in a new term: forgets the leases of earlier leaders.
+    pub fn lead(&self, shard: u8, term: u64) {
+        self.with(|s| {
+            s.leases.lead(shard, term);
+            s.open_leases.lead(term);
+        });
+    }
+
+    /// Whether no client has a lease, so that commands need no tracking. The answer stays true
+    /// while the caller applies commands: a lease is granted only within a read of the state, and
+    /// the caller's write lock excludes reads.
+    pub fn is_idle(&self) -> bool {
+        self.idle.load(Ordering::SeqCst)
+    }
+
+    /// Whether any client has a lease on the inode.
+    pub fn is_held(&self, inode: InodeId) -> bool {
+        self.state().leases.is_held(inode)
+    }
+
+    /// Whether some replies have to wait.
+    pub fn has_changes(&self) -> bool {
+        self.changes.load(Ordering::SeqCst)
+    }
+
+    /// While the returned guard exists, the command with this session and sequence doesn't recall
+    /// these directories from its own session. That client updates its cache itself.
+    pub fn exempt_from_recall(
+        &self,
+        session: SessionId,
+        sequence: Sequence,
+        dirs: Vec<(InodeId, u64)>,
+    ) -> Option<RecallExemption<'_>> {
+        if dirs.is_empty() {
+            return None;
+        }
+        self.state().kept.insert((session, sequence), dirs);
+        Some(RecallExemption(self, (session, sequence)))
+    }
+
+    /// Marks a directory that all users change, so that replies which show it wait only for its own
+    /// recalls. See [`Leases::set_apart`].
+    pub fn set_apart(&self, dir: InodeId) {
+        self.state().leases.set_apart(dir);
+    }
+
+    /// Records an applied command. `by` is the client's session and the command's number.
+    pub fn applied(
+        &self,
+        read: &[InodeId],
+        written: &[InodeId],
+        by: Option<(SessionId, Sequence)>,
+    ) -> Waits {
+        self.with(|s| {
+            let kept = by.and_then(|by| Some(Kept { session: by.0, dirs: s.kept.get(&by)? }));
+            let waits = s.leases.applied(read, written, kept, Instant::now());
+            for session in s.leases.recalled() {
+                if let Some(call) = s.watch_calls.get(&session) {
+                    call.notify_one();
+                }
+            }
+            waits
+        })
+    }
+
+    /// The changes that a reply with these inodes must wait for. Call it within the read of the
+    /// state that returned them.
+    pub fn waits_for(&self, seen: &[InodeId]) -> Waits {
+        if seen.is_empty() { Waits::new() } else { self.state().leases.looked(seen) }
+    }
+
+    /// Whether a reply with this inode needs no wait. Call it within the read of the state that
+    /// returned the inode.
+    pub fn is_settled(&self, inode: InodeId) -> bool {
+        !self.has_changes() || self.state().leases.is_settled(inode)
+    }
+
+    /// Grants a lease. Call it within the read of the state from which the client gets the inodes.
+    pub fn grant(&self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
+        self.with(|s| s.grant(session, inodes))
+    }
+
+    /// Grants a lease on inodes, and open leases on the first `files` of them, which must have
+    /// names. Also returns how many open leases it gave: they are on the first inodes, and there is
+    /// at least one.
+    pub fn grant_open(
+        &self,
+        session: SessionId,
+        inodes: &[InodeId],
+        files: usize,
+    ) -> Option<(Lease, usize)> {
+        self.with(|s| {
+            let lease = s.grant(session, inodes)?;
+            let give_open_lease =
+                |file: &&InodeId| s.open_leases.lend(session, **file, lease.number);
+            Some((lease, inodes.iter().take(files).take_while(give_open_lease).count()))
+                .filter(|(_, n)| *n > 0)
+        })
+    }
+
+    /// Whether this leader has yet to call [`Self::record_earlier_open_leases`].
+    pub fn needs_earlier_open_leases(&self) -> bool {
+        self.state().open_leases.is_new()
+    }
+
+    /// Records the sessions that may have open leases from leaders before `term`.
+    pub fn record_earlier_open_leases(&self, term: u64, sessions: Vec<SessionId>) {
+        self.state().open_leases.earlier(term, sessions);
+    }
+
+    /// The sessions that may have files open under a lease.
+    pub fn open_lease_holders(&self) -> HashSet<SessionId> {
+        self.state().open_leases.sessions()
+    }
+
+    /// The sessions that may still have these unlinked files open under a lease.
+    pub fn open_lease_holders_of(&self, files: &[InodeId]) -> HashSet<SessionId> {
+        self.state().open_leases.holders(files)
+    }
+
+    /// Returns those of these files that have no open lease. Recalls the open leases of the others.
+    pub fn recall_open_leases(&self, files: &[InodeId]) -> Vec<InodeId> {
+        let mut state = self.state();
+        let LeaseState { open_leases, watch_calls, .. } = &mut *state;
+        let mut wake = |session| {
+            if let Some(call) = watch_calls.get(&session) {
+                call.notify_one();
+            }
+        };
+        files.iter().copied().filter(|file| open_leases.may_go(*file, &mut wake)).collect()
+    }
+
+    /// Whether a client has so few leases that it may get some on inodes that it didn't ask for.
+    pub fn has_few_leases(&self, session: SessionId) -> bool {
+        self.state().leases.has_much_room(session)
+    }
+
+    /// Records that a client has dropped these inodes from its cache without a recall.
+    pub fn dropped(&self, session: SessionId, inodes: &[(InodeId, u64)]) {
+        if !inodes.is_empty() {
+            self.with(|s| s.leases.dropped(session, inodes));
+        }
+    }
+
+    /// Forgets a session that ended.
+    pub fn forget(&self, session: SessionId) {
+        self.with(|s| {
+            s.leases.forget(session);
+            s.open_leases.forget(session);
+            s.watch_calls.remove(&session);
+            s.names.remove(&session);
+        });
+    }
+
+    /// Whether a session caches metadata.
+    pub fn has_client(&self, session: SessionId) -> bool {
+        !self.is_idle() && self.state().leases.has_client(session)
+    }
+
+    /// Begins a `Watch` call of a live session. The caller has confirmed, after the call arrived,
+    /// that this voter leads.
+    pub fn watch(&self, session: SessionId, watch: &Watch) -> Watched {
+        self.with(|s| {
+            s.open_leases.returned(session, &watch.returned);
+            let answer = s.leases.watch(session, watch, Instant::now());
+            // A report about another epoch belongs to another leader, or to a lease that has ended.
+            if watch.settled != 0 && watch.settled == answer.epoch {
+                s.open_leases.settled(session, answer.epoch);
+            }
+            answer
+        })
+    }
+
+    /// Decides which users get no more leases and open leases. `sessions` has each session of a
+    /// token, with its user.
+    pub fn enforce_user_shares(&self, sessions: &[(SessionId, ebb_dataplane_protocol::UserId)]) {
+        let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
+        sessions.iter().for_each(|(session, user)| users.entry(user).or_default().push(*session));
+        let mut s = self.state();
+        users.retain(|_, own| !s.leases.has_room_for(own) || !s.open_leases.has_room_for(own));
+        s.withheld = users.into_values().flatten().collect();
+    }
+
+    /// Recalls a delegation (R49). `false`: the client has no lease, and so makes no changes now.
+    pub fn recall_delegation(&self, session: SessionId, dir: InodeId) -> bool {
+        let mut state = self.state();
+        if state.leases.has_client(session) {
+            state.names.entry(session).or_default().insert(dir);
+            if let Some(call) = state.watch_calls.get(&session) {
+                call.notify_one();
+            }
+        }
+        state.leases.has_lease(session, Instant::now())
+    }
+
+    /// The second part of a `Watch` call: waits until there is something to report.
+    pub async fn finish_watch(&self, session: SessionId, answer: Watched) -> Watched {
+        let mut answer = self.wait_for_recalls(session, answer).await;
+        let names = self.state().names.remove(&session);
+        answer.names = names.into_iter().flatten().collect();
+        answer
+    }
+
+    async fn wait_for_recalls(&self, session: SessionId, mut answer: Watched) -> Watched {
+        if answer.epoch == 0 || !answer.recalled.is_empty() || answer.lease_ms == 0 {
+            return answer;
+        }
+        let call: Arc<Notify> = Arc::default();
+        // Only the latest call of a session gets the recalls.
+        if let Some(before) = self.state().watch_calls.insert(session, Arc::clone(&call)) {
+            before.notify_one();
+        }
+        let (recalled, through) = self.with(|s| s.leases.recalls(session, answer.epoch));
+        (answer.recalled, answer.through) = (recalled, through.max(answer.through));
+        if answer.recalled.is_empty() && !self.has_other_recalls(session) {
+            let _ = tokio::time::timeout(HOLD, call.notified()).await;
+            self.with(|s| {
+                if s.watch_calls.get(&session).is_some_and(|c| Arc::ptr_eq(c, &call)) {
+                    s.watch_calls.remove(&session);
+                    let (recalled, through) = s.leases.recalls(session, answer.epoch);
+                    (answer.recalled, answer.through) = (recalled, through.max(answer.through));
+                }
+            });
+        }
+        answer.wanted = self.state().open_leases.wanted(session);
+        answer
+    }
+
+    /// Whether there is something to report to a session besides recalls of cached metadata.
+    fn has_other_recalls(&self, session: SessionId) -> bool {
+        let state = self.state();
+        state.open_leases.is_wanted(session) || state.names.contains_key(&session)
+    }
+
+    /// Returns when no client can still use what it cached before these changes.
+    pub async fn settle(&self, waits: &[u64]) {
+        loop {
+            let settled = self.settled.notified();
+            tokio::pin!(settled);
+            settled.as_mut().enable();
+            let end = {
+                let state = self.state();
+                if !state.leases.is_pending(waits) {
+                    return;
+                }
+                state.leases.next_end()
+            };
+            let Some(end) = end else { return };
+            if tokio::time::timeout_at(end.into(), settled).await.is_err() {
+                self.with(|s| s.leases.expire(Instant::now()));
+            }
+        }
+    }
+}

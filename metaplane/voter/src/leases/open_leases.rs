@@ -1,0 +1,184 @@
+//! The leader's list of files that clients have open without a handle in the log (docs/PROTOCOL.md,
+//! R59).
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use ebb_dataplane_protocol::hash::{HashMap, HashSet};
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::{LENT_PER_SESSION_MAX, RECALLS_MAX};
+use std::collections::BTreeMap;
+
+/// Maximum number of files lent to all sessions.
+const LENT_MAX: usize = 2_000_000;
+
+#[derive(Default)]
+struct Borrower {
+    files: HashSet<InodeId>,
+    /// All of them were lent under this number or a later one.
+    settled: u64,
+    /// Recalled files, each with the number of its latest loan, and whether a reply has contained
+    /// the recall.
+    wanted: BTreeMap<InodeId, (u64, bool)>,
+}
+
+/// Files lent by this leader, and sessions that may have loans of an earlier one.
+///
+/// Loans outlive leases: they end when the session returns the file, or ends.
+#[derive(Default)]
+pub struct Lent {
+    term: u64,
+    files: HashMap<InodeId, Vec<(SessionId, u64)>>,
+    sessions: HashMap<SessionId, Borrower>,
+    count: usize,
+    /// Sessions that may have loans of an earlier leader; `None`: not known yet.
+    unsettled: Option<HashSet<SessionId>>,
+}
+
+impl Lent {
+    /// Starts the lead of this node in `term`. Must come before every other call.
+    pub fn lead(&mut self, term: u64) {
+        if self.term != term {
+            *self = Self { term, ..Self::default() };
+        }
+    }
+
+    /// Sets the sessions that may have loans of earlier leaders: those that the log named when this
+    /// lead began, or later.
+    pub fn earlier(&mut self, term: u64, sessions: impl IntoIterator<Item = SessionId>) {
+        if self.term == term && self.unsettled.is_none() {
+            self.unsettled = Some(sessions.into_iter().collect());
+        }
+    }
+
+    /// Whether [`Self::earlier`] hasn't been called yet.
+    pub fn is_new(&self) -> bool {
+        self.unsettled.is_none()
+    }
+
+    /// Lends a file to `session`, under the number of a lease. The file must have a name, and no
+    /// command may be applied between reading it and this call. `false`: too many loans.
+    pub fn lend(&mut self, session: SessionId, inode: InodeId, number: u64) -> bool {
+        let has = self.sessions.get(&session).map_or(0, |b| b.files.len());
+        if has >= LENT_PER_SESSION_MAX || self.count >= LENT_MAX {
+            return false;
+        }
+        let borrower = self.sessions.entry(session).or_default();
+        let holders = self.files.entry(inode).or_default();
+        if borrower.files.insert(inode) {
+            self.count += 1;
+            holders.push((session, number));
+        } else if let Some(holder) = holders.iter_mut().find(|h| h.0 == session) {
+            holder.1 = number;
+        }
+        true
+    }
+
+    /// Whether sessions of one user may get more loans (R122).
+    pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
+        let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
+        ebb_dataplane_protocol::share::has_room(LENT_MAX, self.count, own)
+    }
+
+    /// Ends loans up to the given numbers. `session` has closed the files, or has handles in the
+    /// log for them.
+    pub fn returned(&mut self, session: SessionId, files: &[(InodeId, u64)]) {
+        for &(inode, number) in files {
+            let holders = self.files.get(&inode).into_iter().flatten();
+            if holders.into_iter().any(|h| h.0 == session && h.1 <= number) {
+                self.remove(session, inode);
+            }
+        }
+    }
+
+    /// Ends all loans of `session` from before the number `since`, whichever leader gave them.
+    pub fn settled(&mut self, session: SessionId, since: u64) {
+        if let Some(unsettled) = &mut self.unsettled {
+            unsettled.remove(&session);
+        }
+        let Some(borrower) = self.sessions.get_mut(&session) else { return };
+        // Every call reports this, mostly with the same number.
+        if std::mem::replace(&mut borrower.settled, since) == since {
+            return;
+        }
+        let old = |inode: &&InodeId| {
+            let holders = self.files.get(inode).into_iter().flatten();
+            holders.into_iter().any(|h| h.0 == session && h.1 < since)
+        };
+        for inode in borrower.files.iter().filter(old).copied().collect::<Vec<_>>() {
+            self.remove(session, inode);
+        }
+    }
+
+    fn remove(&mut self, session: SessionId, inode: InodeId) {
+        if let Some(borrower) = self.sessions.get_mut(&session) {
+            self.count -= usize::from(borrower.files.remove(&inode));
+            borrower.wanted.remove(&inode);
+            if borrower.files.is_empty() {
+                self.sessions.remove(&session);
+            }
+        }
+        if let Some(holders) = self.files.get_mut(&inode) {
+            holders.retain(|h| h.0 != session);
+            if holders.is_empty() {
+                self.files.remove(&inode);
+            }
+        }
+    }
+
+    /// Deletes the loans of a session that has ended.
+    pub fn forget(&mut self, session: SessionId) {
+        if let Some(unsettled) = &mut self.unsettled {
+            unsettled.remove(&session);
+        }
+        let files = self.sessions.get(&session).map(|b| b.files.clone()).unwrap_or_default();
+        for inode in files {
+            self.remove(session, inode);
+        }
+    }
+
+    /// Sessions that may have one of these files on loan.
+    pub fn holders(&self, files: &[InodeId]) -> HashSet<SessionId> {
+        let holders = files.iter().filter_map(|file| self.files.get(file)).flatten();
+        holders.map(|h| &h.0).chain(self.unsettled.iter().flatten()).copied().collect()
+    }
+
+    /// Sessions that may have any file on loan.
+    pub fn sessions(&self) -> HashSet<SessionId> {
+        self.sessions.keys().chain(self.unsettled.iter().flatten()).copied().collect()
+    }
+
+    /// Whether a file without a name may be deleted: no session has it on loan, and none will. If
+    /// one has, its loan is recalled. `wake` gets the sessions that don't know of the recall yet.
+    pub fn may_go(&mut self, inode: InodeId, mut wake: impl FnMut(SessionId)) -> bool {
+        let Some(holders) = self.files.get(&inode) else {
+            return self.unsettled.as_ref().is_some_and(HashSet::is_empty);
+        };
+        for &(session, number) in holders {
+            let Some(borrower) = self.sessions.get_mut(&session) else { continue };
+            if borrower.wanted.get(&inode).is_none_or(|w| w.0 != number) {
+                borrower.wanted.insert(inode, (number, false));
+                wake(session);
+            }
+        }
+        false
+    }
+
+    /// The recalled files of a session, each with the number to return it under. The session
+    /// returns them, or opens them with handles.
+    pub fn wanted(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
+        let Some(borrower) = self.sessions.get_mut(&session) else { return Vec::new() };
+        let first = borrower.wanted.iter_mut().take(RECALLS_MAX);
+        first
+            .map(|(inode, (number, told))| {
+                *told = true;
+                (*inode, *number)
+            })
+            .collect()
+    }
+
+    /// Whether there are recalls that no reply has contained.
+    pub fn is_wanted(&self, session: SessionId) -> bool {
+        let wanted = self.sessions.get(&session).map(|b| &b.wanted);
+        wanted.is_some_and(|w| w.values().take(RECALLS_MAX).any(|(_, told)| !told))
+    }
+}

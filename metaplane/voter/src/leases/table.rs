@@ -1,0 +1,413 @@
+//! The leader's part: what each client has cached, and which replies have to wait.
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use ebb_dataplane_protocol::hash::{HashMap, HashSet};
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::{
+    LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, Watched, shard_of,
+};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// Maximum numbers of clients with a cache, of inodes cached by one client, and by all of them.
+/// Above them a client gets replies without a lease, and has to ask each time.
+const CLIENTS_MAX: usize = 10_000;
+const HELD_PER_CLIENT_MAX: usize = 200_000;
+const HELD_MAX: usize = 2_000_000;
+
+/// A recall that the client has not confirmed yet.
+struct Recall {
+    number: u64,
+    inode: InodeId,
+    change: u64,
+    since: Instant,
+}
+
+struct Client {
+    epoch: u64,
+    /// Number of its latest call.
+    call: u64,
+    until: Instant,
+    /// Inodes in its cache, each with the number of the latest lease.
+    held: HashMap<InodeId, u64>,
+    recalls: VecDeque<Recall>,
+    /// Number of the last recall that a reply has contained.
+    told: u64,
+    next: u64,
+}
+
+/// A command that changed cached inodes, until all clients have removed them from their caches.
+struct Change {
+    /// Inodes that it changed, and that later commands changed whose replies wait for this change.
+    inodes: HashSet<InodeId>,
+    /// Inodes that the commands and queries waiting for this change have read. A command that
+    /// changes one of these waits, too.
+    looked: HashSet<InodeId>,
+    /// Number of unconfirmed recalls.
+    recalls: usize,
+}
+
+/// The inodes that a command needn't recall from its own session. The client has removed what the
+/// command changes, and caches nothing of them until its reply ([`super::Cache::begin_change`]).
+#[derive(Clone, Copy, Debug)]
+pub struct Kept<'a> {
+    /// The session.
+    pub session: SessionId,
+    /// The inodes, each with the epoch in which that holds.
+    pub dirs: &'a [(InodeId, u64)],
+}
+
+impl Kept<'_> {
+    /// In `dirs`: nothing is recalled from the session. Its client has dropped what a batch changes
+    /// when it made each change (R143).
+    pub const ALL: (InodeId, u64) = (InodeId(0), 0);
+
+    /// Whether an inode stays in the cache of a session that has this epoch.
+    fn has(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
+        let keeps = |kept: &(InodeId, u64)| *kept == Self::ALL || *kept == (inode, epoch);
+        self.session == session && self.dirs.iter().any(keeps)
+    }
+}
+
+fn without(left_out: Option<InodeId>, inodes: &[InodeId]) -> impl Iterator<Item = InodeId> {
+    inodes.iter().copied().filter(move |inode| Some(*inode) != left_out)
+}
+
+/// The leader's part.
+#[derive(Default)]
+pub struct Leases {
+    term: u64,
+    clients: HashMap<SessionId, Client>,
+    holders: HashMap<InodeId, Vec<SessionId>>,
+    held: usize,
+    changes: BTreeMap<u64, Change>,
+    /// Last number given to an epoch, a lease or a change.
+    last: u64,
+    /// See [`Leases::set_apart`].
+    apart: Option<InodeId>,
+}
+
+impl Leases {
+    /// Starts the lead of this voter for the metadata shard `shard` in `term`. Must come before
+    /// every other call. In a new term no client has a lease. If an earlier leader may have given
+    /// leases, this one must not serve before [`LEASE`] has passed.
+    pub fn lead(&mut self, shard: u8, term: u64) {
+        if self.term != term {
+            // Numbers differ from those of earlier leaders, which may have been other processes,
+            // and of other shards.
+            let last =
+                u64::from(shard) << SHARD_SHIFT | term << TERM_SHIFT & !(0xff << SHARD_SHIFT);
+            *self = Self { term, last, ..Self::default() };
+        }
+    }
+
+    /// Whether no client has anything cached and no reply waits, so that commands needn't be noted.
+    pub fn is_idle(&self) -> bool {
+        self.held == 0 && self.changes.is_empty()
+    }
+
+    /// Whether a client has the inode in its cache.
+    pub fn is_held(&self, inode: InodeId) -> bool {
+        self.holders.contains_key(&inode)
+    }
+
+    /// Number of changes that some replies wait for.
+    pub fn change_count(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Whether a session has a cache.
+    pub fn has_client(&self, session: SessionId) -> bool {
+        self.clients.contains_key(&session)
+    }
+
+    /// Whether a session may use its cache.
+    pub fn has_lease(&self, session: SessionId, now: Instant) -> bool {
+        self.clients.get(&session).is_some_and(|client| now < client.until)
+    }
+
+    /// Number of cached inodes, each counted once per client.
+    pub fn held(&self) -> usize {
+        self.held
+    }
+
+    /// Whether sessions of one user may get more leases (R122).
+    pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
+        let own = sessions.iter().filter_map(|s| self.clients.get(s)).map(|c| c.held.len()).sum();
+        ebb_dataplane_protocol::share::has_room(HELD_MAX, self.held, own)
+    }
+
+    fn number(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+
+    /// Handles a call of a live session. This node must have led after the call arrived.
+    pub fn watch(&mut self, session: SessionId, watch: &Watch, now: Instant) -> Watched {
+        self.expire(now);
+        let known = self.clients.get(&session).map(|c| (c.epoch, c.call));
+        match known {
+            // A late call: the client has sent a newer one, and doesn't wait for this reply.
+            Some((epoch, call)) if watch.call < call => {
+                return Watched { epoch, through: watch.forgotten, ..Watched::default() };
+            }
+            // The second condition is a repetition of the call that began the epoch.
+            Some((epoch, call)) if epoch == watch.epoch || call == watch.call => {}
+            _ => {
+                self.forget(session);
+                if self.clients.len() >= CLIENTS_MAX {
+                    return Watched::default();
+                }
+                let client = Client {
+                    epoch: self.number(),
+                    call: watch.call,
+                    until: now,
+                    held: HashMap::default(),
+                    recalls: VecDeque::new(),
+                    told: 0,
+                    next: 1,
+                };
+                self.clients.insert(session, client);
+            }
+        }
+        let Some(client) = self.clients.get_mut(&session) else { return Watched::default() };
+        client.call = watch.call;
+        let forgotten = if client.epoch == watch.epoch { watch.forgotten } else { 0 };
+        let mut done = Vec::new();
+        while let Some(recall) = client.recalls.pop_front_if(|r| r.number <= forgotten) {
+            done.push(recall.change);
+        }
+        // The lease isn't extended while the client has unconfirmed recalls from an earlier reply.
+        // Otherwise others could wait for this client without limit. The same if it has confirmed
+        // those, but is slow to fetch the next ones.
+        let is_slow = client.recalls.front().is_some_and(|r| r.since + LEASE < now);
+        let lease = if forgotten >= client.told && !is_slow { LEASE } else { Duration::ZERO };
+        client.until = client.until.max(now + lease);
+        let epoch = client.epoch;
+        for change in done {
+            self.recall_done(change);
+        }
+        let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
+        let (recalled, through) = self.recalls(session, epoch);
+        Watched { epoch, lease_ms, recalled, through, ..Watched::default() }
+    }
+
+    /// The inodes that `session` still has to remove, and the number of the last recall.
+    pub fn recalls(&mut self, session: SessionId, epoch: u64) -> (Vec<InodeId>, u64) {
+        let Some(client) = self.clients.get_mut(&session).filter(|c| c.epoch == epoch) else {
+            return (Vec::new(), 0);
+        };
+        let first = client.recalls.iter().take(RECALLS_MAX);
+        let recalled: Vec<InodeId> = first.map(|r| r.inode).collect();
+        if let Some(last) = recalled.len().checked_sub(1).and_then(|i| client.recalls.get(i)) {
+            client.told = client.told.max(last.number);
+        }
+        (recalled, client.told)
+    }
+
+    /// Whether a client may get leases on inodes that it didn't ask for: its cache is rather empty.
+    pub fn has_much_room(&self, session: SessionId) -> bool {
+        let few = |c: &Client| c.held.len() < HELD_PER_CLIENT_MAX / 4;
+        self.clients.get(&session).is_some_and(few) && self.held < HELD_MAX / 2
+    }
+
+    /// Gives `session` a lease on the present state of these inodes. No command may be applied
+    /// between reading them and this call. `None`: no lease.
+    pub fn grant(&mut self, session: SessionId, inodes: &[InodeId], now: Instant) -> Option<Lease> {
+        let number = self.last + 1;
+        let client = self.clients.get_mut(&session).filter(|c| now < c.until)?;
+        if client.held.len() + inodes.len() > HELD_PER_CLIENT_MAX
+            || self.held + inodes.len() > HELD_MAX
+        {
+            return None;
+        }
+        for &inode in inodes {
+            if client.held.insert(inode, number).is_none() {
+                self.held += 1;
+                self.holders.entry(inode).or_default().push(session);
+            }
+        }
+        self.last = number;
+        Some(Lease { epoch: client.epoch, number })
+    }
+
+    /// Notes that `session` has removed these inodes from its cache by itself. Later leases than
+    /// those named stay: this message may come late.
+    pub fn dropped(&mut self, session: SessionId, inodes: &[(InodeId, u64)]) {
+        for &(inode, number) in inodes {
+            let Some(client) = self.clients.get_mut(&session) else { return };
+            // Numbers of other shards can't be compared with this one's: the inode may have moved
+            // here since.
+            let is_ours = |latest: &u64| shard_of(*latest) == shard_of(number) && *latest <= number;
+            if client.held.get(&inode).is_some_and(is_ours) {
+                client.held.remove(&inode);
+                self.remove_holder(inode, session);
+            }
+        }
+    }
+
+    fn remove_holder(&mut self, inode: InodeId, session: SessionId) {
+        if let Some(holders) = self.holders.get_mut(&inode) {
+            let before = holders.len();
+            holders.retain(|s| *s != session);
+            self.held -= before - holders.len();
+            if holders.is_empty() {
+                self.holders.remove(&inode);
+            }
+        }
+    }
+
+    /// Names the directory that all users change (R122). Replies that show it wait only for its own
+    /// recalls, and not for those of other inodes that the same or an earlier command has changed.
+    pub fn set_apart(&mut self, dir: InodeId) {
+        if self.apart.replace(dir) != Some(dir) {
+            self.changes.values_mut().for_each(|change| _ = change.looked.remove(&dir));
+        }
+    }
+
+    /// Notes a command that changed `written` and read `read`. Returns the changes that its reply
+    /// has to wait for: those whose result it has read, and those for which a reader of `written`
+    /// still waits. `kept`: what stays in the cache of the command's own session.
+    pub fn applied(
+        &mut self,
+        read: &[InodeId],
+        written: &[InodeId],
+        kept: Option<Kept<'_>>,
+        now: Instant,
+    ) -> Vec<u64> {
+        let (mut waits, apart) = (Vec::new(), self.apart);
+        for (id, change) in &mut self.changes {
+            let after = read.iter().chain(written).any(|i| change.inodes.contains(i))
+                || written.iter().any(|i| change.looked.contains(i));
+            if after {
+                change.inodes.extend(without(apart, written));
+                change.looked.extend(without(apart, read));
+                waits.push(*id);
+            }
+        }
+        let recalls = self.recall(without(apart, written), kept, now);
+        waits.extend(self.begin_change(recalls, read, written, apart));
+        let recalls = self.recall(apart.into_iter().filter(|dir| written.contains(dir)), kept, now);
+        waits.extend(self.begin_change(recalls, read, written, None));
+        waits
+    }
+
+    /// Recalls inodes from all caches, for the change that gets the next number. Returns the number
+    /// of recalls.
+    fn recall(
+        &mut self,
+        inodes: impl Iterator<Item = InodeId>,
+        kept: Option<Kept<'_>>,
+        now: Instant,
+    ) -> usize {
+        let number = self.last + 1;
+        let mut recalls = 0;
+        for inode in inodes {
+            let Some(holders) = self.holders.remove(&inode) else { continue };
+            self.held -= holders.len();
+            for session in holders {
+                let Some(client) = self.clients.get_mut(&session) else { continue };
+                let Some(told) = client.held.remove(&inode) else { continue };
+                if kept.is_some_and(|kept| kept.has(session, inode, client.epoch)) {
+                    client.held.insert(inode, told);
+                    self.holders.insert(inode, vec![session]);
+                    self.held += 1;
+                    continue;
+                }
+                if now < client.until {
+                    client.recalls.push_back(Recall {
+                        number: client.next,
+                        inode,
+                        change: number,
+                        since: now,
+                    });
+                    client.next += 1;
+                    recalls += 1;
+                }
+            }
+        }
+        recalls
+    }
+
+    /// Begins a change if it has recalls, and returns its number.
+    fn begin_change(
+        &mut self,
+        recalls: usize,
+        read: &[InodeId],
+        written: &[InodeId],
+        left_out: Option<InodeId>,
+    ) -> Option<u64> {
+        let number = (recalls > 0).then(|| self.number())?;
+        let [inodes, looked] = [written, read].map(|inodes| without(left_out, inodes).collect());
+        self.changes.insert(number, Change { inodes, looked, recalls });
+        Some(number)
+    }
+
+    /// Sessions with unconfirmed recalls.
+    pub fn recalled(&self) -> impl Iterator<Item = SessionId> {
+        self.clients.iter().filter(|(_, c)| !c.recalls.is_empty()).map(|(s, _)| *s)
+    }
+
+    /// Notes that a query has read these inodes. No command may be applied between the read and
+    /// this call. Returns the changes that the reply has to wait for.
+    pub fn looked(&mut self, inodes: &[InodeId]) -> Vec<u64> {
+        let mut waits = Vec::new();
+        for (id, change) in &mut self.changes {
+            if inodes.iter().any(|i| change.inodes.contains(i)) {
+                change.looked.extend(without(self.apart, inodes));
+                waits.push(*id);
+            }
+        }
+        waits
+    }
+
+    /// Whether any client may get the present state of an inode at once.
+    pub fn is_settled(&self, inode: InodeId) -> bool {
+        !self.changes.values().any(|c| c.inodes.contains(&inode))
+    }
+
+    /// The pending changes of any of these inodes. For the simulation in `client/src/lease`.
+    pub fn changes_of(&self, inodes: &[InodeId]) -> Vec<u64> {
+        let about = |c: &Change| inodes.iter().any(|i| c.inodes.contains(i));
+        self.changes.iter().filter(|(_, c)| about(c)).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether a reply still has to wait for one of these changes.
+    pub fn is_pending(&self, changes: &[u64]) -> bool {
+        changes.iter().any(|c| self.changes.contains_key(c))
+    }
+
+    /// When the first lease of a client with unconfirmed recalls ends.
+    pub fn next_end(&self) -> Option<Instant> {
+        self.clients.values().filter(|c| !c.recalls.is_empty()).map(|c| c.until).min()
+    }
+
+    /// Deletes clients whose leases have ended.
+    pub fn expire(&mut self, now: Instant) {
+        let ended = self.clients.iter().filter(|(_, c)| c.until <= now);
+        for session in ended.map(|(s, _)| *s).collect::<Vec<_>>() {
+            self.forget(session);
+        }
+    }
+
+    /// Deletes a client whose cache is empty: its session has ended, or it said so.
+    pub fn forget(&mut self, session: SessionId) {
+        let Some(client) = self.clients.remove(&session) else { return };
+        for inode in client.held.into_keys() {
+            self.remove_holder(inode, session);
+        }
+        for recall in client.recalls {
+            self.recall_done(recall.change);
+        }
+    }
+
+    fn recall_done(&mut self, change: u64) {
+        if let Some(c) = self.changes.get_mut(&change) {
+            c.recalls -= 1;
+            if c.recalls == 0 {
+                self.changes.remove(&change);
+            }
+        }
+    }
+}
