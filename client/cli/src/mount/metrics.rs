@@ -2,7 +2,7 @@
 
 use ebb_client::FileSystem;
 use ebb_fuse::{BOUNDS_US, Meter};
-use ebb_metrics::{BoxFuture, NO_LEADER, Sheet, Value, Watched};
+use ebb_http::metrics::{BoxFuture, NO_LEADER, Sheet, Value, Watched};
 use std::path::PathBuf;
 use std::sync::Arc;
 
