@@ -164,10 +164,18 @@ impl OpenInode {
         };
         let Some(local) = old else { return Err(ClientError::BadHandle) };
         let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
-        let old = self.state().phases.insert(local, Phase::Handle(remote));
-        if let Some(old) = old {
-            self.shared.release_phase(self.id, old);
-        }
+        let old = {
+            let mut state = self.state();
+            // If that open file was closed meanwhile, another one gets the handle.
+            let owner = state.phases.contains_key(&local).then_some(local);
+            let owner = owner.or_else(|| state.phases.keys().next_back().copied());
+            owner.and_then(|owner| state.phases.insert(owner, Phase::Handle(remote)))
+        };
+        let Some(old) = old else {
+            self.shared.release_phase(self.id, Phase::Handle(remote));
+            return Err(ClientError::BadHandle);
+        };
+        self.shared.release_phase(self.id, old);
         Ok(remote)
     }
 
