@@ -462,7 +462,7 @@ fn bind(address: &str) -> std::io::Result<TcpListener> {
 /// Writes the ready file under another name and renames it, so that no reader sees half of it.
 fn write_ready(path: &Path, ready: &Ready) -> Result<(), NodeError> {
     let fail = |source| NodeError::ReadyFile { path: path.to_owned(), source };
-    let text = serde_json::to_string(ready).map_err(NodeError::Bucket)?;
+    let text = serde_json::to_string(ready).map_err(|e| fail(e.into()))?;
     let temporary = path.with_extension("new");
     std::fs::write(&temporary, text).map_err(fail)?;
     std::fs::rename(&temporary, path).map_err(fail)

@@ -2,17 +2,58 @@
 
 #![expect(clippy::disallowed_types, reason = "the aliases choose the hashers of std's tables")]
 
-use foldhash::fast::{FixedState, RandomState};
+use foldhash::fast::{FixedState, FoldHasher, RandomState};
+use std::hash::BuildHasher;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A hash map for short keys that this program makes. The hasher's seed is fixed, so a replayed
-/// simulation iterates each table in the same order. std's hasher costs several times as much, but
-/// resists attackers who choose colliding keys. These tables don't need that: clients first prove
-/// that they have the cluster's key.
-pub type HashMap<K, V> = std::collections::HashMap<K, V, FixedState>;
+static SEED: AtomicU64 = AtomicU64::new(0);
+
+/// Sets the seed of all tables that this process makes from now on. A server calls it at its start
+/// with a random value: users choose offsets and numbers, and must not be able to make them collide.
+pub fn set_seed(seed: u64) {
+    SEED.store(seed, Ordering::Relaxed);
+}
+
+/// A fast hasher with the seed of [`set_seed`]. Simulations set none, so their own seed replays each
+/// loop over a table.
+#[derive(Clone, Debug)]
+pub struct ProcessSeeded(FixedState);
+
+impl Default for ProcessSeeded {
+    fn default() -> Self {
+        Self(FixedState::with_seed(SEED.load(Ordering::Relaxed)))
+    }
+}
+
+impl BuildHasher for ProcessSeeded {
+    type Hasher = FoldHasher<'static>;
+
+    #[inline]
+    fn build_hasher(&self) -> Self::Hasher {
+        self.0.build_hasher()
+    }
+}
+
+/// For keys of one or two words. std's hasher costs several times as much.
+pub type HashMap<K, V> = std::collections::HashMap<K, V, ProcessSeeded>;
 
 /// A set with the hasher of [`HashMap`].
-pub type HashSet<K> = std::collections::HashSet<K, FixedState>;
+pub type HashSet<K> = std::collections::HashSet<K, ProcessSeeded>;
 
 /// For keys that contain file names, which users choose. Each table has its own seed, so its order
 /// must decide nothing.
 pub type RandomMap<K, V> = std::collections::HashMap<K, V, RandomState>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_changes_the_hashes_of_later_tables_only() {
+        let earlier = ProcessSeeded::default();
+        let hash = earlier.hash_one(7u64);
+        set_seed(1);
+        assert_ne!(ProcessSeeded::default().hash_one(7u64), hash);
+        assert_eq!(earlier.hash_one(7u64), hash);
+    }
+}

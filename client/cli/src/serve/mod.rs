@@ -69,6 +69,8 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
     // The kernel names a process after its file, and that may have been /proc/self/exe.
     let _ = nix::sys::prctl::set_name(c"ebb");
     raise_open_files_limit();
+    let seed = getrandom::u64().map_err(|e| CliError::new(format!("no random bytes: {e}")))?;
+    ebb_dataplane_protocol::hash::set_seed(seed);
     match &args.what {
         ServeWhat::S3(file) => {
             let config: S3Config = read_config(file)?;
