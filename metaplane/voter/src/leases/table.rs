@@ -49,7 +49,8 @@ struct Change {
 }
 
 /// The inodes that a command needn't recall from its own session. The client has removed what the
-/// command changes, and caches nothing of them until its reply ([`super::Cache::begin_change`]).
+/// command changes, and caches nothing of them until its reply (the client's
+/// `Cache::begin_change`).
 #[derive(Clone, Copy, Debug)]
 pub struct Kept<'a> {
     /// The session.
