@@ -2,10 +2,10 @@
 //!
 //! If the node may have had the only copy of a single byte, the file can't be restored completely,
 //! and no data is made up (I4). So the whole file is given up, with its data on other nodes, and a
-//! new inode gets its name. That is the last object that S3 confirmed, or the body. Otherwise the
-//! file is *lost*: every open fails until the file is removed, or truncated to zero by the open.
-//! Handles of the old inode become stale. Objects in S3 stay as they are. When nothing is left to
-//! lose, the node leaves the map, and its store may not come back.
+//! new inode gets its name. The new inode has the last object that S3 confirmed, or the inline
+//! data. If there is neither, the file is *lost*: every open fails until the file is removed, or
+//! truncated to zero by the open. Handles of the old inode become stale. Objects in S3 stay as they
+//! are. When nothing is left to lose, the node leaves the map, and its store may not come back.
 
 use crate::Reader;
 use crate::counters::Counter;
@@ -29,7 +29,7 @@ pub struct GivenUp {
     pub named: bool,
     /// Its size, as its writers reported it.
     pub size: u64,
-    /// Size of its last object in S3, or of its body; `None`: it has neither.
+    /// Size of its last object in S3, or of its inline data; `None`: it has neither.
     pub stored: Option<u64>,
 }
 
@@ -60,7 +60,8 @@ impl Reader<'_> {
         }))
     }
 
-    /// If a store belonged to an abandoned node: whether that was the only member of a group.
+    /// `None` unless the store belonged to an abandoned node. Otherwise says whether that node was
+    /// the only member of any group.
     pub(crate) fn abandoned(&self, store: u128) -> Option<bool> {
         self.0.get(&key(ABANDONED, &[&store.to_be_bytes()])).map(|groups| *groups != be(0))
     }

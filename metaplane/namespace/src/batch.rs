@@ -1,8 +1,9 @@
 //! Batches: the changes that a client has made in its delegated directories (PROTOCOL R143).
 //!
-//! Programs already have their results, so the batch of a client that keeps the rules is never
-//! refused. What would refuse a request recalls the delegations. Only the changes of an ended job,
-//! and of a client that breaks a rule, are dropped.
+//! Programs have already been told that the changes succeeded. So the batch of a client that
+//! follows the rules is never refused: a condition that would refuse a request recalls the
+//! delegations instead. Changes are dropped only if their job has ended, or if the client breaks a
+//! rule.
 
 use crate::counters::Counter;
 use crate::delegation::Tenure;
@@ -21,14 +22,16 @@ use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
-/// A session has numbers for three batches like its last one, and at least so many.
+/// A session gets enough inode numbers for three batches like its last one, and at least this many.
 const NUMBERS_MIN: u64 = 32;
-/// A client's time counts as a ctime if it is at most so many ns ahead of the leader's.
+/// A client's time is accepted as a ctime if it is at most this many ns ahead of the leader's.
 const AHEAD_NS_MAX: i64 = 10_000_000_000;
-/// A session may send so many full batches after a reply with a recall. Its queue has fewer.
+/// A session may send this many full batches after a reply with a recall. A client's queue holds
+/// fewer.
 pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
 
-/// Changes that follow each other in one directory. The directory is saved once, after them.
+/// The state while consecutive changes in one directory are applied. The directory is saved once,
+/// after all of them.
 struct Run<'t> {
     session: SessionId,
     tenure: &'t mut Tenure,
@@ -104,7 +107,8 @@ impl Ctx<'_> {
         Ok(OpOutcome::Applied(applied))
     }
 
-    /// Applies changes in one directory, or drops them without `dir`. `false`: some were dropped.
+    /// Applies changes in one directory, or drops them if `dir` is `None`. Returns `false` if any
+    /// change was dropped.
     pub(crate) fn run(
         &mut self,
         (session, tenure, late): (SessionId, &mut Tenure, Option<&mut Late>),
@@ -139,7 +143,7 @@ impl Ctx<'_> {
             })?;
             self.note_depth(id, run.longest)?;
         }
-        // The directory may have got into a volume since it was delegated.
+        // The directory may have become part of a volume since it was delegated.
         let (r, volume) = (self.read(), run.dir.volume);
         let is_reserved =
             run.tenure.reserves_in(volume) || r.reservable_names(quota_account(volume))?.is_none();
@@ -155,7 +159,7 @@ impl Ctx<'_> {
         if at.0 > self.now.0.saturating_add(AHEAD_NS_MAX) { self.now } else { at }
     }
 
-    /// `false`: the change breaks a rule.
+    /// Applies one change. Returns `false` if the change breaks a rule.
     fn change(&mut self, run: &mut Run<'_>, change: &Change) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
         let lineage = match &change.act {
@@ -235,7 +239,8 @@ impl Ctx<'_> {
         }
         let mut name = name.to_vec();
         if self.read().entry(dir, &name)?.is_some() {
-            // The bucket has added this name, or the batch is late: both stay.
+            // The name has come from the bucket, or the batch is late. Both files stay, and the new
+            // one gets a conflict name.
             name = self.conflict_name(dir, &name, id)?;
             run.tenure.recall();
         }
@@ -276,7 +281,7 @@ impl Ctx<'_> {
         self.save(n).map(|()| true)
     }
 
-    /// `None`: `count` is 0, or the numbers are used up.
+    /// Reserves a range of `count` inode numbers. `None`: `count` is 0, or the numbers are used up.
     fn new_numbers(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
         let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
         let first = self.read().counter(Counter::NextInode)? + 1;
@@ -290,7 +295,7 @@ impl Ctx<'_> {
 }
 
 impl Inode {
-    /// Takes all but the ctime.
+    /// Sets all attributes of `stat` except the ctime.
     fn take_stat(&mut self, stat: &Stat) {
         self.set_mode(stat.mode);
         (self.uid, self.gid, self.atime, self.mtime) = (stat.uid, stat.gid, stat.atime, stat.mtime);

@@ -1,6 +1,6 @@
-//! The bill (R124). An account's meter runs whenever its bytes change. Each census moves what the
-//! meters show into *lines*, one for each hour and volume. The leader puts the lines of each past
-//! hour into the bucket, and then deletes them here.
+//! The bill (R124). An account's meter is updated whenever its bytes change. Each usage scan moves
+//! the meters' sums into *lines*, one for each hour and volume. The leader stores the lines of each
+//! past hour in the bucket, and then deletes them here.
 //!
 //! A cluster without users and volumes has no lines. Only its jobs have meters.
 
@@ -19,14 +19,14 @@ use std::collections::BTreeMap;
 /// Adds up bytes times time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Meter {
-    /// From the last census.
+    /// The bytes that data nodes held at the last usage scan.
     cached: Cached,
     /// The sums reach up to this time, in ms.
     until_ms: i64,
     sums: Used,
     /// The part of the sums that is in lines.
     billed: Used,
-    /// The most bytes that the volume has had.
+    /// The peak of the volume's bytes.
     pub(crate) peak_bytes: u64,
 }
 
@@ -65,7 +65,7 @@ impl Reader<'_> {
         Ok(volumes.chain(jobs).collect())
     }
 
-    /// All lines. The hour of `now` also has what the meters show.
+    /// All lines, by hour. The hour of `now` includes the meters' sums that aren't in lines yet.
     pub fn hours(&self, now: Time) -> FsResult<Hours> {
         let mut hours: BTreeMap<u64, Vec<Line>> = BTreeMap::new();
         for (k, v) in self.scan_prefix(&[LINE], None, usize::MAX) {
@@ -106,7 +106,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Moves what a meter shows into a line. Must come before its account is closed.
+    /// Moves the unbilled part of a meter's sums into a line. Must come before the account is
+    /// closed.
     pub(crate) fn bill(
         &mut self,
         roster: &Roster,
@@ -147,14 +148,16 @@ impl Ctx<'_> {
         Ok(is_closed)
     }
 
-    /// Takes the result of a census. A volume that it doesn't name has nothing in the cache.
+    /// Applies the result of a usage scan. A volume that the scan doesn't name has nothing in the
+    /// cache.
     pub(crate) fn take_census(&mut self, census: &Census) -> FsResult<()> {
         let (roster, census) = (self.read().roster()?, BTreeMap::from_iter(census.iter().copied()));
         for (volume, owner, path) in self.read().metered(&roster)? {
             if path[1..] == *JOBS_PATH && self.close_account(&roster, volume, path.clone())? {
                 continue;
             }
-            // While the bucket takes no lines, the meters keep the sums.
+            // If the table of lines is full because the bucket accepts none, the meters keep the
+            // sums.
             if self.has_room_for_lines()? {
                 self.bill(&roster, volume, owner, path)?;
             }

@@ -1,8 +1,10 @@
-//! Bodies: the first content of small files, which the state has until S3 does (PROTOCOL R142).
+//! Inline data: the first content of a small file, which the state machine keeps until S3 has it
+//! (PROTOCOL R142).
 //!
-//! A body is its file's base, as an object is. It never changes, and later writes go to the nodes
-//! on top of it. A cut shortens it. It ends with its inode, or with the commit of a flush. Bodies
-//! are limited in all (I9), and the volumes and jobs of one user have a share of them (R151).
+//! Inline data is the base of its file, as an object in S3 would be. It is never rewritten: later
+//! writes go to the data nodes, on top of it. A truncate shortens it. It is deleted with its inode,
+//! or when a flush commits. The table of inline data has a limit (I9), and the volumes and jobs of
+//! one user get only a share of the table (R151).
 
 use crate::Reader;
 use crate::counters::Counter;
@@ -15,21 +17,22 @@ use ebb_dataplane_protocol::{Body, ContentId, FileView, InodeId, Lineage, UserId
 use ebb_metaplane_protocol::roster::Roster;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-/// Limit of all bodies of a metadata shard. Those of jobs may have half of it.
+/// Maximum weight of all inline data of a metadata shard. Files of jobs may use half of it.
 const BODIES_BYTES_MAX: u64 = 256 << 20;
-/// So many bytes of each body don't count: the other records of its file are no smaller.
+/// The *weight* of a file's inline data is its size less this many bytes: the file's other records
+/// take that much space anyway.
 const FREE_BYTES: u64 = 2 << 10;
 
-/// A table of bodies that refuses some.
+/// The state of a table of inline data that is so full that it refuses some files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrowdedBodies {
-    /// The weight of all bodies.
+    /// The weight of all inline data.
     pub bytes: u64,
-    /// The user with the most, and their weight.
+    /// The user with the most inline data, and its weight.
     pub largest: Option<(UserId, u64)>,
 }
 
-/// The weight of some bodies.
+/// The weight of the inline data of some accounts.
 #[derive(Clone, Copy, Debug, Default)]
 struct Weight {
     stored: u64,
@@ -46,27 +49,28 @@ impl Weight {
         }
     }
 
-    /// Whether a user with these bodies may add `more` to a table with `used` of `size` bytes.
+    /// Whether a user whose inline data has this weight may add `more`, in a table of `size` bytes
+    /// of which `used` are used.
     fn has_share(self, more: u64, used: u64, size: u64) -> bool {
         let more = more + self.reserved;
         has_room(size as usize, (used + more) as usize, (self.stored + more) as usize)
     }
 }
 
-/// What the table and the counters have of an inode's body.
+/// An inode's inline data, as the table and the counters account for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Kept {
     bytes: u32,
     in_job: bool,
 }
 
-/// What a body adds to the limit.
+/// How much inline data of this size counts toward the limit.
 pub(crate) fn weight_of(bytes: usize) -> u64 {
     (bytes as u64).saturating_sub(FREE_BYTES)
 }
 
 impl Kept {
-    /// What it adds to each counter.
+    /// What the inline data adds to each counter.
     pub(crate) fn counts(self) -> [(Counter, i64); 2] {
         let weight = weight_of(self.bytes as usize) as i64;
         [(Counter::BodyBytes, weight), (Counter::JobBodyBytes, weight * i64::from(self.in_job))]
@@ -84,8 +88,8 @@ impl Inode {
 }
 
 impl Reader<'_> {
-    /// Puts an inode's body into one of its views. The view stays without it if the body has
-    /// changed since. Then there is a newer view.
+    /// Adds an inode's inline data to a layout of that inode. If the data has changed since the
+    /// layout was made, the layout stays without it: a newer layout exists then.
     pub fn fill_view(&self, inode: InodeId, view: &mut FileView) {
         if view.body_bytes > 0 {
             let body = self.0.get(&key(BODY, &[&be(inode.0)]));
@@ -94,25 +98,25 @@ impl Reader<'_> {
         }
     }
 
-    /// The view of an inode, with its body.
+    /// The layout of an inode, with its inline data.
     pub(crate) fn view_of(&self, n: &Inode) -> FsResult<FileView> {
         let mut view = n.view.clone();
         self.fill_view(n.id, &mut view);
         if view.lacks_body() { Err(corrupt("body")) } else { Ok(view) }
     }
 
-    /// The bodies in a user's jobs.
+    /// The weight of the inline data in a user's jobs.
     fn bodies_in_jobs_of(&self, user: UserId) -> FsResult<Weight> {
         Ok(Weight::default().with(self.account(VolumeId::of_jobs(user))?))
     }
 
-    /// The bodies in a user's volumes and jobs.
+    /// The weight of the inline data in a user's volumes and jobs.
     fn bodies_of(&self, roster: &Roster, user: UserId) -> FsResult<Weight> {
         let mut own = roster.volumes.iter().filter(|volume| volume.owner == user);
         own.try_fold(self.bodies_in_jobs_of(user)?, |sum, v| Ok(sum.with(self.account(v.id)?)))
     }
 
-    /// The bodies of a volume's owner. Files outside of volumes have no owner.
+    /// The weight of all inline data of a volume's owner. Files outside of volumes have no owner.
     fn bodies_of_owner(&self, volume: VolumeId) -> FsResult<Weight> {
         let roster = self.roster()?;
         let of_roster = || roster.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
@@ -120,8 +124,8 @@ impl Reader<'_> {
         owner.map_or(Ok(Weight::default()), |owner| self.bodies_of(&roster, owner))
     }
 
-    /// Refuses more bodies in a directory than the table, and its owner's share of the table, have
-    /// room for. Their files can still go to the nodes.
+    /// Refuses more inline data in a directory if the table, or the owner's share of it, is full.
+    /// The client can still write the file to the data nodes.
     pub(crate) fn check_room_for_bodies(&self, weight: u64, dir: &Inode) -> FsResult<()> {
         if weight == 0 || self.has_room_for_bodies(weight, dir)? {
             return Ok(());
@@ -138,15 +142,17 @@ impl Reader<'_> {
             }
         }
         let (used, size) = (self.counter(Counter::BodyBytes)?, BODIES_BYTES_MAX);
-        // The roster may be large. It isn't read if a user who had all bodies would have room.
+        // The user table may be large. It isn't read if the data would fit even if one user owned
+        // all inline data.
         let all = Weight { stored: used, reserved: self.counter(Counter::ReservedBodyBytes)? };
         Ok(used + weight <= size
             && (all.has_share(weight, used, size)
                 || self.bodies_of_owner(dir.volume)?.has_share(weight, used, size)))
     }
 
-    /// Whether a token's late batch may add bodies in a directory. Its programs have their results
-    /// already, so the bodies of other users don't count, and the owner's may exceed its share.
+    /// Whether a token's late batch may add inline data in a directory. Programs were already told
+    /// that the writes succeeded. So the inline data of other users doesn't count, and the owner
+    /// may exceed its share.
     pub(crate) fn has_room_for_late_bodies(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
         let fits = |own: Weight, size: u64| own.stored + weight <= size - size / 8;
         if weight == 0 {
@@ -161,7 +167,8 @@ impl Reader<'_> {
         Ok(fits(all, BODIES_BYTES_MAX) || fits(self.bodies_of_owner(dir.volume)?, BODIES_BYTES_MAX))
     }
 
-    /// The state of the table, if it would refuse the largest body in some directory.
+    /// The state of the table, if it would refuse inline data of the maximum size in some
+    /// directory.
     pub fn crowded_bodies(&self) -> FsResult<Option<CrowdedBodies>> {
         let (more, size) = (weight_of(Body::BYTES_MAX), BODIES_BYTES_MAX);
         let bytes = self.counter(Counter::BodyBytes)?;
@@ -183,7 +190,7 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Gives a new inode its content. The caller saves the inode.
+    /// Gives a new inode its inline data. The caller saves the inode.
     pub(crate) fn give_body(&mut self, n: &mut Inode, body: &Body) {
         (n.size, n.view.content) = (body.0.len() as u64, ContentId(1));
         n.view.body_bytes = body.0.len() as u32;
@@ -196,7 +203,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// Marks a file whose body is damaged as *lost*. Its handles become stale.
+    /// Marks a file whose inline data is damaged as *lost*. Its handles become stale.
     pub(crate) fn miss_body(&mut self, mut n: Loaded) -> FsResult<()> {
         if n.may_hold_dirty_data() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_)) {
             return self.give_up_inode(n.id);

@@ -19,8 +19,8 @@ impl Ctx<'_> {
         s3_key: &str,
         object: &ForeignObject,
     ) -> FsResult<()> {
-        // Our object at this key was overwritten. If it was the inode's base, its clean ranges now
-        // return EIO (I4), and a later flush needs all of the file dirty.
+        // Our object at this key was overwritten. If it was the inode's base, reads of clean ranges
+        // now return EIO (I4), and a flush can store the file only if all of it is dirty.
         self.disown(s3_key, id)?;
         let n = self.read().inode(id)?;
         if self.read().target_key(&n)?.as_deref() == Some(s3_key) {

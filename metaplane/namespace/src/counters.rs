@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::FsResult;
 pub(crate) enum Counter {
     /// Commands applied.
     Sequence = 0,
-    /// The highest stamped time.
+    /// The highest time of a log entry so far.
     Clock = 1,
     NextInode = 2,
     NextHandle = 3,

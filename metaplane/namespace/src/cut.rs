@@ -1,8 +1,9 @@
-//! Truncates, and the ends that writers report (PROTOCOL §4).
+//! Truncates, and the ends of writes that clients report (PROTOCOL §4).
 //!
-//! A cut starts a new generation, so that a running flush can't make the file clean. It lowers the
-//! limit of the object, so that no read and no copy passes it. It also clips the ends of earlier
-//! writes, however late they are reported: a close never regrows a file.
+//! A truncate starts a new generation, so that a running flush can't make the file clean. It lowers
+//! the valid length of the object, so that no read and no copy goes past the new end. It also clips
+//! the ends of earlier writes, however late they are reported: a close never regrows a file. A
+//! truncate is *pending* until all primaries have journaled it.
 
 use crate::dirtiness::Phase;
 use crate::inode::Inode;
@@ -12,7 +13,7 @@ use ebb_dataplane_protocol::{Cut, FILE_BYTES_MAX, Generation, RUN_BYTES, ViewVer
 use ebb_metaplane_protocol::flush::Notice;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 
-/// Rounds `end` up to whole runs, at least one.
+/// Rounds `end` up to whole stripes, at least one.
 pub(crate) fn whole_runs(end: u64) -> u64 {
     end.max(1).div_ceil(RUN_BYTES) * RUN_BYTES
 }
@@ -32,8 +33,8 @@ impl Inode {
 
     /// Sets the size. Returns the notice for the primaries.
     ///
-    /// Uncommitted writes may reach past `self.size`. So an extension also makes a cut if a node
-    /// may have dirty data: for such writes it may be a truncate.
+    /// Uncommitted writes may reach past `self.size`. So even an extension becomes a pending
+    /// truncate if a node may have dirty data: it may shorten such writes.
     pub(crate) fn resize(&mut self, size: u64, now: Time) -> FsResult<Option<Notice>> {
         self.check_resize(size)?;
         let dirty_data = self.may_hold_dirty_data();
@@ -41,7 +42,8 @@ impl Inode {
             return Ok(None);
         }
         let cut = Cut { generation: self.generation, at: size };
-        // Above the floor, for a running flush; above the cut, for the writers.
+        // The new generation must be above that of a running flush, and above that of all writes
+        // before the truncate.
         self.step_above_floor();
         self.generation = self.generation.max(cut.generation.next());
         if size < self.size || dirty_data {
@@ -71,7 +73,8 @@ impl Inode {
         }))
     }
 
-    /// Raises the allocation limit to cover `end`, whole runs, by doubling.
+    /// Raises the allocation limit so that it covers `end`. The limit is in whole stripes, and at
+    /// least doubles.
     pub(crate) fn reserve(&mut self, end: u64) -> FsResult<()> {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
@@ -83,7 +86,8 @@ impl Inode {
         Ok(())
     }
 
-    /// Keeps the cuts that still have an effect, in order of generation and of `at`.
+    /// Remembers a truncate for clipping late commits. Keeps only the truncates that still have an
+    /// effect, in order of generation and of `at`.
     fn remember_clip(&mut self, cut: Cut) {
         self.clips.retain(|c| c.at < cut.at);
         self.clips.push(cut);
@@ -99,7 +103,7 @@ impl Inode {
         self.remember_clip(Cut { generation: self.generation, at });
     }
 
-    /// The end of a write at `generation`, clipped by later cuts.
+    /// The end of a write at `generation`, clipped by later truncates.
     pub(crate) fn clip(&self, generation: Generation, end: u64) -> u64 {
         self.clips.iter().filter(|c| c.generation >= generation).fold(end, |e, c| e.min(c.at))
     }

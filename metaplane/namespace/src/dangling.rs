@@ -12,7 +12,7 @@
 //!   store begins. If its etag turns out to be that one, it is credited only after the time is
 //!   over.
 //!
-//! Everything else goes on. When the time is over, the key is looked at once more
+//! All other requests proceed. When the time is over, the key gets a final check
 //! ([`Mutation::Look`]). An object that landed unnoticed is overwritten or deleted like any object
 //! of ours. A key with [`DANGLING_PER_KEY_MAX`] such requests starts nothing more.
 
@@ -96,15 +96,15 @@ impl Dangling {
             return true;
         }
         let Some((inode, base)) = store.base else { return false };
-        // A store over that very object: the older content of this file was made from the same
-        // base, and so has all its clean bytes.
+        // A store over the very object that the condition names is safe if all lost requests are
+        // stores of this file: they were made from the same base, and so have all its clean bytes.
         let own = |what: &Mutation| matches!(what, Mutation::Store { inode: i, .. } if *i == inode);
         !(base == etag && self.requests.iter().all(|(_, what)| own(what)))
     }
 }
 
 impl KeyState {
-    /// Keeps an attempt that is given up, and that was sent while `expected` held.
+    /// Remembers an attempt that is given up. Its condition was the present `expected`.
     pub(crate) fn leave_dangling(
         &mut self,
         (nonce, what): (u128, Mutation),
@@ -144,17 +144,18 @@ impl KeyState {
         found
     }
 
-    /// Whether a last look is due.
+    /// Whether a final check is due, because a request has expired.
     pub(crate) fn has_lapsed(&self, now: Time) -> bool {
         self.dangling.iter().any(|d| d.until <= now)
     }
 
-    /// When the last of the requests lapses.
+    /// When the last of the requests expires.
     pub(crate) fn dangles_until(&self) -> Option<Time> {
         self.dangling.iter().map(|d| d.until).max()
     }
 
-    /// Lapsed requests count until the last look, because they may have landed.
+    /// Whether the key has its maximum of requests. Expired requests count until the final check,
+    /// because they may have landed.
     fn is_full(&self) -> bool {
         self.dangling.iter().map(|d| d.requests.len()).sum::<usize>() >= DANGLING_PER_KEY_MAX
     }
@@ -178,7 +179,8 @@ impl KeyState {
         self.is_full() || self.dangling.iter().any(|d| d.condition == Expected::Absent)
     }
 
-    /// Whether a lost request, meant for an older object of the same etag, may still hit `store`'s.
+    /// Whether a lost request may still overwrite or delete the object of `store`, because its
+    /// condition names an older object with the same etag.
     pub(crate) fn may_be_hit(&self, store: &Mutation, etag: &str) -> bool {
         self.dangling.iter().any(|d| {
             matches!(&d.condition, Expected::Etag(e) if e == etag)
@@ -193,7 +195,8 @@ impl Reader<'_> {
         self.dangling_where(limit, |_| true)
     }
 
-    /// Those of them whose delete waits for that time.
+    /// The keys of [`Self::dangling_keys`] whose delete has to wait until the requests have
+    /// expired.
     pub fn delayed_deletes(&self, limit: usize) -> FsResult<Vec<(String, Time)>> {
         match self.counter(Counter::PendingKeys)? {
             0 => Ok(Vec::new()),
@@ -235,9 +238,10 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Takes an object that landed late: the next mutation of the key expects it. If it replaced
-    /// the base of its own file, it becomes the base. It was made from that base, and what was
-    /// dirty then is still dirty on the nodes. The store isn't credited.
+    /// Records an object of ours that landed late: the next mutation of the key expects its etag.
+    /// If the object has replaced the base of its own file, it becomes the new base. That is safe,
+    /// because the object was made from the old base, and what was dirty then is still dirty on the
+    /// nodes. The file doesn't become clean.
     pub(crate) fn take_left_over(&mut self, s3_key: &str, found: &LeftOver) -> FsResult<()> {
         let mut state = self.read().key_state_or_owner(s3_key)?;
         let what = state.landed(found.nonce);
@@ -256,7 +260,8 @@ impl Ctx<'_> {
             length: found.length,
             limit: b.valid_bytes().min(found.length),
         });
-        // The objects of its other names stay: with the dirty data, their base gives the same file.
+        // The objects of the file's other names stay. Together with the dirty data, they still give
+        // the same content.
         self.save(n)?;
         self.put_key(s3_key, &state)
     }

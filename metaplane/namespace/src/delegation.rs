@@ -2,8 +2,8 @@
 //! them in batches ([`crate::batch`]).
 //!
 //! A delegation is in the log, and depends on no clock. It ends when its session returns it, or
-//! ends. It *covers* the directory, and each other inode that has its only name there. No operation
-//! of another session uses these.
+//! when the session ends. It *covers* the directory, and each other inode whose only name is there.
+//! No operation of another session may use a covered inode.
 
 use crate::Reader;
 use crate::batch::RECALLED_BATCHES_MAX;
@@ -20,20 +20,23 @@ use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::of_inode;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
+/// Maximum length of the prefix of a directory that gets delegated. It leaves space for the suffix
+/// of a conflict name.
 pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;
 
-/// Most volumes that a tenure names.
+/// Maximum number of volumes in a session's delegation state.
 const VOLUMES_MAX: usize = 16;
 
-/// What a session has for its batches.
+/// A session's state for its delegations and batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Tenure {
-    /// Only delegations with this stamp count, so a step of it ends all of them.
+    /// Only delegations that carry this stamp are valid. So incrementing it ends all of them at
+    /// once.
     pub(crate) stamp: u64,
-    /// The volumes in which directories have got that stamp. [`VolumeId::NONE`] stands for any.
+    /// The volumes in which directories were delegated with the present stamp. [`VolumeId::NONE`]
+    /// means any volume.
     pub(crate) volumes: Vec<VolumeId>,
-    /// All are recalled, and batches of so many bytes have come since.
+    /// `Some`: all delegations are recalled, and batches with this many bytes have arrived since.
     pub(crate) recalled_bytes: Option<u64>,
     /// The number of the last batch.
     pub(crate) batch: u64,
@@ -75,7 +78,8 @@ impl Reader<'_> {
         Ok(match n.nlink {
             _ if n.is_dir() => self.holder_besides(n, session)?.map(|_| n.id),
             1 if n.parent != InodeId::ROOT => {
-                // An open file has come there by a request, so the holder leaves it to the leader.
+                // If the session has the file open, a request has moved the file into the
+                // directory. The holder then makes no changes to the file by itself.
                 let holder = self.delegated_to_another(n.parent, session)?;
                 holder.filter(|_| !self.session_has_open(session, n.id)).map(|_| n.parent)
             }
@@ -110,20 +114,21 @@ impl Reader<'_> {
         Ok(all.map(|(id, s)| (id, s.tenure.stamp)).collect())
     }
 
-    /// Refuses for now to remove a directory that is delegated.
+    /// Returns `Again` if the directory is delegated to any session.
     pub(crate) fn check_undelegated(&self, dir: &Inode) -> FsResult<()> {
         self.check_names(dir, SessionId(0))
     }
 
-    /// Checks that a session may remove a directory. The holder's request comes after its queue, so
-    /// the holder hears of entries without a return.
+    /// Checks that a session may remove a directory. If the session is the holder, its request
+    /// comes after its queued batches. So it can get ENOTEMPTY without returning the delegation
+    /// first.
     pub(crate) fn check_removable(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         self.check_names(dir, session)?;
         self.check_empty(dir)?;
         self.check_undelegated(dir)
     }
 
-    /// Refuses for now to use names that are delegated to another session.
+    /// Returns `Again` if the directory is delegated to another session.
     pub(crate) fn check_names(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         match self.holder_besides(dir, session)? {
             Some(_) => Err(crate::again(crate::why::DELEGATED)),
@@ -140,8 +145,8 @@ impl Reader<'_> {
             && !self.is_through(dir.id)?)
     }
 
-    /// Whether a tenure may be extended to a volume: the names that it can make there are reserved,
-    /// or can be.
+    /// Whether a session may get delegations in a volume: the names that it could create there are
+    /// reserved in the quota, or can be.
     fn may_reserve(&self, tenure: &Tenure, volume: VolumeId) -> FsResult<bool> {
         let Some(room) = self.reservable_names(quota_account(volume))? else { return Ok(true) };
         let has_place = tenure.volumes.contains(&volume) || tenure.volumes.len() < VOLUMES_MAX;
@@ -175,7 +180,8 @@ impl Reader<'_> {
             && self.check_job_is_open(&n).is_ok()
             && self.may_stay_delegated(&n)?
             && self.prefix_of(dir)?.len() <= PREFIX_BYTES_MAX
-            // An rmdir of it, or in it, might fail.
+            // The holder decides an rmdir of or in the directory by itself, so no such rmdir may be
+            // able to fail.
             && self.check_all_shown(dir).is_ok()
             && (self.volume_of(&n)? != VolumeId::NONE
                 || self.check_unpinned(&*self.inode(n.parent)?, &n.name).is_ok());
@@ -248,10 +254,11 @@ impl Ctx<'_> {
                 break;
             }
             room -= inodes.len() as u32;
-            // The reply waits until other clients have forgotten what it covers (R53).
+            // The reply waits until other clients have dropped the covered inodes from their caches
+            // (R53).
             inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
             self.kv.recall(*dir);
-            // Only the delegation in which a file was made can bring its body.
+            // A file can get its inline data only under the delegation in which it was created.
             let is_new = !n.is_marked(session, tenure);
             for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_body()) {
                 file.set_awaits_body(false);
@@ -268,7 +275,7 @@ impl Ctx<'_> {
         Ok(given)
     }
 
-    /// Changes the tenure of a live session, and its reservation with it.
+    /// Changes the delegation state of a live session, and updates its reservation to match.
     pub(crate) fn change_tenure(
         &mut self,
         session: SessionId,
@@ -280,8 +287,8 @@ impl Ctx<'_> {
         self.accounts().reserve(&before, &tenure.reservation(session))
     }
 
-    /// Notes a name that no client has added. The holder of the directory doesn't know it, so the
-    /// reply to its next batch has a recall.
+    /// Notes that a directory got a name that no client has added. The holder of the directory
+    /// doesn't know the name, so the reply to its next batch has a recall.
     pub(crate) fn brought(&mut self, dir: InodeId) -> FsResult<()> {
         match self.read().delegated_to_another(dir, SessionId(0))? {
             Some(holder) => self.update_session(holder, |s| s.tenure.recall()),
@@ -291,8 +298,9 @@ impl Ctx<'_> {
 }
 
 impl Tenure {
-    /// What the session may still add in its volumes: a name for each number, and the bodies of the
-    /// batch that gets a recall and of those after it. Only tokens are held to a share of bodies.
+    /// What the session may still add in its volumes: one name for each inode number, and the
+    /// inline data of the batch that gets a recall and of the batches after it. Only sessions of
+    /// tokens are limited to a share of the inline data.
     pub(crate) fn reservation(&self, session: SessionId) -> Reservation {
         let volumes = self.volumes.iter().filter(|volume| **volume != VolumeId::NONE);
         let batches = if session.is_of_token() { RECALLED_BATCHES_MAX + 1 } else { 0 };
@@ -313,7 +321,8 @@ impl Tenure {
 }
 
 impl Inode {
-    /// Whether this is a directory that was last delegated in this tenure of a session.
+    /// Whether this is a directory that was last delegated to `session`, with the session's present
+    /// stamp.
     pub(crate) fn is_marked(&self, session: SessionId, tenure: &Tenure) -> bool {
         self.dir.as_ref().is_some_and(|dir| dir.delegation == Some((session, tenure.stamp)))
     }

@@ -148,7 +148,8 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// All entries, each with the inode that has the name as its own.
+    /// Like [`Self::entries`], but includes `.ebb`, and returns the inode that owns each name. For
+    /// a hard link that is the link's hidden inode.
     pub fn entries_held(
         &self,
         dir: InodeId,
@@ -319,7 +320,8 @@ impl Reader<'_> {
         self.lookup_in(&dir, name)
     }
 
-    /// The same for a session, with the other session that has the directory's delegation.
+    /// Like [`Self::lookup_state`]. Also returns the holder of the directory's delegation, if that
+    /// isn't `session`.
     pub fn lookup_for(
         &self,
         session: SessionId,

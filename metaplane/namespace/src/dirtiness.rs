@@ -24,14 +24,15 @@ pub(crate) enum Phase {
 /// A running flush.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Flush {
-    /// The generation that ends.
+    /// The generation that the flush ends.
     pub(crate) generation: Generation,
     pub(crate) via_temporary: bool,
     /// Whether nodes were asked to seal: they keep pins until they get a notice.
     pub(crate) needs_seal: bool,
     /// A writer's session ended meanwhile: if the seal is given up, fence instead.
     pub(crate) fence: bool,
-    /// The shortest truncate since it began: the object's limit (§3).
+    /// The smallest size that a truncate has set since the flush began. The new object is valid
+    /// only up to there (§3).
     pub(crate) limit: u64,
     /// The nonce of its request (only in Flushing).
     pub(crate) nonce: u128,
@@ -77,14 +78,16 @@ impl Inode {
         self.changed_at(now, now);
     }
 
-    /// The same for a change that a client made, and has already shown, at its own time `at`.
+    /// Like [`Self::changed`], for a change that a client has made, and already shown, at its own
+    /// time `at`.
     pub(crate) fn changed_at(&mut self, at: Time, now: Time) {
         self.meta_version += 1;
         self.touch(at.min(now));
         self.mark_dirty(now);
     }
 
-    /// The highest generation that may no longer be granted.
+    /// The highest generation that is sealed, fenced or stored. No grant may name it or a lower
+    /// one.
     pub(crate) fn floor(&self) -> Generation {
         let flushing = match &self.phase {
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
@@ -93,7 +96,8 @@ impl Inode {
         self.sealed_floor.max(self.view.clean_generation).max(flushing)
     }
 
-    /// Steps above the floor, so that a running flush notices the write or truncate.
+    /// Advances to a generation that is still open, so that a running flush notices the write or
+    /// truncate.
     pub(crate) fn step_above_floor(&mut self) {
         self.generation = self.generation.max(self.floor().next());
     }
@@ -107,7 +111,8 @@ impl Inode {
     /// seals may not have reached every primary yet.
     pub(crate) fn may_be_fenced(&self) -> bool {
         let sealed = match &self.phase {
-            // Its seals are at every primary, or truncates wait for it.
+            // A running flush doesn't count: its seals have reached every primary, or truncates
+            // wait for them.
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
             Phase::Clean | Phase::Dirty => Generation(0),
         };

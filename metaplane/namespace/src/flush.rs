@@ -22,7 +22,7 @@ pub(crate) struct Content {
     /// All bytes, if the state has them.
     pub(crate) target: Option<Vec<u8>>,
     pub(crate) length: u64,
-    /// Whether data nodes upload the body.
+    /// Whether data nodes upload the bytes.
     pub(crate) from_nodes: bool,
     /// Whether S3 copies the clean object.
     pub(crate) copied: bool,
@@ -39,8 +39,8 @@ impl Content {
             FileKind::Directory | FileKind::HardLink => 0,
             _ => n.target.len() as u64,
         };
-        // The leader itself writes empty bodies, symbolic links and markers. Data nodes upload a
-        // file's body if some of it is dirty, or if the base isn't exactly the file.
+        // The leader itself writes empty files, symbolic links and markers. Data nodes upload a
+        // file if some of it is dirty, or if the base isn't exactly the file.
         let whole_base =
             n.view.backing.as_ref().is_some_and(|b| b.length == n.size && b.limit >= b.length);
         let is_long = n.is_file() && n.size > 0;
@@ -55,7 +55,7 @@ impl Content {
             target: n.kind.is_inline().then(|| n.target.clone()),
             length,
             from_nodes,
-            // A marker of another program may have a body.
+            // A marker of another program may have content, which a copy keeps.
             copied: (is_long && !from_nodes) || (n.is_dir() && foreign),
             foreign,
         }
@@ -63,8 +63,8 @@ impl Content {
 }
 
 impl Ctx<'_> {
-    /// Dirty(g) → Sealing(g). Skips inodes that aren't dirty, that have unacknowledged cuts (their
-    /// seal would report bytes that were cut), or whose attributes are unknown.
+    /// Dirty(g) → Sealing(g). Skips inodes that aren't dirty, whose attributes are unknown, or that
+    /// have pending truncates: a seal would report bytes that were truncated.
     pub(crate) fn flush_begin(
         &mut self,
         inodes: &[InodeId],
@@ -73,7 +73,8 @@ impl Ctx<'_> {
         let mut tickets = Vec::new();
         for &id in inodes {
             let Some(mut n) = self.read().find_inode(id)? else { continue };
-            // An inode without a key is stored only to free its old key, or its node (R89).
+            // An inode without a key is stored only to free its old key, or to free space on its
+            // node (R89).
             let wanted = match n.phase {
                 _ if n.is_in_job() && !n.may_hold_dirty_data() => false,
                 Phase::Dirty => n.queued().is_some() || via_temporary,
@@ -85,7 +86,8 @@ impl Ctx<'_> {
                 || id == InodeId::ROOT
                 || !n.attrs_complete
                 || !n.view.cuts.is_empty()
-                // The object of the empty file would take the place of its body.
+                // The file's inline data is still to come, and an empty object would take its
+                // place.
                 || n.awaits_body() && self.read().covering_of(&n, Default::default())?.is_some()
             {
                 continue;
@@ -179,7 +181,7 @@ impl Ctx<'_> {
             None if n.has_body() => {
                 let mut all = Content::of(&n, has_data, self.read().xattrs(&n)?);
                 all.view = self.read().view_of(&n)?;
-                // R142: without a write and a cut, the body is the file.
+                // R142: without a write or a truncate, the inline data is the whole file.
                 all.from_nodes = f.needs_seal;
                 all.target = (!f.needs_seal).then(|| all.view.body.0.clone());
                 all

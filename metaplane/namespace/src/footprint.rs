@@ -22,9 +22,9 @@ pub fn inode_of(key: &[u8]) -> Option<InodeId> {
     }
 }
 
-/// Whether clients see no difference between two versions of a record: in the attributes, and in
-/// which session may use the names. The progress of a flush (dirty or not, content id) doesn't
-/// count: clients see it as it was when they asked.
+/// Whether two versions of a record are the same to clients: they have the same attributes, and the
+/// same holder of a delegation. The progress of a flush (dirty or not, content id) doesn't count:
+/// clients see it as it was when they asked.
 pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;

@@ -52,7 +52,8 @@ impl Reader<'_> {
         })
     }
 
-    /// A grant to read, with the file's body. For a reply that the log doesn't remember.
+    /// A read grant with the file's inline data. Only for replies that the state machine doesn't
+    /// remember.
     pub(crate) fn read_grant(&self, n: &Inode, session: SessionId) -> FsResult<Grant> {
         Ok(Grant { view: self.view_of(n)?, ..self.make_grant(n, session, GrantMode::Read)? })
     }
@@ -71,9 +72,9 @@ impl Reader<'_> {
         Ok(self.find_inode(inode)?.is_some_and(|n| !n.view.cuts.is_empty()))
     }
 
-    /// An unsigned read grant with the current view, for the leader's control requests. Also for an
-    /// inode that is moving to another metadata shard: the move waits for these requests. `Stale`
-    /// if this shard doesn't have the inode, whichever shard made it.
+    /// An unsigned read grant with the current layout, for the leader's control requests. It is
+    /// also given for an inode that is moving to another metadata shard, because the move waits for
+    /// these requests. `Stale` if this shard doesn't have the inode, whichever shard made it.
     pub fn grant_view(&self, inode: InodeId) -> FsResult<Grant> {
         let n = self.find_inode(inode)?.ok_or(FsError::Stale)?;
         self.read_grant(&n, SessionId(0))

@@ -66,8 +66,8 @@ impl Reader<'_> {
         self.any_with_prefix(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0)]))
     }
     /// Whether another session than `session` may have a write grant for the inode: it has an open
-    /// handle, or it has ended and its fence may not be at every primary yet. Then a truncate by
-    /// `session` is answered only when no cut is pending (R14).
+    /// handle, or it has ended and its fence may not have reached every primary yet. If so, a
+    /// truncate by `session` is answered only when it is no longer pending (R14).
     pub fn another_session_writes(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
         let Some(n) = self.find_inode(inode)? else { return Ok(false) };
         Ok(n.may_be_fenced() || self.has_writer(inode, Some(session))?)

@@ -1,11 +1,11 @@
 //! For each placement group, the inodes whose bytes may be missing in S3 (PROTOCOL R23, R24). This
-//! table decides whether a group whose only member is cut off may get a stand-in.
+//! table decides whether the only member of a group may be replaced when it is cut off.
 //!
-//! [`Ctx::save`] keeps the table, so no change of an inode can forget it. An inode is listed for
-//! every group of a run below its allocation limit, exactly while a grant above its clean
-//! generation exists (I2), with or without a name. The value is the machine's sequence when that
-//! began. A grant from after the cut-off can't have been used at the lost node. The leader knows
-//! the leases, and says when a node was cut off.
+//! [`Ctx::save`] maintains the table, so no change of an inode can bypass it. An inode is listed
+//! for the group of each stripe below its allocation limit, exactly while a grant above its clean
+//! generation exists (I2), with or without a name. The value is the machine's sequence when the
+//! inode was first listed. A grant from after the cut-off can't have been used at the lost node.
+//! The leader knows the leases, and says when a node was cut off.
 
 use crate::Reader;
 use crate::counters::Counter;
@@ -29,7 +29,8 @@ fn place(pg: PgId, inode: InodeId) -> Vec<u8> {
     key(HELD, &[&pg.0.to_be_bytes(), &be(inode.0)])
 }
 
-/// Groups of the runs below `limit`. Bounded by the runs of the largest file.
+/// The groups of a file's stripes below `limit`. The work is bounded by the stripes of the largest
+/// file.
 fn groups(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTreeSet<PgId> {
     let runs = limit.map_or(0, RunIndex::count_for);
     let mut found = BTreeSet::new();
@@ -97,7 +98,7 @@ impl Reader<'_> {
         self.is_held(pg, inode, u64::MAX)
     }
 
-    /// Whether a group may get a stand-in: S3 has every byte that its lost member, cut off at
+    /// Whether a group's lost member may be replaced: S3 has every byte that the member, cut off at
     /// `cut_off`, ever acknowledged.
     pub fn may_stand_in(&self, pg: PgId, cut_off: u64) -> FsResult<bool> {
         Ok(self.held_in(pg, cut_off, None, 1)?.is_empty())
@@ -105,9 +106,9 @@ impl Reader<'_> {
 }
 
 impl Maps<'_> {
-    /// Replaces the lost member of a group (R23, R24). The check for data that only the lost node
-    /// may have, and the new epoch, are one command. A grant from before it counts in the check. A
-    /// grant from after it names a map that only the new member knows (R26).
+    /// Replaces the lost member of a group (R23, R24). One command both checks for data that only
+    /// the lost node may have, and begins the new epoch. So the check sees each earlier grant, and
+    /// each later grant names a map that only the new member knows (R26).
     pub(crate) fn stand_in(
         &mut self,
         pg: PgId,

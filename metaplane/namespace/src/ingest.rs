@@ -190,7 +190,8 @@ impl Ctx<'_> {
         self.save(Loaded::created(n))?;
         if let Some(o) = object {
             self.set_owner(&o.key, id);
-            // The owner's record now has what the key's old record says.
+            // The etag now follows from the owner's inode, so bring the key's old record in line
+            // with it.
             if let Some(k) = self.read().key_state(&o.key)? {
                 self.put_key(&o.key, &KeyState { expected: Expected::Etag(o.etag.clone()), ..k })?;
             }

@@ -32,7 +32,7 @@ const FOREIGN: u32 = 1 << 29;
 const BASE_REPLACED: u32 = 1 << 28;
 /// Flag: it belongs to a job, and has no key in S3 ([`crate::job`]).
 const IN_JOB: u32 = 1 << 27;
-/// Flag: a batch has made the file, and a later one may bring its body (PROTOCOL R142).
+/// Flag: a batch has created the file, and a later batch may bring its inline data (PROTOCOL R142).
 const AWAITS_BODY: u32 = 1 << 26;
 
 /// An inode.
@@ -49,7 +49,7 @@ pub(crate) struct Inode {
     pub(crate) atime: Time,
     pub(crate) mtime: Time,
     pub(crate) ctime: Time,
-    /// Its place in the log's order, for late batches.
+    /// When the inode was last changed and used, in the log's order. Late batches need this.
     pub(crate) last: LastUse,
     pub(crate) etag: Etag,
     /// The directory of its name (of its last name, once unlinked).
@@ -71,7 +71,8 @@ pub(crate) struct Inode {
     pub(crate) view: FileView,
     /// Upper bound of writes. 0: never opened for writing, so no node has dirty data of it.
     pub(crate) alloc_limit: u64,
-    /// Cuts that clip late commits, acknowledged ones included.
+    /// Truncates that clip the ends in late commits, including truncates that are no longer
+    /// pending.
     pub(crate) clips: Vec<Cut>,
     /// When the inode was last compared with S3.
     pub(crate) validated: Time,
@@ -204,7 +205,8 @@ impl Inode {
         self.set_flag(IN_JOB, in_job);
     }
 
-    /// A write grant, a cut, an open, another name and a flush each end the wait.
+    /// Whether a batch may still bring the file's inline data. A write grant, a truncate, an open,
+    /// another name and a flush each end the wait.
     pub(crate) fn awaits_body(&self) -> bool {
         self.mode_and_flags & AWAITS_BODY != 0 && self.is_untouched()
     }
@@ -261,7 +263,8 @@ impl Inode {
         (flushing || waiting).then(|| (self.dirty_since, self.phase.stage()))
     }
 
-    /// End of the range in which nodes may have data of the file: bounds notices.
+    /// End of the range in which nodes may have data of the file. Notices go to the primaries of
+    /// that range.
     pub(crate) fn reach(&self) -> u64 {
         self.alloc_limit
             .max(self.view.backing.as_ref().map_or(self.view.body_bytes.into(), |b| b.length))
@@ -273,7 +276,8 @@ impl Inode {
     }
 }
 
-/// A loaded inode, with its values in the queue, the tables and the counters.
+/// A loaded inode, with what it contributed to the dirty queue, the tables and the counters when it
+/// was loaded. [`Ctx::save`] applies the difference.
 #[derive(Clone, Debug)]
 pub(crate) struct Loaded {
     inode: Inode,
@@ -388,7 +392,7 @@ impl Ctx<'_> {
         self.new_inode_id_in(pool, parent, kind)
     }
 
-    /// The same in a given pool.
+    /// Like [`Self::new_inode_id`], in a given pool.
     pub(crate) fn new_inode_id_in(
         &mut self,
         pool: u16,
@@ -408,7 +412,8 @@ impl Ctx<'_> {
         if n.is_new {
             let in_job = self.read().belongs_to_job(&n)?;
             n.set_in_job(in_job);
-            // An inode from another metadata shard has the sequences of that one.
+            // An inode that has moved here carries sequences of its old metadata shard, which mean
+            // nothing here.
             n.last = LastUse::default();
         }
         // Each visible change gives the inode another ctime, whatever a clock shows.
@@ -417,7 +422,7 @@ impl Ctx<'_> {
         }
         if n.named_in != Some(n.parent) {
             n.volume = self.read().stamp_for(&n)?;
-            // Only a repair moves a directory over a border.
+            // Only a repair moves a directory into another volume.
             if n.is_dir() && !n.is_new && n.volume != n.charge.volume {
                 self.begin_pass();
             }

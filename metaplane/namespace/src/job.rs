@@ -26,8 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Names that are read at a time from a directory that is being removed.
 const PAGE: usize = 16;
-/// In the name of a job's directory, stands before the number once the job has ended. No label has
-/// this character.
+/// When a job has ended, this character precedes the number in its directory's name. No label
+/// contains it.
 const ENDED: u8 = b'~';
 
 /// The record of a job.
@@ -106,7 +106,7 @@ impl Reader<'_> {
         self.jobs_at(self.clock()?)
     }
 
-    /// The same, with what they have used until `now`.
+    /// Like [`Self::jobs`], with each job's usage up to `now`.
     pub fn jobs_at(&self, now: Time) -> FsResult<Vec<JobInfo>> {
         self.check_here(InodeId::ROOT, RESERVED)?;
         self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job, now)).collect()
@@ -127,7 +127,7 @@ impl Reader<'_> {
         }
         for (_, job) in jobs {
             sum.jobs += 1;
-            // A revoked user's job keeps its files, and asks for no nodes.
+            // A revoked user's job keeps its files, but its hints don't count for sizing.
             let owner = job.volume.job_owner().filter(|owner| !revoked.contains(owner));
             if let (false, Some(owner)) = (job.has_ended, owner) {
                 let JobHints { capacity_bytes, peak_bytes_per_s, .. } = job.hints;
@@ -138,7 +138,7 @@ impl Reader<'_> {
             }
         }
         for (owner, bytes) in hinted {
-            // A user's hints bring no more nodes than its quota can fill (R123).
+            // A user's hints add no more nodes than the user's quota can fill (R123).
             let limits = self.account(VolumeId::of_jobs(owner))?.unwrap_or_default().limits;
             sum.capacity_bytes = sum.capacity_bytes.saturating_add(bytes.min(limits.bytes));
         }
@@ -155,7 +155,7 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    /// Whether an inode with a name is `.ebb`, or below it. Without a name it stays as it was.
+    /// Whether an inode is `.ebb`, or below it. An unlinked inode keeps its previous answer.
     pub(crate) fn belongs_to_job(&self, n: &Inode) -> FsResult<bool> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.is_in_job());
@@ -281,7 +281,8 @@ impl Jobs<'_, '_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Takes the name of a job's directory, which closes everything below it to new names.
+    /// Renames a job's directory to mark the job as ended. From then on, no name can be added below
+    /// it.
     fn close_job(&mut self, number: u64, mut job: Job) -> FsResult<()> {
         if let Some(n) = self.ctx.read().find_inode(job.dir)? {
             let mut name = n.name.clone();
@@ -323,8 +324,8 @@ impl Jobs<'_, '_> {
         Ok(())
     }
 
-    /// Removes what is below a directory, at most `left` names. Returns whether it is empty. Asks
-    /// no session that has names there by delegation.
+    /// Removes up to `left` names below a directory. Returns whether the directory is empty.
+    /// Delegations below it are not recalled.
     fn empty(&mut self, top: InodeId, left: &mut usize) -> FsResult<bool> {
         let mut dirs = vec![top];
         while let Some(&dir) = dirs.last() {

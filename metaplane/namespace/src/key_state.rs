@@ -46,13 +46,15 @@ impl Expected {
 pub(crate) struct Attempt {
     pub(crate) nonce: u128,
     pub(crate) what: Mutation,
-    /// In doubt even after a look-up: look again.
+    /// The outcome is in doubt even after a lookup, so the lookup must be repeated.
     pub(crate) ambiguous: bool,
     /// The reply was lost: how long the request may still land after it is given up.
     pub(crate) valid_ns: i64,
-    /// How a store is sent: servers differ in the conditions of each way.
+    /// How a store is sent. S3 servers differ in which conditions they support for each kind of
+    /// request.
     pub(crate) way: Option<Way>,
-    /// A PUT that lands within [`BRIEF_PUT_LANDS_MS`] or never, whatever its sender does.
+    /// A short-lived PUT: it lands within [`BRIEF_PUT_LANDS_MS`] or never, whatever its sender
+    /// does.
     pub(crate) is_brief: bool,
 }
 
@@ -73,7 +75,7 @@ pub(crate) enum Mutation {
         meta_version: u64,
     },
     Delete,
-    /// No change: a look at the key after given-up requests have lapsed (R32).
+    /// No change: the final check of the key, after requests that were given up have expired (R32).
     Look,
 }
 
@@ -138,10 +140,10 @@ impl Reader<'_> {
     /// Keys that need work, after `after_key` in key order: deletes to begin and requests to look
     /// up. `in_flight` adds requests whose leader may still be at work: for a new leader, once.
     ///
-    /// A delete goes through `KeyBegin` with a fresh nonce. A look-up goes straight to `KeyDone`,
-    /// under the nonce that it got. A look-up without an inode is that of a delete. It reports
+    /// A delete goes through `KeyBegin` with a fresh nonce. A lookup goes straight to `KeyDone`,
+    /// under the nonce that it got. A lookup without an inode is that of a delete. It reports
     /// `Deleted` if nothing is there, `Failed` for the etag of the condition, else `Foreign`. A
-    /// last look (R32) goes through `LookBegin`.
+    /// final check (R32) goes through `LookBegin`.
     pub fn key_work(
         &self,
         after_key: Option<&str>,
@@ -206,7 +208,7 @@ impl Reader<'_> {
         Ok(due)
     }
 
-    /// The same for one key.
+    /// Whether the object at a key must still be deleted.
     pub fn is_delete_due(&self, s3_key: &str) -> FsResult<bool> {
         Ok(self.key_state(s3_key)?.is_some_and(|state| state.delete))
     }
@@ -305,7 +307,7 @@ impl Ctx<'_> {
         Ok(go_on)
     }
 
-    /// Begins last looks (R32). No other request for the key starts meanwhile.
+    /// Begins final checks (R32). No other request for the key starts meanwhile.
     pub(crate) fn look_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
         let mut go_on = Vec::new();
         for (s3_key, nonce) in keys {
@@ -341,7 +343,7 @@ impl Ctx<'_> {
         let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
         let Some(a) = state.attempt.as_mut().filter(|a| a.nonce == nonce) else { return Ok(()) };
         if a.what == Mutation::Look {
-            // The leader that looked has died: the next one looks.
+            // The leader that began the final check has died. The next leader repeats the check.
             state.attempt = None;
             self.kv.delete(&key(ATTEMPT, &[&nonce.to_be_bytes()]));
             self.put_key(&s3_key, &state)?;
@@ -403,7 +405,7 @@ impl Ctx<'_> {
                 if let AttemptResult::LeftOver(found) = result {
                     self.take_left_over(&s3_key, found)?;
                 }
-                // A failed look is repeated.
+                // If the final check has failed, the expired requests stay, so that it is repeated.
                 if !matches!(result, AttemptResult::Failed(_)) {
                     let mut state = self.read().key_state_or_owner(&s3_key)?;
                     state.forget_lapsed(self.now);
@@ -458,7 +460,7 @@ impl Ctx<'_> {
         if let Some(file) = n.link_of() {
             self.drop_link(n, file)?;
         } else if !n.has_links() || !self.take_other_name(n.clone())? {
-            // The pass can't find the volume of a file without a name.
+            // The volume pass works by path, so it couldn't correct the volume id after the unlink.
             n.volume = self.read().volume_of(&n)?;
             n.nlink = 0;
             n.touch(self.now);

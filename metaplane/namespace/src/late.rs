@@ -1,9 +1,9 @@
 //! Late batches: those that a client sends in a new session, because the session of their changes
 //! has ended (PROTOCOL R143).
 //!
-//! The state keeps the tenure of an ended session. So a late batch, too, is applied once, and its
-//! inodes get the numbers that programs know. Other clients may have used the directories since.
-//! What they have changed or have open stays.
+//! The state machine keeps the delegation state of an ended session. So a late batch, too, is
+//! applied only once, and its inodes get the numbers that programs have seen. Other clients may
+//! have used the directories since. A late batch leaves alone what they have changed or have open.
 //!
 //! The log's order decides what "since" means, and no clock does. A delegation lasts until its
 //! session ends. So a late change counts as made by the command that ended the session, and each
@@ -23,22 +23,23 @@ use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The tenures of so many ended sessions of each user are kept.
+/// For each user, the delegation states of this many ended sessions are kept.
 const ENDED_MAX: u64 = 16_384;
 /// Limit of [`Late::replaced`].
 const REPLACED_MAX: usize = 64;
 
-/// What late batches need to know of their session, beside its tenure.
+/// What late batches need to know about their ended session, besides its delegation state.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 pub(crate) struct Late {
     holder: Option<Holder>,
     /// The sequence of the command that ended the session.
     ended: u64,
-    /// A change was dropped, so all later ones are.
+    /// A change was dropped, so all later changes are dropped, too.
     is_cut: bool,
     /// The first directory in which the last batch was dropped.
     dropped_in: Option<InodeId>,
-    /// Files that could take no body any more, each with the new file that has it.
+    /// Files that could no longer accept their inline data, each with the new file that got the
+    /// data.
     replaced: Vec<(InodeId, InodeId)>,
 }
 
@@ -98,8 +99,9 @@ fn weight(changes: &[Change]) -> u64 {
 }
 
 impl Reader<'_> {
-    /// Whether changes are within a directory's quota, and near its owner's share of bodies. A
-    /// token could otherwise collect ended sessions, and use them when there is no room.
+    /// Whether changes fit the directory's quota, and exceed the owner's share of inline data only
+    /// a little. Without this check, a token could collect ended sessions, and use their batches to
+    /// bypass both limits.
     fn has_room_for(&self, of: SessionId, dir: &Inode, run: &[Change]) -> bool {
         let bytes = run.iter().filter_map(Change::body).map(|body| body.0.len() as u64).sum();
         self.check_quota(dir, names(run), bytes) != Err(FsError::QuotaExceeded)
@@ -139,8 +141,8 @@ impl Reader<'_> {
         Ok((may_write && !n.is_moving() && self.takes_batches(&n)?).then_some(n))
     }
 
-    /// The delegated directories for whose return a late batch waits. `None`: it changes nothing.
-    /// `Again` or `ShuttingDown` if it waits for something else.
+    /// The delegated directories that must be returned before a late batch is applied. `None`: the
+    /// batch changes nothing. `Again` or `ShuttingDown` if the batch waits for something else.
     pub fn awaited_by(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Vec<InodeId>>> {
         let is_new = |ended: &Ended| batch.number > ended.tenure.batch;
         let Some(ended) = self.ended(sender, batch)?.filter(is_new) else { return Ok(None) };
@@ -173,7 +175,8 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Keeps the tenure of a session that ends, in the place of its user's oldest one.
+    /// Keeps the delegation state of a session that ends. At the limit, it replaces the oldest one
+    /// of the same user.
     pub(crate) fn keep_tenure(&mut self, id: SessionId, s: Session) -> FsResult<()> {
         if s.tenure.batch == 0 {
             return Ok(());
@@ -223,7 +226,8 @@ impl Ctx<'_> {
                 dir.filter(|dir| !ended.late.is_cut && self.read().has_room_for(of, dir, run));
             if !self.run((of, &mut ended.tenure, Some(&mut ended.late)), dir, run)? {
                 applied.dropped_in.push(run[0].dir);
-                // The removal of a directory, or the end of its job, would have taken them anyway.
+                // If the directory was removed or its job has ended, the changes would be gone
+                // anyway. So later changes may still apply.
                 ended.late.is_cut |= match self.read().dir_inode(run[0].dir) {
                     Ok(dir) => self.read().check_job_is_open(&dir).is_ok(),
                     Err(e) => e != FsError::Stale,
@@ -236,8 +240,9 @@ impl Ctx<'_> {
         Ok(applied)
     }
 
-    /// Makes a new file for a late body, because its own file was flushed or opened since. The new
-    /// file replaces that one, unless another client has used it. Then it gets a name beside it.
+    /// Creates a new file for inline data that comes late, because the original file was flushed or
+    /// opened since. The new file replaces the original, unless another client has used that. Then
+    /// the new file gets a conflict name.
     pub(crate) fn file_for_body(
         &mut self,
         late: &mut Late,
@@ -259,7 +264,7 @@ impl Ctx<'_> {
         self.update(parent, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
         late.replaced.push((old.id, made.inode));
         let mut new = self.read().inode(made.inode)?;
-        // The body brings the ctime that the client has shown.
+        // The change with the inline data sets the ctime that the client has shown.
         new.ctime = Time(0);
         new.set_awaits_body(true);
         Ok(Some(new))

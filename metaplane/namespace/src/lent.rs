@@ -1,6 +1,7 @@
-//! Files that a session may have open without a handle in the log (docs/PROTOCOL.md, R59). The
-//! leader knows the files, and the log knows the sessions. While there is such a session, a file
-//! without a name stays until the leader reports that no session has it on loan.
+//! Open leases: files that a session may have open without a handle in the log (docs/PROTOCOL.md,
+//! R59). Only the leader knows the files; the log knows the sessions that may have any. While there
+//! is such a session, an unlinked file *lingers*: it stays until the leader reports that no session
+//! has an open lease on it.
 
 use crate::Reader;
 use crate::dirtiness::Phase;
@@ -23,19 +24,18 @@ impl Inode {
 }
 
 impl Reader<'_> {
-    /// Whether files may be lent to a session.
+    /// Whether a session may get open leases.
     pub fn is_borrower(&self, session: SessionId) -> bool {
         self.0.get(&key(BORROWER, &[&be(session.0)])).is_some()
     }
 
-    /// Sessions to which files may have been lent.
+    /// Sessions that may have open leases.
     pub fn borrowers(&self) -> FsResult<Vec<SessionId>> {
         let all = self.scan_prefix(&[BORROWER], None, usize::MAX);
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
 
-    /// Files that lost their last name while there were such sessions: `limit` of them, after
-    /// `after`.
+    /// Unlinked files that are kept for possible open leases: up to `limit` of them, after `after`.
     pub fn lingering(&self, after: Option<InodeId>, limit: usize) -> FsResult<Vec<InodeId>> {
         let from = after.map(|last| key(LINGERING, &[&be(last.0), &[0]]));
         let some = self.scan_prefix(&[LINGERING], from.as_deref(), limit);
@@ -58,7 +58,8 @@ impl Reader<'_> {
         Ok(holders.into_iter().collect())
     }
 
-    /// Unlinked files, open or lent, whose objects are still at the keys of their old names.
+    /// Unlinked files with a handle or an open lease, whose objects are still at the keys of their
+    /// old names.
     pub fn unlinked_at_old_keys(&self) -> FsResult<BTreeMap<InodeId, String>> {
         let mut found = BTreeMap::new();
         for table in [OPEN, LINGERING] {
@@ -95,7 +96,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Attributes and an unsigned grant for an open for reading; `None`: the file can't be lent.
+    /// Attributes and an unsigned grant for an open for reading. `None`: the file can't be opened
+    /// under a lease.
     pub fn lend(&self, session: SessionId, inode: InodeId) -> FsResult<Option<(Attr, Grant)>> {
         let n = match self.file_inode(inode) {
             Ok(n) => n,
@@ -115,7 +117,7 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Allows loans of files to a session.
+    /// Allows a session to get open leases.
     pub(crate) fn borrow(&mut self, session: SessionId) -> FsResult<()> {
         if self.read().session(session)?.is_none() {
             return Err(FsError::SessionExpired);
@@ -134,7 +136,8 @@ impl Ctx<'_> {
         Ok(true)
     }
 
-    /// Deletes these nameless files, which no session has on loan, unless they have handles.
+    /// Deletes these unlinked files, on which no session has an open lease, unless they have
+    /// handles.
     pub(crate) fn reap(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &inode in inodes {
             let place = key(LINGERING, &[&be(inode.0)]);

@@ -92,7 +92,7 @@ pub mod why {
     pub const ATTRIBUTES: &str = "attributes";
     /// The generation is being sealed.
     pub const SEALING: &str = "sealing";
-    /// Too many truncates that the nodes haven't acknowledged yet.
+    /// The file has too many pending truncates.
     pub const CUTS: &str = "cuts";
     /// Too many unanswered requests of this session.
     pub const REPLIES: &str = "replies";
@@ -109,10 +109,10 @@ pub mod why {
     /// No path shows a key below the directory; the key follows. Check whether it is still in the
     /// bucket, then retry.
     pub const UNSHOWN: &str = "unshown ";
-    /// The files have too many bodies for a move to another metadata shard: flush
+    /// The files have too much inline data for a move to another metadata shard: flush
     /// [`crate::Reader::bodies_below`], then retry.
     pub const BODIES: &str = "bodies";
-    /// A quota has room only after the last close of files without a name.
+    /// The quota has space only after the last close of unlinked files.
     pub const NAMELESS: &str = "nameless";
     /// A quota has room only after delegations are returned. The number of its account follows.
     pub const RESERVED: &str = "reserved ";

@@ -8,13 +8,14 @@ pub const HANDLES_PER_SESSION_MAX: u32 = 65_536;
 pub const SESSIONS_MAX: u64 = 4_096;
 /// Remembered replies of a token's session; above it the session must first confirm some.
 pub const REPLIES_PER_TOKEN_SESSION_MAX: u64 = 4_096;
-/// The same with the cluster key. A gateway has one session for all users, and confirms nothing
-/// while one user's change waits, for up to 2 s. A leader makes fewer changes in that time.
+/// Remembered replies of a session with the cluster key. A gateway has one session for all users,
+/// and confirms nothing while one user's change waits, for up to 2 s. A leader makes fewer changes
+/// than this in that time.
 pub const REPLIES_PER_SESSION_MAX: u64 = 65_536;
 /// How long a session lives without renewal, in milliseconds.
 pub const SESSION_TTL_MS: u64 = 30_000;
-/// Remembered writes of a group that has no member. With more of them the group isn't moved to no
-/// node, until its sessions go on writing or end.
+/// Remembered writes of a group that has no member. A group with more keeps its last member, until
+/// its sessions confirm these writes or end.
 pub const WINDOWS_KEPT_MAX: usize = 65_536;
 /// Bytes of a session's label.
 pub const LABEL_BYTES_MAX: usize = 256;
@@ -26,7 +27,7 @@ pub const KEY_BYTES_MAX: usize = 1_024;
 pub const TOMBSTONES_MAX: u64 = 100_000;
 /// How long a delete is remembered, in nanoseconds.
 pub const TOMBSTONE_TTL_NS: i64 = 15 * 60 * 1_000_000_000;
-/// Cuts remembered per inode to clip late commits.
+/// Truncates remembered per inode, to clip late commits.
 pub const CLIPS_MAX: usize = 64;
 /// Requests of a key that were given up and may still land; with more of them the key waits.
 pub const DANGLING_PER_KEY_MAX: usize = 64;

@@ -1,11 +1,11 @@
 //! Hard links: files with several names (PROTOCOL R58).
 //!
-//! A file's inode has one name itself. Each further name is a small hidden inode
-//! ([`FileKind::HardLink`]) with a place, a key and a state of dirtiness. So all rules about keys,
-//! renames, conflicts and deletes apply to it as to a file. Its object is a copy, made by S3, of
-//! the file's last stored object. When the file is stored anew, each further name is dirty until
-//! its copy is made, so nothing is clean before all names have the new content. When the file's own
-//! name is removed, the file takes the place of another name.
+//! A file's inode has one name itself. Each *further name* is a small hidden inode
+//! ([`FileKind::HardLink`]) with its own directory, key and dirty state. So all rules about keys,
+//! renames, conflicts and deletes apply to it as to a file. Its object is a server-side copy of the
+//! file's last stored object. When the file is stored anew, each further name is dirty until its
+//! copy is made, so nothing is clean before all names have the new content. When the file's own
+//! name is removed, the file takes over one of its further names.
 
 use crate::Reader;
 use crate::dirtiness::Phase;
@@ -20,7 +20,7 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 /// The source for the object of a further name.
 pub(crate) enum Source {
-    /// The file's object, or a body that the leader writes.
+    /// The file's object, or bytes that the leader writes.
     Stored(Box<Content>),
     /// The file must be stored first.
     Unstored(InodeId),
@@ -37,12 +37,13 @@ impl Inode {
         }
     }
 
-    /// The inode that `stat` shows for this one's name.
+    /// The inode that `stat` shows for this inode's name.
     pub(crate) fn file_id(&self) -> InodeId {
         self.link_of().unwrap_or(self.id)
     }
 
-    /// The version in the marks of all its names, for this content and these attributes.
+    /// The version that marks the objects of all the file's names, for this content and these
+    /// attributes.
     pub(crate) fn link_version(&self, content: ContentId, meta_version: u64) -> LinkVersion {
         LinkVersion { file: self.id.0, content: content.0, meta_version }
     }
@@ -68,7 +69,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The same for an unlink, rmdir or rename, which need an existing name.
+    /// Like [`Self::holder`], for an unlink, rmdir or rename: the name must exist.
     pub(crate) fn existing_holder(&self, parent: InodeId, name: &[u8]) -> FsResult<Loaded> {
         self.dir_inode(parent)?;
         if name.len() > NAME_BYTES_MAX {
@@ -116,7 +117,8 @@ impl Reader<'_> {
         }
         match n.view.backing.as_ref().filter(|_| !n.base_lost) {
             Some(b) if n.attrs_complete => {
-                // As last stored: later writes come with the next store.
+                // The copy has the file as it was last stored. Later writes come with the next
+                // store.
                 (body.attr.size, body.length, body.copied) = (b.length, b.length, b.length > 0);
                 body.link = Some(n.link_version(n.view.content, n.stored_meta));
                 Ok(Source::Stored(Box::new(body)))
@@ -226,8 +228,9 @@ impl Ctx<'_> {
         }
     }
 
-    /// Gives a file whose own name was removed the place of a further name. Prefers one whose
-    /// object equals the file's, and takes that object over. `false`: there is no further name.
+    /// Moves a file whose own name was removed to one of its further names. Prefers a name whose
+    /// object equals the file's, and takes that object over. Returns `false` if there is no further
+    /// name.
     pub(crate) fn take_other_name(&mut self, mut n: Loaded) -> FsResult<bool> {
         let first = match self.read().copied_link(n.id)? {
             None => self.read().links(n.id)?.first().copied(),
@@ -283,7 +286,7 @@ impl Ctx<'_> {
         if !n.is_file() || n.phase != Phase::Clean || n.nlink != 1 || self.read().is_open(id) {
             return Ok(());
         }
-        // Names of one file become dirty when its object changes, which R105 rules out.
+        // Joining can make names dirty, which a read-only cluster must not do (R105).
         if self.read().is_read_only()? {
             return Ok(());
         }
@@ -294,7 +297,7 @@ impl Ctx<'_> {
             first = self.read().find_inode(InodeId(u64_at(&v, 0)?))?;
         }
         let may = |f: &Loaded| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
-        // A mark is no right to a file of another volume (R114).
+        // A link tag must not give access to a file of another volume (R114).
         if let Some(file) = &first
             && self.read().volume_of(file)? != self.read().volume_of(&n)?
         {
@@ -303,7 +306,8 @@ impl Ctx<'_> {
         let Some(mut file) = first.filter(|f| may(f) && !f.lost) else {
             self.unjoin(&mut n);
             self.kv.put(&place, &[be(id.0), be(n.view.content.0)].concat());
-            // The file finds its record by this; it has no other use for `target`.
+            // The file needs the tag to find its record in the join table. Regular files have no
+            // other use for `target`.
             n.target = tag.0.to_vec();
             return self.save(n);
         };

@@ -130,7 +130,7 @@ impl Reader<'_> {
         self.0.get(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)])).is_some()
     }
 
-    /// Refuses for now to change the end of a file that another session has claimed (R71).
+    /// Returns `Again` if another session has claimed the end of the file (R71).
     pub(crate) fn check_end(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
         match in_the_way(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
             Some(_) => Err(crate::again(crate::why::LOCKED)),
@@ -161,7 +161,7 @@ impl Reader<'_> {
             start: h.start,
             end: h.end,
             exclusive: h.exclusive,
-            // A process number of another machine means nothing here.
+            // A process id of another machine means nothing to the caller.
             pid: if h.session == session { h.pid } else { 0 },
         }))
     }

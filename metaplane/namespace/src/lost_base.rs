@@ -41,7 +41,8 @@ impl Ctx<'_> {
         let renamed = self.read().target_key(&n)?.as_deref() != Some(c.key.as_str());
         if renamed && n.is_file() && n.phase == Phase::Dirty {
             if n.is_base_replaced() {
-                // Only the file's own flush has asked the nodes.
+                // Only the file's own flush has asked the nodes for their cached bytes, so only its
+                // report shows that the base is lost.
                 let own = id == c.inode;
                 return if own {
                     self.lose_base(n, &c.key, change.object.as_ref())

@@ -2,10 +2,10 @@
 //! are in-sync, and which one is the primary.
 //!
 //! Each change starts a new epoch, and names the epoch that it was decided in: a decision about
-//! other members is refused (I5). A new *lead* (`since_map_version`) begins only with another
-//! primary, with a restart of its process, or at its wish (R96). The primary leaves only by a
-//! take-over, so the last in-sync member is never dropped (I8). The leader knows which nodes are
-//! alive and whose lease has ended.
+//! other members is refused (I5). A new *primary term* (`since_map_version`) begins only with
+//! another primary, with a restart of the primary's process, or at the primary's request (R96). The
+//! primary leaves only by a take-over, so the last in-sync member is never dropped (I8). The leader
+//! knows which nodes are alive and whose lease has ended.
 
 use crate::Reader;
 use crate::counters::Counter;
@@ -175,8 +175,8 @@ impl Maps<'_> {
         })
     }
 
-    /// Handles the restart of a node's process. It no longer knows which members it waited for, nor
-    /// what it had asked for (R45).
+    /// Handles the restart of a node's process. The new process doesn't know which members the old
+    /// one waited for, nor what it had asked for (R45).
     pub(crate) fn restarted(&mut self, node: NodeId) -> FsResult<()> {
         let map = self.read().map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
@@ -186,7 +186,9 @@ impl Maps<'_> {
         Ok(())
     }
 
-    /// Makes a new map also if the core leads no group: it forgets floors only then (R96).
+    /// Begins a new primary term in each group of which the core is the primary. Makes a new map
+    /// even if there is no such group, because the core needs a new map before it may forget
+    /// minimum generations (R96).
     pub(crate) fn lead_anew(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
         let map = self.read().map()?;
         if map.version != from {

@@ -8,8 +8,8 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::Notice;
 
 impl Reader<'_> {
-    /// Notices after id `after_id`, oldest first. The fence of an inode with unacknowledged cuts is
-    /// left out: its seal would report bytes that were cut.
+    /// Notices after id `after_id`, oldest first. The fence of an inode with pending truncates is
+    /// left out: its seal would report bytes that were truncated.
     pub fn notices(&self, after_id: u64, limit: usize) -> FsResult<Vec<(u64, Notice)>> {
         let mut from = after(&key(NOTICE, &[&be(after_id)]));
         let mut found = Vec::new();
@@ -52,7 +52,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Deletes acknowledged notices, and the cuts that every primary has journaled by them.
+    /// Deletes acknowledged notices. A truncate is no longer pending when its notice is
+    /// acknowledged.
     pub(crate) fn notices_done(&mut self, ids: &[u64]) -> FsResult<()> {
         for &id in ids {
             let k = key(NOTICE, &[&be(id)]);

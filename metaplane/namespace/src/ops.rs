@@ -27,9 +27,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Checks the names that an operation adds and removes. No other session has them by
-    /// delegation, none is in a job that has ended (PROTOCOL R87), and none leads to a volume
-    /// (R114).
+    /// Checks the names that an operation adds and removes. None may be delegated to another
+    /// session, be in a job that has ended (PROTOCOL R87), or be part of a volume's path (R114).
     fn check_places(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
         if touches.removes.is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED) {
             return Err(crate::job::reserved());
@@ -70,7 +69,7 @@ impl Reader<'_> {
         self.check_free_name(&dir, name, is_dir)
     }
 
-    /// The same for a name that is known not to exist.
+    /// Like [`Self::check_new_name`], for a name that is known not to exist.
     pub(crate) fn check_free_name(&self, dir: &Inode, name: &[u8], is_dir: bool) -> FsResult<()> {
         check_name(dir.id, name)?;
         if dir.nlink == 0 {
@@ -278,7 +277,8 @@ impl Ctx<'_> {
     ) -> FsResult<OpOutcome> {
         let mut n = self.read().file_inode(inode)?;
         self.read().check_handle_room(session)?;
-        // The leader decides whether a reader needs them (R108).
+        // Writers need all attributes. For a reader, the leader decides whether they are fetched
+        // (R108).
         if !n.attrs_complete && (open.write || open.truncate) {
             return Err(crate::again(crate::why::ATTRIBUTES));
         }
@@ -385,7 +385,7 @@ impl Ctx<'_> {
         if n.merge_commit(c, self.now)? {
             n.changed_at(c.mtime.unwrap_or(self.now), self.now);
         }
-        // Each of many grants may have had room by itself (R123).
+        // Many grants together may exceed the quota, although each of them fitted (R123).
         if n.size > before && self.read().is_far_over(n.volume, (n.size - before) * n.copies()) {
             return Err(FsError::QuotaExceeded);
         }

@@ -65,7 +65,7 @@ impl Reader<'_> {
                 "writes would wait for {needed} copies, and there are {nodes} nodes"
             ));
         }
-        // A client with a delegation makes files that are in no pool.
+        // The holder of a delegation creates files without regard to a policy.
         if n.is_dir() { self.check_undelegated(n) } else { Ok(()) }
     }
 }

@@ -1,8 +1,8 @@
-//! Files that appear with all their bytes (PROTOCOL R50): a small one has them in its body (R142),
-//! and any other was reserved before.
+//! Files that appear with all their bytes (PROTOCOL R50). A small file brings them as inline data
+//! (R142). Any other file was reserved and written before.
 //!
-//! A reserved file is an unlinked one that never had a name, open and dirty from the start (I2).
-//! When its session ends, it is fenced and removed like any other.
+//! A reserved file is a tmpfile: it never had a name, and is open and dirty from the start (I2).
+//! When its session ends, it is fenced and removed like any unlinked file.
 
 use crate::Reader;
 use crate::body::weight_of;
@@ -77,7 +77,7 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Makes a file without a name for a directory, opened for writing.
+    /// Creates a tmpfile for a directory, and opens it for writing.
     pub(crate) fn reserve_file(
         &mut self,
         session: SessionId,
@@ -153,8 +153,8 @@ impl Ctx<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Gives its first name to a file; the client made the change `at` that time. The caller has
-    /// checked both. `is_object`: the directory doesn't become dirty.
+    /// Gives a tmpfile its first name. The caller has checked the file and the name. `at` is the
+    /// client's time of the change. With `is_object`, the directory doesn't become dirty.
     pub(crate) fn name_file(
         &mut self,
         mut n: Loaded,

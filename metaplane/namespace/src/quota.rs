@@ -1,8 +1,8 @@
 //! Quotas: limits on the bytes of files and the names in a volume (R113, R123).
 //!
-//! Each volume has an *account*: its limits, and the sums over all inodes that have its stamp. A
-//! job also counts in the account of all its owner's jobs. A file without a name has its bytes
-//! until its last close.
+//! Each volume has an *account*: its limits, and the sums over all inodes that have its volume id.
+//! A job also counts in the account of all its owner's jobs. An unlinked file counts until its last
+//! close.
 //!
 //! Names are limited exactly: a session with delegations in a volume *reserves* a name there for
 //! each inode number that it has (R152). Bytes are checked at the grant, not at the write: a client
@@ -19,13 +19,14 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A volume with less room than this is *tight*: each new name needs the leader's consent.
+/// A volume with less free space than this is nearly full: each new name there needs a request to
+/// the leader.
 const TIGHT: Limits = Limits { bytes: 256 << 20, names: 4_096 };
 
-/// A volume may have as many files without a name as it may have names, and at least so many.
+/// A volume may have as many unlinked files as it may have names, and at least this many.
 const NAMELESS_FILES_MIN: u64 = 16_384;
 
-/// A volume with so many bytes more than its quota is *far over* it: its grants end.
+/// When a volume exceeds its quota by this many bytes, its write grants are ended.
 pub const FAR_BYTES: u64 = 1 << 30;
 
 /// What an inode adds to the account of its volume.
@@ -40,7 +41,7 @@ pub(crate) struct Charge {
 pub(crate) struct Usage {
     pub(crate) names: u64,
     pub(crate) bytes: u64,
-    /// The part of `bytes` that files without a name have.
+    /// The part of `bytes` that belongs to unlinked files.
     pub(crate) nameless_bytes: u64,
     pub(crate) nameless_files: u64,
     /// The weight of its bodies ([`crate::body`]).
@@ -129,9 +130,10 @@ impl Reader<'_> {
         accounts_of(volume).filter_map(|id| self.account(id).transpose())
     }
 
-    /// Checks that a volume has room for more names and bytes. `own`: bytes of the growing file, if
-    /// it has no name. If only other files without a name are in the way, the answer is `Again`: a
-    /// removed file has often been closed already, and its client reports that a moment later.
+    /// Checks that a volume has space for more names and bytes. `own` is the size of the growing
+    /// file, if that is unlinked. If only other unlinked files are in the way, the answer is
+    /// `Again`: a removed file has often been closed already, and its client reports that a moment
+    /// later.
     fn check_room(&self, volume: VolumeId, names: u64, bytes: u64, own: u64) -> FsResult<()> {
         let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
         let mut answer = Ok(());
@@ -148,8 +150,8 @@ impl Reader<'_> {
         answer
     }
 
-    /// Whether clients must not answer creates in a volume by themselves, because it is nearly
-    /// full.
+    /// Whether a volume is nearly full, so that clients must not decide creates there without a
+    /// request.
     pub fn is_tight(&self, volume: VolumeId) -> bool {
         self.check_room(volume, TIGHT.names, TIGHT.bytes, 0).is_err()
             || self.has_many_nameless(volume) != Ok(false)
@@ -175,15 +177,14 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a volume has its limit of files without a name. Each has records, even if it is
-    /// empty.
+    /// Whether a volume has reached its limit of unlinked files. Even an empty file has records.
     fn has_many_nameless(&self, volume: VolumeId) -> FsResult<bool> {
         let is_full = |a: Account| a.used.nameless_files >= a.limits.names.max(NAMELESS_FILES_MIN);
         Ok(self.account(quota_account(volume))?.is_some_and(is_full))
     }
 
-    /// Says `Again` if only reserved names are in the way of more names. Their sessions may return
-    /// them unused.
+    /// Returns `Again` if only reserved names prevent more names. Their sessions may return them
+    /// unused.
     pub(crate) fn check_unreserved(&self, volume: VolumeId, names: u64) -> FsResult<()> {
         let id = quota_account(volume);
         let Some(Account { limits, used, reserved, .. }) = self.account(id)? else { return Ok(()) };
@@ -196,15 +197,15 @@ impl Reader<'_> {
         }
     }
 
-    /// How many more names sessions may reserve in an account. Some stay for requests, so that
-    /// these rarely wait for a recall. `None`: there is no limit.
+    /// How many more names sessions may reserve in an account. Some names are kept free for
+    /// requests, so that requests rarely wait for a recall. `None`: there is no limit.
     pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
         let taken = |a: &Account| a.used.names + a.reserved.names + TIGHT.names;
         Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
     }
 
-    /// The same for a write to a file up to `end`.
+    /// Checks the quota for a write to a file up to `end`.
     pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
         // An opened empty file may be written without another check: some bytes must be left.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
@@ -216,15 +217,16 @@ impl Reader<'_> {
         )
     }
 
-    /// The same for the bytes of a file that gets its first name, in `dir`.
+    /// Checks the quota for the bytes of a tmpfile that gets its first name, in `dir`.
     pub(crate) fn check_quota_naming(&self, n: &Loaded, dir: &Inode) -> FsResult<()> {
         let Charge { volume, usage } = n.saved_charge();
         let counted = if volume == dir.volume { usage.bytes } else { 0 };
         self.check_room(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
-    /// Whether a volume would be far over its quota with more bytes. Honest clients stop before:
-    /// they return their delegations when it becomes tight, and commit what they write each second.
+    /// Whether `bytes` more would put a volume over its quota by more than [`FAR_BYTES`]. Honest
+    /// clients stop earlier: they return their delegations when the volume is nearly full, and
+    /// commit their writes each second.
     pub fn is_far_over(&self, volume: VolumeId, bytes: u64) -> bool {
         self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
             used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(FAR_BYTES)
@@ -294,7 +296,7 @@ impl Accounts<'_> {
         self.kv.add(Counter::ReservedBodyBytes, sum(new) - sum(old)).map(drop)
     }
 
-    /// Updates the accounts after a change of an inode's name, size or stamp.
+    /// Updates the accounts after a change of an inode's name, size or volume.
     pub(crate) fn recharge(&mut self, old: Charge, new: Charge) -> FsResult<()> {
         let mut before = old.usage;
         if old.volume != new.volume {

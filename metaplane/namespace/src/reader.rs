@@ -51,7 +51,7 @@ pub struct DirtyInode {
     pub stage: FlushStage,
     /// A HEAD (`SetIngestAttrs`) is due before it can be flushed.
     pub needs_attrs: bool,
-    /// Some nodes haven't acknowledged its cuts: `FlushBegin` skips it until `NoticesDone`.
+    /// The inode has pending truncates: `FlushBegin` skips it until `NoticesDone`.
     pub cuts_pending: bool,
     /// Data nodes may have the only copy of some of its bytes.
     pub is_on_nodes: bool,
@@ -109,16 +109,17 @@ pub struct MachineCounts {
     pub jobs: JobTotals,
 }
 
-/// See [`Reader::left`].
+/// Counts of the work that commands have left for the leader's loops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Left {
-    /// As in [`MachineCounts`].
+    /// Pending deletes and lookups.
     pub pending_keys: u64,
-    /// As there.
+    /// Notices that aren't acknowledged yet.
     pub notices: u64,
-    /// As there.
+    /// Directory renames whose walk hasn't ended, plus 1 each if the volume pass or the removal of
+    /// jobs has work.
     pub moves: u64,
-    /// 1 if files without a name may be open without a handle.
+    /// 1 if there are unlinked files that are kept for open leases.
     pub lingering: u64,
     /// 1 if there are messages to other metadata shards.
     pub messages: u64,
@@ -154,7 +155,8 @@ impl Reader<'_> {
     /// [`PAGE_ENTRIES_MAX`].
     pub fn page(&self, dir: InodeId, after: &[u8], limit: u32) -> FsResult<DirPage> {
         let d = self.dir_inode(dir)?;
-        // A directory in which Ebbtide or s3fs makes a symbolic link gets a marker.
+        // A directory in which Ebbtide or s3fs has made a symbolic link has a marker. So in a
+        // directory without a marker, every object is a regular file.
         let is_bare = dir != InodeId::ROOT && d.attrs_complete && d.view.backing.is_none();
         let limit = limit.clamp(1, PAGE_ENTRIES_MAX) as usize;
         let mut names = self.entries(dir, after, limit + 1)?;
@@ -175,9 +177,10 @@ impl Reader<'_> {
         Ok(DirPage { entries, end })
     }
 
-    /// The entries after an inode whose attributes are fetched with its own. They are as many as
-    /// the entries right before it that have theirs, `most` at most. So a program that goes through
-    /// a directory in order doubles the number at each miss, and one that picks files adds few.
+    /// The entries after an inode whose attributes are prefetched with the inode's own. Their
+    /// number is that of the entries directly before the inode whose attributes are known, up to
+    /// `most`. So a program that reads a directory in order doubles the prefetch at each miss, and
+    /// a program that picks single files causes little.
     pub fn due_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
         let n = self.inode(inode)?;
         let dir = be(n.parent.0);
@@ -243,7 +246,8 @@ impl Reader<'_> {
             Some((t, i)) => after(&key(DIRTY, &[&be_time(t), &be(i.0)])),
             None => vec![DIRTY],
         };
-        // Younger ones aren't read: there may be many, with many deleted records between them.
+        // Inodes that became dirty later aren't read: there may be many, with many deleted records
+        // between them.
         let end = match older_than.0.checked_add(1) {
             Some(t) => key(DIRTY, &[&be_time(Time(t))]),
             None => prefix_end(&[DIRTY]),
@@ -349,8 +353,8 @@ impl Reader<'_> {
         }))
     }
 
-    /// How old a client's view of an object may be when others change the object, if a directory
-    /// above the inode sets it ([`OUTSIDE`](ebb_metaplane_protocol::xattr::OUTSIDE)).
+    /// For how long clients may see an old object after another program has changed it, if a
+    /// directory above the inode sets that ([`OUTSIDE`](ebb_metaplane_protocol::xattr::OUTSIDE)).
     pub fn outside_ms(&self, inode: InodeId) -> FsResult<Option<u64>> {
         self.set_above(inode, outside_ms_of)
     }
@@ -368,7 +372,7 @@ impl Reader<'_> {
             && self.find_inode(inode)?.is_some_and(|n| n.has_key()))
     }
 
-    /// The value of the nearest directory that has one, from the inode up to the root.
+    /// The setting of the nearest directory that has one, from the inode up to the root.
     fn set_above<T>(&self, inode: InodeId, of: fn(&Xattrs) -> Option<T>) -> FsResult<Option<T>> {
         let mut at = inode;
         loop {
@@ -441,7 +445,7 @@ impl Reader<'_> {
         Ok(Left {
             pending_keys: self.counter(Counter::PendingKeys)?,
             notices: self.counter(Counter::Notices)?,
-            // One loop does all three.
+            // One loop of the leader does all three kinds of work.
             moves: self.counter(Counter::Moves)?
                 + u64::from(self.is_stamping()?)
                 + u64::from(self.has_job_steps(self.clock()?)?),

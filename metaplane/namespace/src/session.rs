@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Up to this many sequences are looked up one by one.
+/// Up to this many remembered replies are deleted by single lookups; more need a scan.
 const FORGET_SINGLY_MAX: u64 = 8;
 
 /// Handles that are closed at a time.
@@ -62,7 +62,7 @@ impl Session {
     }
 }
 
-/// A label as operators read it, in a terminal.
+/// Shortens a label and removes its control characters, so that it is safe to show in a terminal.
 fn shown(label: &str) -> String {
     label[..label.floor_char_boundary(LABEL_BYTES_MAX)].replace(char::is_control, "?")
 }
@@ -130,8 +130,9 @@ impl Reader<'_> {
         Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
     }
 
-    /// Those that a data node may serve, unless it has this version. One whose user has lost a
-    /// right is left out at once: its end may take a while (R118).
+    /// The sessions of tokens that data nodes may serve. `None` if the node already has this
+    /// version. A session whose user has lost a right is left out at once, because ending it may
+    /// take a while (R118).
     pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
         let changes = self.counter(Counter::SessionsEnded)? + self.roster_version()?;
         let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
@@ -267,7 +268,8 @@ impl Ctx<'_> {
         {
             Some(reply)
         } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
-            // The oldest request is taken: the client can confirm nothing before it has that reply.
+            // The oldest request is accepted even at the limit: the client can confirm nothing
+            // before it has that reply.
             Some(Err(crate::again(crate::why::REPLIES)))
         } else {
             None
@@ -323,7 +325,8 @@ impl Ctx<'_> {
                 // The leader repeats the command.
                 continue;
             }
-            // A token's session with more handles ends in steps, between which others are served.
+            // A token's session with many handles ends in several commands, so that other clients
+            // are served in between.
             let is_step = s.holder.is_some() && s.handles as usize > END_STEP;
             let mut written = BTreeSet::new();
             loop {
@@ -380,7 +383,7 @@ impl Ctx<'_> {
     pub(crate) fn fence(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
         if let Phase::Sealing(f) = &mut n.phase {
-            // The running seal does the same.
+            // The running seal ends the generation, too.
             f.fence = true;
             return self.save(n);
         }

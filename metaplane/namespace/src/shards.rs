@@ -25,8 +25,8 @@ impl Reader<'_> {
         Ok(if count == 0 { Shard::ONLY } else { Shard { own, count } })
     }
 
-    /// The shard bits of the `n`th inode's id. With one shard they have no meaning, but a log must
-    /// give the same ids whenever it is applied.
+    /// The shard bits for the id of the `n`th inode. With one shard they have no meaning, but they
+    /// can't change: a log must give the same ids whenever it is applied.
     pub(crate) fn origin_of_new(&self, n: u64, parent: InodeId, kind: FileKind) -> FsResult<u16> {
         let shard = self.shard()?;
         Ok(match kind {
@@ -68,7 +68,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses a name of another shard; for now also one that is on its way there.
+    /// Refuses a name of another shard. Returns `Again` for a name that is moving to another shard.
     pub(crate) fn check_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_here(dir, name)?;
         self.holder(dir, name)?.map_or(Ok(()), |inode| self.check_still(inode))

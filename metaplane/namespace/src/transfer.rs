@@ -43,10 +43,10 @@ use std::collections::BTreeSet;
 /// Larger moves return EXDEV.
 const INODES_MAX: usize = 10_000;
 const PAYLOAD_BYTES_MAX: usize = 2 << 20;
-/// More bodies than these are flushed before a move.
+/// If the moving files have more inline data than this, they are flushed first.
 const BODIES_BYTES_MAX: u64 = 256 << 10;
 
-/// Stands for an inode that a dump brought to another shard, as the owner of an object here.
+/// The owner of an object here whose inode was loaded from a dump into another shard.
 pub(crate) const LOADED: InodeId = InodeId(0);
 
 /// A prepared transaction.
@@ -125,8 +125,8 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// The error for a directory with entries. While all of them are on their way to other shards,
-    /// it isn't known whether the directory will be empty.
+    /// The error for removing a directory with entries. If all entries are moving to other shards,
+    /// it is `Again`, because the directory may become empty.
     pub(crate) fn not_empty(&self, dir: InodeId) -> FsResult<FsError> {
         if self.any_with_prefix(&[PREPARED]) {
             let mut after = Vec::new();
@@ -160,7 +160,7 @@ impl Reader<'_> {
         Ok(due)
     }
 
-    /// Files of a subtree, itself included, that have a body.
+    /// Files of a subtree, its root included, that have inline data.
     pub fn bodies_below(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut files = Vec::new();
         for id in self.subtree(&*self.inode(inode)?)? {
@@ -185,8 +185,8 @@ impl Reader<'_> {
         self.0.get(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]))?.first().copied()
     }
 
-    /// Refuses requests for a handle whose file moved to another shard; for now also while the file
-    /// is on its way.
+    /// Refuses a handle whose file has moved to another shard. Returns `Again` while the file is
+    /// moving.
     pub(crate) fn check_handle_here(&self, session: SessionId, handle: HandleId) -> FsResult<()> {
         let shard = self.shard()?;
         if !shard.has_others() {
@@ -198,7 +198,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses requests for a handle for now, while its file is on its way to another shard.
+    /// Returns `Again` while a handle's file is moving to another shard.
     pub(crate) fn check_handle_still(&self, session: SessionId, handle: HandleId) -> FsResult<()> {
         match self.handle(session, handle)? {
             Some(h) => self.check_still(h.inode),
@@ -206,7 +206,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses requests for an inode for now, while it is on its way to another shard.
+    /// Returns `Again` while an inode is moving to another shard.
     pub(crate) fn check_still(&self, inode: InodeId) -> FsResult<()> {
         match self.find_inode(inode)? {
             Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),
@@ -227,7 +227,7 @@ impl Reader<'_> {
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
     }
 
-    /// The other shards that had an inode. Their leaders may have lent it (R95).
+    /// The other shards that had an inode. Their leaders may have granted open leases on it (R95).
     pub fn earlier_shards(&self, inode: InodeId) -> FsResult<Vec<u8>> {
         if !self.shard()?.has_others() {
             return Ok(Vec::new());
@@ -352,7 +352,8 @@ impl Ctx<'_> {
     /// Prepares the move of a name to another shard, and locks what moves.
     pub(crate) fn prepare(&mut self, p: &Prepare) -> FsResult<OpOutcome> {
         if let Some(prepared) = self.read().prepared(p.tx)? {
-            // Read, so that this reply waits for the same recalls as the first one (R69).
+            // Reads the inode, so that this reply waits for the same recalls as the first reply
+            // (R69).
             self.read().find_inode(prepared.root)?;
             return Ok(OpOutcome::Done);
         }
@@ -431,7 +432,8 @@ impl Ctx<'_> {
         named.iter().try_for_each(|s3_key| self.reconsider(s3_key))
     }
 
-    /// Deletes an inode that moved to another shard. Keeps its new shard, and its object.
+    /// Deletes an inode that has moved to another shard. Remembers that shard, and keeps the
+    /// inode's object.
     fn forget_moved(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
         let Some(n) = self.read().find_inode(id)? else { return Ok(()) };
         for (k, v) in self.read().scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
@@ -573,7 +575,8 @@ impl Ctx<'_> {
         self.put_xattrs(&mut n, &t.xattrs);
         self.put_body(id, &std::mem::take(&mut n.view.body));
         self.put_entry(n.parent, &n.name, id);
-        // Its data on nodes is older than any cut-off: the sequence counts from 0 (R24).
+        // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
+        // (R24).
         let sequence = std::mem::take(&mut self.sequence);
         let saved = self.save(Loaded::created(n));
         self.sequence = sequence;
@@ -639,7 +642,7 @@ impl Ctx<'_> {
         Ok(object)
     }
 
-    /// Gives that object to another inode, or releases it.
+    /// Gives the object from [`Self::take_object_elsewhere`] to another inode, or releases it.
     pub(crate) fn inherit_object(&mut self, inode: InodeId, object: Remote) -> FsResult<()> {
         let n = self.read().inode(inode)?;
         if n.view.backing.as_ref().is_none_or(|b| b.key != object.key) {

@@ -1,9 +1,10 @@
-//! Keys that no path can show (PROTOCOL R77). They have an empty part (`a//b`) or one that is no
-//! valid name (`.`, `..`, too long), or are below the key of a file (`k/in` beside `k`).
+//! Unmappable keys: those that no path can show (PROTOCOL R77). They have an empty part (`a//b`) or
+//! a part that is no valid name (`.`, `..`, too long), or are below the key of a file (`k/in`
+//! beside `k`).
 //!
-//! They are data of other programs, in a directory that looks empty without them. So a directory
-//! with such keys is neither removed nor renamed. Listings note the keys. As a key may have been
-//! deleted since, the leader checks the bucket before it refuses the operation.
+//! Such keys are data of other programs, in a directory that seems empty without them. So a
+//! directory with such keys is neither removed nor renamed. Listings note the keys. As a key may
+//! have been deleted since, the leader checks the bucket before it refuses the operation.
 
 use crate::Reader;
 use crate::tables::{Ctx, KEY, OWNER, UNSHOWN, corrupt, key};

@@ -1,9 +1,10 @@
 //! Volumes: which one an inode is in, and their borders (R113, R114).
 //!
-//! An inode's path decides its volume, and the inode has a *stamp* of the answer. A new inode gets
-//! the stamp of its directory. Nothing crosses a border, and a volume's directory keeps its path,
-//! so stamps stay right. Only a change of the roster makes them wrong. Then a *pass* over all
-//! inodes corrects them, and until it ends the path is asked.
+//! An inode's path decides its volume, and the inode stores the answer as its volume id, or
+//! *stamp*. A new inode gets the stamp of its directory. No rename or link crosses a volume's
+//! border, and a volume's directory keeps its path, so stamps stay right. Only a change of the user
+//! table makes them wrong. Then the *volume pass* visits all inodes and corrects them. Until the
+//! pass ends, an inode's volume is found by its path.
 //!
 //! A job is a volume whose directory got its stamp from [`crate::job`]. A file without a name keeps
 //! the stamp that it has.
@@ -44,7 +45,7 @@ impl Reader<'_> {
         self.counter(Counter::Roster)
     }
 
-    /// Whether the pass runs.
+    /// Whether the volume pass is running.
     pub fn is_stamping(&self) -> FsResult<bool> {
         Ok(self.counter(Counter::StampFrom)? != 0)
     }
@@ -93,7 +94,7 @@ impl Reader<'_> {
         self.volume_of(&*self.inode(inode)?)
     }
 
-    /// The same for a handle of a session.
+    /// The volume of the file that a session's handle has open.
     pub fn volume_of_handle(&self, session: SessionId, handle: HandleId) -> FsResult<VolumeId> {
         self.check_handle_here(session, handle)?;
         self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
@@ -104,7 +105,7 @@ impl Reader<'_> {
         Ok(self.handle(session, handle)?.filter(|h| !h.write).map(|h| h.inode))
     }
 
-    /// Looks at up to `limit` more handles, from `from` on. Returns the files that they may write,
+    /// Scans up to `limit` more handles, from `from` on. Returns the files that they may write,
     /// each with its volume. `from` is `None` at the end.
     pub fn written_files(
         &self,
@@ -139,8 +140,8 @@ impl Reader<'_> {
         if self.any_with_prefix(&path_key(&prefix)) { Err(FsError::Busy) } else { Ok(()) }
     }
 
-    /// Refuses a name for an inode in a directory of another volume. A file that never had a name
-    /// may come from outside of all volumes: its client may have made it before the volume was.
+    /// Refuses to give an inode a name in a directory of another volume. The exception is a tmpfile
+    /// from outside of all volumes: its client may have created it before the volume existed.
     pub(crate) fn check_border(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
         let from = self.volume_of(n)?;
         let is_free = n.nlink == 0 && self.account(from)?.is_none();
@@ -166,9 +167,8 @@ impl Reader<'_> {
         Ok(self.find_inode(at)?.filter(|n| n.is_dir()))
     }
 
-    /// Looks at up to `limit` more further names of files, from `from` on. Returns the path of one
-    /// that is on the other side of the border of `path` than its file. `from` is `None` at the
-    /// end.
+    /// Scans up to `limit` more hard links, from `from` on. Returns the path of a link that is
+    /// inside `path` while its file is outside, or the reverse. `from` is `None` at the end.
     pub fn link_across(
         &self,
         path: &str,
@@ -190,7 +190,7 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// How much this metadata shard has of each volume of the roster.
+    /// How much of each volume is used in this metadata shard.
     pub fn volume_uses(&self) -> FsResult<Vec<VolumeUse>> {
         let (is_stamping, mut uses) = (self.is_stamping()?, Vec::new());
         for volume in self.roster()?.volumes {
@@ -204,7 +204,7 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Takes a newer roster. With `after`, only if that is the version of the present one.
+    /// Installs a newer user table. With `after`, the present table must have that version.
     pub(crate) fn set_roster(&mut self, roster: &Roster, after: Option<u64>) -> FsResult<()> {
         let version = self.read().roster_version()?;
         if after.is_some_and(|after| after != version) {
@@ -222,7 +222,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Writes all that follows from the roster, and begins the pass if stamps have become wrong.
+    /// Writes all records that follow from the user table, and begins the volume pass if stamps
+    /// have become wrong.
     pub(crate) fn follow_roster(&mut self) -> FsResult<()> {
         let roster = self.read().roster()?;
         self.kv.set_counter(Counter::Roster, roster.version);
@@ -264,7 +265,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Ends the grants to write these files. Data nodes drop what they have of a deleted one again.
+    /// Ends the write grants of these files. For a deleted file, data nodes are told once more to
+    /// drop its data.
     pub(crate) fn end_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
         for &inode in files {
             if self.read().has_deleted(inode)? {
@@ -276,7 +278,7 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Begins the pass, from the first inode.
+    /// Begins the volume pass, from the first inode.
     pub(crate) fn begin_pass(&mut self) {
         self.kv.set_counter(Counter::StampFrom, 1);
     }
@@ -292,7 +294,7 @@ impl Ctx<'_> {
         let mut next = 0;
         for (k, _) in &page {
             next = u64_at(k, 1)?;
-            // A check finds records that can't be read.
+            // A record that can't be read is skipped: `ebb fsck` reports it.
             let Ok(Some(mut n)) = self.read().find_inode(InodeId(next)) else { continue };
             if let Ok(volume) = self.read().stamp_for(&n)
                 && volume != n.volume

@@ -1,4 +1,5 @@
-//! Extended attributes: a second record of an inode, whose own record says whether there is one.
+//! Extended attributes. They are in a separate record, and a flag in the inode says whether that
+//! record exists.
 //!
 //! They are treated like other attributes. A change makes the inode dirty, and the next store
 //! writes them into the object's metadata. A HEAD of an object returns them. So they are limited to

@@ -16,7 +16,8 @@ use ebb_dataplane_protocol::{
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
 
-/// A shutdown that isn't final lasts for so long after the last call of `ebb down` (PROTOCOL R102).
+/// The leader undoes a shutdown that isn't final if `ebb down` makes no call for this long
+/// (PROTOCOL R102).
 pub const SHUTDOWN_LEASE: Duration = Duration::from_secs(10);
 
 /// A request of an operator or the controller.
@@ -24,9 +25,9 @@ pub const SHUTDOWN_LEASE: Duration = Duration::from_secs(10);
 pub enum AdminCall {
     /// Takes back the renames, deletes and changes of attributes that S3 refuses. Reply `Flushed`.
     Revert,
-    /// Stores a file if it is write-through, and waits for no other (PROTOCOL R109). Reply `Done`.
-    /// Fails if S3 refuses it or takes nothing for 60 s, and if the file has lost its name in a
-    /// conflict.
+    /// Stores a file in S3 if it is write-through, without waiting for other files (PROTOCOL R109).
+    /// Reply `Done`. Fails if S3 refuses the file or accepts no bytes for 60 s, and if the file has
+    /// lost its name in a conflict.
     Store {
         /// The file.
         inode: InodeId,
@@ -60,9 +61,9 @@ pub enum AdminCall {
         /// The state.
         state: NodeState,
     },
-    /// Moves a group by hand, for tests. If the cluster wants nodes, the leader then places it as
-    /// it sees fit. The reply comes when the move has begun; the status shows its progress. Reply
-    /// `Done`.
+    /// Moves a group by hand, for tests. If the wanted number of nodes isn't zero, the leader may
+    /// move the group again afterwards. The reply comes when the move has begun; the status shows
+    /// its progress. Reply `Done`.
     MovePg {
         /// The group.
         pg: PgId,
@@ -87,9 +88,9 @@ pub enum AdminCall {
         /// Root of the subtree.
         inode: InodeId,
     },
-    /// `ebb down`: no new grants, creates and joins; then flushes everything. Reply
-    /// [`AdminReply::Flushed`]; with zero remaining, `ConfirmShutdown` follows. The leader undoes
-    /// a shutdown after [`SHUTDOWN_LEASE`] without either call.
+    /// `ebb down`: refuses new grants, creates and joins, then flushes everything. Reply
+    /// [`AdminReply::Flushed`]. When nothing remains dirty, the caller sends `ConfirmShutdown`. The
+    /// leader undoes a shutdown after [`SHUTDOWN_LEASE`] without either call.
     Shutdown {
         /// Give up dirty data instead.
         abandon: bool,
@@ -112,8 +113,8 @@ pub enum AdminCall {
         /// The node.
         node: NodeId,
     },
-    /// The store of a node that is cut off doesn't exist any more. So files of jobs don't wait for
-    /// the node (PROTOCOL R91). Reply `Done`.
+    /// Reports that the store of a cut-off node no longer exists, so that files of jobs stop
+    /// waiting for the node (PROTOCOL R91). Reply `Done`.
     StoreLost {
         /// The node.
         node: NodeId,
@@ -162,9 +163,9 @@ pub enum AdminCall {
     Token(String),
     /// The bill, by volume and job. A user gets only their own. Reply [`AdminReply::Usage`].
     Usage {
-        /// From the beginning of this time's hour on.
+        /// The bill starts with the hour that contains this time.
         since: Time,
-        /// Only that of the user of this name.
+        /// Restricts the bill to the user of this name.
         user: Option<String>,
     },
     /// Flushes a subtree, compares it with the bucket, and drops its data from the cache. Reply
@@ -181,7 +182,7 @@ pub enum AdminCall {
 }
 
 impl AdminCall {
-    /// The file or the subtree that it is about.
+    /// The file or the subtree that the call is about.
     pub fn inode(&self) -> Option<InodeId> {
         match self {
             Self::Flush { inode, .. }
@@ -217,7 +218,8 @@ pub struct VoterStatus {
     pub role: VoterRole,
     /// Log entries that it may still lack; `None`: it hasn't replied to this leader yet.
     pub lag: Option<u64>,
-    /// Bytes of the committed entries among them, as far as the leader's log still has these.
+    /// Bytes of the committed entries that the voter lacks, as far as they are still in the
+    /// leader's log.
     pub lag_bytes: u64,
     /// Age of its last acknowledgement, in ms; `None`: none yet.
     pub heard_ms: Option<u64>,
@@ -228,7 +230,7 @@ pub struct VoterStatus {
 pub struct FlushReport {
     /// In a shutdown: uploads have made progress during this call.
     pub is_uploading: bool,
-    /// S3 refuses one of the remaining files for a reason that lasts.
+    /// S3 refuses one of the remaining files for a permanent reason.
     pub is_refused: bool,
     /// Inodes stored in S3.
     pub flushed: u64,
@@ -323,25 +325,25 @@ pub struct NodeStatus {
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct Sizing {
-    /// Fewest data nodes.
+    /// Minimum number of data nodes.
     pub min: u32,
-    /// Most data nodes; 0: the controller's default.
+    /// Maximum number of data nodes; 0: the controller's default.
     pub max: u32,
     /// The controller only says what it would do.
     pub dry_run: bool,
 }
 
 impl Sizing {
-    /// Most nodes that `min` and `max` can name.
+    /// Upper limit of `min` and `max`.
     pub const NODES_MAX: u32 = (1 << 24) - 1;
 
-    /// As one number above 0.
+    /// Packs the limits into one number, which is never 0.
     pub fn to_bits(self) -> u64 {
         let limits = u64::from(self.min) << 24 | u64::from(self.max);
         1 << 63 | u64::from(self.dry_run) << 62 | limits
     }
 
-    /// The reverse; `None`: 0.
+    /// Unpacks the result of [`Self::to_bits`]. `None` for 0.
     pub fn from_bits(bits: u64) -> Option<Self> {
         let nodes = |bits: u64| bits as u32 & Self::NODES_MAX;
         (bits != 0).then(|| Self {
@@ -359,9 +361,9 @@ impl Sizing {
 pub struct GroupStates {
     /// All wanted members are in-sync.
     pub in_sync: u32,
-    /// Some are missing, and data is being copied to a new member.
+    /// Some wanted members are missing, and data is being copied to a new member.
     pub syncing: u32,
-    /// Some are missing, and no member is being added.
+    /// Some wanted members are missing, and no member is being added.
     pub degraded: u32,
     /// No member at all.
     pub unheld: u32,
@@ -403,8 +405,8 @@ impl ClusterStatus {
         self.map.groups().filter(|g| is_held(g.1)).filter(away).count()
     }
 
-    /// The groups of a node that lack a complete copy. These are groups that the node has, and
-    /// groups with several copies that it should have.
+    /// Counts the groups that lack a complete copy, among those that `node` is a member of, or
+    /// should be a member of because they have several copies.
     pub fn unsynced_groups(&self, node: NodeId) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
@@ -468,7 +470,8 @@ pub struct ClusterStatus {
     pub groups: GroupStates,
     /// Wanted nodes.
     pub desired_nodes: u32,
-    /// The last wanted number above zero, for waking.
+    /// The last wanted number above zero. A cluster without nodes starts this many when a client
+    /// needs data.
     pub wake_nodes: u32,
     /// A client needs data, and no node has its group.
     pub wake_wanted: bool,
@@ -496,17 +499,17 @@ pub struct ClusterStatus {
     pub bucket: String,
     /// Warnings, such as features that the S3 server lacks.
     pub warnings: Vec<String>,
-    /// Those of the warnings that came with [`AdminCall::Warn`].
+    /// The part of `warnings` that came with [`AdminCall::Warn`].
     #[serde(skip)]
     pub controller_warnings: Vec<String>,
-    /// What some of the warnings are made from.
+    /// Overdue changes and conflicts, in structured form. Some of `warnings` are made from them.
     #[serde(skip)]
     pub unstored: Unstored,
     /// Last S3 error and its age in ms.
     pub s3_error: Option<(String, u64)>,
     /// The last S3 request of the leader or of a node failed, a short time ago.
     pub s3_failing: bool,
-    /// The time of a sync of the leader's log lately, in ms; of the slowest metadata shard.
+    /// Recent duration of a sync of the leader's log, in ms, in the slowest metadata shard.
     pub meta_sync_ms: u64,
     /// Requests of the whole cluster.
     pub totals: Totals,
@@ -558,7 +561,7 @@ impl Totals {
         }
     }
 
-    /// Combines each figure with the same one of `other`.
+    /// Combines each counter with the same counter of `other`.
     #[must_use]
     pub fn zip(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
         Self {
@@ -578,13 +581,13 @@ impl Totals {
 pub struct Unstored {
     /// A sentence for each of the oldest files and keys that are overdue.
     pub overdue: Vec<String>,
-    /// Whether S3 refuses a change until a person mends the cause.
+    /// Whether S3 refuses a change until a person fixes the cause.
     pub is_refused: bool,
     /// The last conflicts with other programs.
     pub conflicts: Vec<Conflict>,
 }
 
-/// A file that has stepped aside for another program's object.
+/// A file that got a conflict name, because another program put an object at its key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Conflict {
     /// What happened, with the paths.
@@ -594,7 +597,7 @@ pub struct Conflict {
 }
 
 impl Unstored {
-    /// Adds those of another metadata shard.
+    /// Adds the overdue changes and conflicts of another metadata shard.
     pub fn add(&mut self, other: Self) {
         self.overdue.extend(other.overdue);
         self.is_refused |= other.is_refused;

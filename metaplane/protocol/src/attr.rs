@@ -67,9 +67,9 @@ impl FileKind {
         matches!(self, Self::Fifo | Self::Socket | Self::CharDevice | Self::BlockDevice)
     }
 
-    /// Whether the content is a short text in the inode, which is also the body of the object in
-    /// the bucket: the target of a symbolic link, the number of a device ([`device_text`]), or
-    /// nothing. Data nodes have none of it.
+    /// Whether the content is a short text in the inode: the target of a symbolic link, the number
+    /// of a device ([`device_text`]), or nothing. The object in the bucket has the same text. Data
+    /// nodes store nothing of such an inode.
     pub const fn is_inline(self) -> bool {
         self.is_special() || matches!(self, Self::Symlink)
     }
@@ -214,8 +214,9 @@ impl SetAttr {
     }
 }
 
-/// Permission bits and group of a new inode in a directory with the bits and group `dir`. As in
-/// Linux, a set-group-ID directory passes its group on, and to directories also the bit.
+/// Permission bits and group of a new inode that is requested with `mode` and `gid`, in a directory
+/// with `dir_mode` and `dir_gid`. As in Linux, a set-group-ID directory passes its group on, and to
+/// directories also the bit.
 pub fn made_in(dir: (u32, u32), kind: FileKind, (mode, gid): (u32, u32)) -> (u32, u32) {
     const SET_GID: u32 = 0o2000;
     match (dir.0 & SET_GID, kind) {

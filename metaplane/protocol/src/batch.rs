@@ -7,24 +7,24 @@ use crate::query::DirEntry;
 use ebb_dataplane_protocol::{Body, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Most changes of one batch.
+/// Maximum number of changes in one batch.
 pub const CHANGES_MAX: usize = 512;
-/// Most bytes of a batch ([`Change::bytes`]).
+/// Maximum size of a batch in bytes ([`Change::bytes`]).
 pub const BYTES_MAX: usize = 768 << 10;
-/// The same for a token, whose requests are smaller.
+/// Maximum size of a batch from a client with a token, whose requests are smaller.
 pub const TOKEN_BYTES_MAX: usize = 160 << 10;
-/// Most directories that one batch gets delegated.
+/// Maximum number of directories that one batch can get delegated.
 pub const WANTED_MAX: usize = 32;
-/// Most names in them.
+/// Maximum number of names in all directories that one batch gets delegated.
 pub const LISTED_MAX: u32 = 4_096;
-/// The keys that a client makes by itself are at most so many bytes longer than the prefix of a
-/// directory that the leader has delegated to it.
+/// The keys that a client makes without a request are at most this many bytes longer than the
+/// prefix of the directory that the leader has delegated to it.
 pub const KEY_ROOM: usize = 400;
 /// Stands for all delegations of a session in a metadata shard. The root is never delegated.
 pub const ALL: InodeId = InodeId::ROOT;
 /// The reason in `Again` when a directory is delegated to another session.
 pub const DELEGATED: &str = "delegated";
-/// The bytes of a change, beside its name and its body.
+/// Size of a change in bytes, without its name and its inline data.
 const CHANGE_BYTES: usize = 160;
 
 /// The attributes that the holder of a delegation decides.
@@ -57,15 +57,15 @@ pub struct Change {
     pub dir: InodeId,
     /// The inode that it makes, changes or removes.
     pub inode: InodeId,
-    /// What it does.
+    /// The kind of change, with its arguments.
     pub act: Act,
 }
 
 /// What a [`Change`] does.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Act {
-    /// Makes the inode, which has one of the session's [`Numbers`] and the origin of the directory.
-    /// A new directory is delegated to the session.
+    /// Creates the inode. Its id consists of one of the session's [`Numbers`] and the directory's
+    /// origin bits. A new directory is delegated to the session.
     Make {
         /// Its name.
         name: Name,
@@ -75,8 +75,8 @@ pub enum Act {
         kind: FileKind,
         /// Its attributes.
         stat: Stat,
-        /// The bytes of a file, or the target of a link. `None`: the file is open, and its body may
-        /// follow.
+        /// The inline data of a file, or the target of a link. `None`: the file is still open, and
+        /// a later `Set` may bring its inline data.
         body: Option<Body>,
     },
     /// Sets attributes, unless another tool has replaced the object.
@@ -85,7 +85,7 @@ pub enum Act {
         lineage: Lineage,
         /// The new attributes.
         stat: Stat,
-        /// The body of a file that was made without one.
+        /// The inline data of a file that was created without any.
         body: Option<Body>,
     },
     /// Removes a name, unless another tool has replaced the object, or added one below it.
@@ -107,7 +107,7 @@ impl Change {
         Self { dir, inode: dir, act: Act::Return }
     }
 
-    /// The name that it adds or removes.
+    /// The name that the change adds or removes.
     pub fn name(&self) -> Option<&[u8]> {
         match &self.act {
             Act::Make { name, .. } | Act::Remove { name, .. } => Some(name),
@@ -115,7 +115,7 @@ impl Change {
         }
     }
 
-    /// The bytes of its file, or the target of its link.
+    /// The inline data of the change's file, or the target of its link.
     pub fn body(&self) -> Option<&Body> {
         match &self.act {
             Act::Make { body, .. } | Act::Set { body, .. } => body.as_ref(),
@@ -123,7 +123,7 @@ impl Change {
         }
     }
 
-    /// An upper limit of its length in a request.
+    /// An upper bound on the size of the change in a request.
     pub fn bytes(&self) -> usize {
         CHANGE_BYTES + self.name().map_or(0, <[u8]>::len) + self.body().map_or(0, |b| b.0.len())
     }
@@ -132,7 +132,7 @@ impl Change {
 /// The directories that a client asks to have delegated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Wanted {
-    /// At most [`WANTED_MAX`]. A call waits for the first.
+    /// At most [`WANTED_MAX`]. A call of the client is waiting for the first of them.
     pub dirs: Vec<InodeId>,
     /// The leader adds the directories below each one, depth first.
     pub is_deep: bool,
@@ -143,7 +143,7 @@ pub struct Wanted {
 /// Changes in one metadata shard, in the order in which they were made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Batch {
-    /// The session in which the changes were made. 0 stands for that of the request.
+    /// The session in which the changes were made. 0: the session that sends the request.
     pub session: SessionId,
     /// The metadata shard.
     pub shard: u8,
@@ -153,26 +153,30 @@ pub struct Batch {
     pub changes: Vec<Change>,
     /// Delegations to get after the changes.
     pub wanted: Wanted,
-    /// The leader sets this flag if it takes no new names. It recalls all delegations.
+    /// The leader sets this flag when it accepts no new names. The state machine then recalls all
+    /// delegations of the session.
     pub must_end: bool,
 }
 
 impl Batch {
-    /// Whether the changes are of an earlier session than the one that sends them.
+    /// Whether the batch is late: its changes were made in an earlier session than `sender`.
     pub fn is_late_in(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
     }
 
-    /// Each return by itself, and the other changes that follow each other in one directory.
+    /// Splits the changes into slices. A slice is either one return, or consecutive other changes
+    /// in the same directory.
     pub fn runs(&self) -> impl Iterator<Item = &[Change]> {
         self.changes.chunk_by(|a, b| a.dir == b.dir && a.act != Act::Return && b.act != Act::Return)
     }
 
-    /// Adds a change. Attributes and a body join the last change, if that is of the same inode.
+    /// Adds a change. If it sets attributes or inline data of the same inode as the last change,
+    /// the two are merged where possible.
     pub fn push(&mut self, mut change: Change) {
         if let Act::Set { stat: new, body: given, .. } = &mut change.act
             && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
-            // The etag follows from the ctime of a `Make`, and from the one that comes with a body.
+            // The etag is derived from the ctime of a `Make`, or of the change that brings inline
+            // data. So only such a change may be merged into a `Make`.
             && (given.is_some() || matches!(last.act, Act::Set { .. }))
             && matches!(last.act, Act::Make { kind: FileKind::File, .. } | Act::Set { .. })
             && let Act::Make { stat, body, .. } | Act::Set { stat, body, .. } = &mut last.act
@@ -185,7 +189,8 @@ impl Batch {
     }
 }
 
-/// Inode numbers that only one session may use, without their origin: rising, half-open ranges.
+/// Inode numbers that are reserved for one session, without their origin bits. They form ascending,
+/// half-open ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Numbers(pub Vec<(u64, u64)>);
 
@@ -195,7 +200,7 @@ impl Numbers {
         self.0.first().map(|(start, _)| *start)
     }
 
-    /// How many there are.
+    /// The count of numbers in all ranges.
     pub fn count(&self) -> u64 {
         self.0.iter().map(|(start, end)| end - start).sum()
     }
@@ -208,7 +213,7 @@ impl Numbers {
         }
     }
 
-    /// Drops a number and all below it. `false`: it was none of these.
+    /// Removes `number` and all lower numbers. Returns whether `number` was in one of the ranges.
     pub fn take(&mut self, number: u64) -> bool {
         self.skip_to(number);
         let is_there = self.first() == Some(number);
@@ -220,15 +225,15 @@ impl Numbers {
 /// What the state machine has done with a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Applied {
-    /// All numbers that the session has.
+    /// All inode numbers that are now reserved for the session.
     pub numbers: Numbers,
-    /// The wanted directories that it has got.
+    /// The wanted directories that are now delegated to the session.
     pub delegated: Vec<InodeId>,
     /// The session has to return all delegations.
     pub is_recalled: bool,
     /// The directories of changes that were dropped: their job has ended, or they broke a rule.
     pub dropped_in: Vec<InodeId>,
-    /// The batch is late, and the end of a job is not the reason for them.
+    /// The batch is late, and changes were dropped for another reason than the end of a job.
     pub is_lost: bool,
 }
 
@@ -244,7 +249,7 @@ pub struct Listing {
 /// Reply to a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Batched {
-    /// What the log remembers.
+    /// The state machine's result, which it remembers for retries.
     pub applied: Applied,
     /// The new delegations.
     pub listings: Vec<Listing>,
@@ -256,7 +261,7 @@ pub struct Batched {
     pub is_memory_short: bool,
 }
 
-/// The origin of a directory's new file that must not go to a memory node.
+/// The origin bits for a new file in `dir` that must not be placed on a memory node.
 pub fn origin_on_devices(dir: InodeId) -> u16 {
     if dir.pool() == PgCount::MEMORY_POOL { dir.origin() & 0xFF } else { dir.origin() }
 }

@@ -4,7 +4,7 @@ use crate::attr::Time;
 use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Lines of one reply at most. The smallest jobs of a longer bill are summed up by user.
+/// Maximum number of lines in one reply. In a longer bill, the smallest jobs are summed up by user.
 pub const LINES_MAX: usize = 10_000;
 
 /// The hour of a time, counted from 1970.
@@ -31,18 +31,18 @@ pub struct Used {
     pub stored: u128,
     /// Its blocks on devices of data nodes, with all their copies. From samples.
     pub device: u128,
-    /// The same in memory nodes.
+    /// Its blocks in memory nodes. From samples.
     pub memory: u128,
 }
 
 impl Used {
-    /// Both together.
+    /// The sum of two usages.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         self.with(other, u128::saturating_add)
     }
 
-    /// What was used since it was `before`.
+    /// The usage that was added since the earlier value `before`.
     #[must_use]
     pub fn since(self, before: Self) -> Self {
         self.with(before, u128::saturating_sub)
@@ -76,7 +76,7 @@ pub struct Cached {
     serde::Deserialize,
 )]
 pub struct Line {
-    /// Who pays.
+    /// The user who pays.
     pub owner: UserId,
     /// That user's name; empty for [`UserId::OPERATOR`].
     pub user: String,
@@ -89,5 +89,5 @@ pub struct Line {
 /// The lines of a metadata shard that may not be in the bucket yet, by hour.
 pub type Hours = Vec<(u64, Vec<Line>)>;
 
-/// The result of a census.
+/// The result of a usage scan: the bytes that data nodes hold of each volume.
 pub type Census = Vec<(VolumeId, Cached)>;

@@ -69,7 +69,7 @@ pub enum Rule {
     Garbage,
     /// A remembered delete is in both of its tables.
     Tombstone,
-    /// A cut that some primaries don't know yet has its notice.
+    /// Each pending truncate has a notice that tells the primaries about it.
     Cut,
     /// The map has all groups of the cluster, on known nodes.
     Map,
@@ -81,7 +81,7 @@ pub enum Rule {
     Volume,
     /// Exactly what is below `.ebb` is marked as belonging to a job. A job has its directory.
     Job,
-    /// The table of bodies has exactly those that the inodes name.
+    /// The table of inline data has a record exactly for the inodes that say they have inline data.
     Body,
 }
 
@@ -127,7 +127,7 @@ pub enum Repair {
     Count {
         /// The counter's number.
         counter: u8,
-        /// Right minus found.
+        /// The correction: the right value minus the value that was found.
         by: i64,
         /// Number of repairs in that state.
         repairs: u64,
@@ -138,8 +138,8 @@ pub enum Repair {
     Usage {
         /// The volume.
         volume: VolumeId,
-        /// Right minus found: names, bytes, bytes without a name, files without one, and bytes of
-        /// bodies.
+        /// The corrections (right value minus found value) of: names, bytes, bytes of unlinked
+        /// files, unlinked files, and bytes of inline data.
         by: [i64; 5],
         /// As in `Count`.
         repairs: u64,

@@ -87,8 +87,8 @@ pub enum Command {
     SetDesired(u32),
     /// A group begins to move. The map version stays; `ebb status` shows the move.
     PgMoving(PgId),
-    /// Keeps the windows of a group that will have no member, until it has one again (PROTOCOL
-    /// R27): entries of live sessions, page by page, before `SetPg`.
+    /// Saves the session windows of a group that is about to have no member, until it has one again
+    /// (PROTOCOL R27). The leader sends the entries of live sessions page by page, before `SetPg`.
     KeepWindows {
         /// The group.
         pg: PgId,
@@ -107,8 +107,9 @@ pub enum Command {
         /// New members.
         members: Vec<CoreRef>,
     },
-    /// Replaces the lost member of a group by one that doesn't know the group's windows. As
-    /// `SetPg`; refused if the lost node may have the only copy of any data (PROTOCOL R23, R24).
+    /// Replaces the lost member of a group. The replacement doesn't know the group's session
+    /// windows. Works like `SetPg`, but is refused if the lost node may have the only copy of any
+    /// data (PROTOCOL R23, R24).
     StandIn {
         /// The group.
         pg: PgId,
@@ -175,8 +176,8 @@ pub enum Command {
         /// The backup is healthy: refused if too few in-sync members would remain (R48).
         planned: bool,
     },
-    /// Makes an in-sync member the primary, in a new epoch and a new lead (R44). The leader first
-    /// makes sure that the old primary serves no longer.
+    /// Makes an in-sync member the primary, in a new epoch and a new primary term (R44). The leader
+    /// first makes sure that the old primary has stopped serving.
     TakeOver {
         /// The group.
         pg: PgId,
@@ -205,7 +206,8 @@ pub enum Command {
     FlushAbort(Vec<InodeId>),
     /// Results of stores (§2, §9, §10). An inode becomes clean only if nothing above g was granted.
     FlushCommit(Vec<FlushOutcome>),
-    /// The high-water marks of fenced inodes (§4): size = max(size, mark), clipped by cuts.
+    /// Reports the high-water marks of fenced inodes (§4). Each size becomes the maximum of size
+    /// and mark, clipped by later truncates.
     Fenced(Vec<SealedInode>),
     /// Deletes notices (by their keys in the queue) that every primary acknowledged.
     NoticesDone(Vec<u64>),
@@ -213,7 +215,8 @@ pub enum Command {
     /// command: it reports with `KeyDone` under the nonce in its `Resolve`. Reply
     /// [`CommandReply::Keys`]: the keys whose delete may be sent.
     KeyBegin(Vec<(String, u128)>),
-    /// Begins last looks (R32) at keys whose lost requests have lapsed: as `KeyBegin`.
+    /// Begins the final checks (R32) of keys whose lost requests have expired. Works like
+    /// `KeyBegin`.
     LookBegin(Vec<(String, u128)>),
     /// Results of deletes and look-ups, each with its nonce.
     KeyDone(Vec<(u128, AttemptResult)>),
@@ -240,33 +243,35 @@ pub enum Command {
     Rescued(Rescue),
     /// One more step of pending directory renames: marks up to this many descendants to be moved.
     MoveStep(u32),
-    /// The replies to S3 mutations were lost. Comes before the `FlushCommit` or `KeyDone` that
-    /// reports the lookup. Unless the lookup finds its object, a request may still land later. The
-    /// leader repeats the command with less time while it waits, so the next leader waits less.
+    /// Records that the replies to these S3 mutations were lost. Comes before the `FlushCommit` or
+    /// `KeyDone` that reports the lookup. Unless the lookup finds its object, a request may still
+    /// take effect later. While the leader waits for that, it repeats the command with the
+    /// remaining time, so the next leader needn't start the wait anew.
     KeyDoubt(Vec<Doubt>),
     /// Repairs what a check found, where it still applies.
     Repair(Vec<Repair>),
     /// Loads a part of a dump.
     Load(LoadStep, Vec<Record>),
-    /// From now on, files may be lent to this session ([`crate::query::Query::Fetch`]). A file that
-    /// loses its last name then stays until `Reap`.
+    /// Allows this session to open files under a lease ([`crate::query::Query::Fetch`]). From then
+    /// on, a file that loses its last name stays until `Reap`.
     Borrow(SessionId),
-    /// Deletes nameless files that no session has on loan; those with handles stay until these end.
+    /// Deletes unlinked files on which no session has an open lease. A file with handles stays
+    /// until they are closed.
     Reap(Vec<InodeId>),
-    /// Looks at up to this many more inodes after a volume was made or removed.
+    /// Corrects the volume ids of up to this many more inodes, after a volume was made or removed.
     Stamp(u32),
-    /// The bytes of each volume that data nodes hold. Also brings the bill up to now.
+    /// Reports the bytes of each volume that data nodes hold, and brings the bill up to date.
     Census(crate::bill::Census),
     /// Ends the grants to write these files, which may be deleted already (PROTOCOL R123).
     EndGrants(Vec<InodeId>),
-    /// The bucket has the bill's lines of this hour.
+    /// Deletes the bill's lines of this hour, because the bucket has them now.
     ForgetHour(u64),
-    /// Sets the users and volumes, unless the present roster is as new.
+    /// Replaces the user table, unless the present one has the same or a higher version.
     SetRoster {
         /// The new roster.
         roster: Box<Roster>,
-        /// The version that it was made from; refused if that isn't the present one. `None`: it is
-        /// a copy.
+        /// The version that the new table was derived from. The command is refused if that isn't
+        /// the present version. `None`: the table is a copy.
         after: Option<u64>,
     },
     /// For clusters with several metadata shards.
@@ -279,7 +284,8 @@ pub enum Command {
         /// Epoch that the decision is based on.
         from: PgEpoch,
     },
-    /// These keys, which no path showed, are no longer in the bucket (PROTOCOL R77).
+    /// Forgets keys that no path could show, because they are no longer in the bucket (PROTOCOL
+    /// R77).
     UnshownGone(Vec<String>),
     /// S3 has begun this upload for a flush (R97).
     UploadBegun(crate::flush::Upload),
@@ -287,9 +293,9 @@ pub enum Command {
     UploadEnded(crate::flush::Upload),
     /// Takes back the changes of these inodes, and the deletes of these keys (R98).
     Revert {
-        /// Only those whose bytes are all in S3 are reverted.
+        /// The inodes. An inode is reverted only if S3 has all its bytes.
         inodes: Vec<InodeId>,
-        /// Their objects stay.
+        /// The keys. Their objects stay in the bucket.
         deletes: Vec<String>,
     },
     /// Turns automatic sizing on, or off.
@@ -299,11 +305,11 @@ pub enum Command {
     /// Ends jobs that are no longer held. Then removes up to this many names of jobs that have
     /// ended.
     JobStep(u32),
-    /// Begins a new epoch and a new lead in each group of which this core is the primary (PROTOCOL
-    /// R96). Refused unless the map has this version.
+    /// Begins a new epoch and a new primary term in each group of which this core is the primary
+    /// (PROTOCOL R96). Refused unless the map has this version.
     LeadAnew(CoreRef, MapVersion),
-    /// Holds all jobs for so many more milliseconds: the leader has stalled, and their holders
-    /// couldn't reach it (PROTOCOL R101).
+    /// Extends the holds of all jobs by this many milliseconds: the leader has stalled, so their
+    /// holders couldn't reach it (PROTOCOL R101).
     ExtendHolds(u64),
     /// Makes a shutdown final (PROTOCOL R102). Refused if there is none.
     ConfirmShutdown,

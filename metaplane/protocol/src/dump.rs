@@ -67,7 +67,7 @@ pub struct Object {
     pub etag: String,
     /// Its length.
     pub length: u64,
-    /// Bytes of it that the file uses, from the start; a truncate cut off the rest.
+    /// How many bytes from the object's start the file uses; a truncate has removed the rest.
     pub valid: u64,
 }
 

@@ -22,12 +22,14 @@ pub struct FlushTicket {
     pub alloc_limit: u64,
 }
 
-/// Seconds for which S3 accepts the PUT of a small object (R32).
+/// Seconds for which S3 accepts the short-lived PUT of a small object (R32).
 pub const BRIEF_PUT_S: u64 = 40;
-/// S3 checks a signature before it reads the body. So a larger PUT may land long after it has
-/// expired, unless its sender is known to have stopped.
+/// Maximum size of a PUT that counts as short-lived. S3 checks a signature before it reads the
+/// request's body. So a larger PUT may take effect long after it has expired, unless its sender is
+/// known to have stopped.
 pub const BRIEF_PUT_BYTES_MAX: u64 = 1 << 20;
-/// [`BRIEF_PUT_S`] in ms, with 10 s for S3's work on a request that it has accepted.
+/// A short-lived PUT takes effect within this many ms, or never: [`BRIEF_PUT_S`], plus 10 s for
+/// S3's work on a request that it has accepted.
 pub const BRIEF_PUT_LANDS_MS: u64 = (BRIEF_PUT_S + 10) * 1_000;
 
 /// Result of the seals of an inode.
@@ -43,7 +45,8 @@ pub struct SealedInode {
     pub high_water: u64,
     /// 128 random bits for the attempt, made by the leader.
     pub nonce: u128,
-    /// If S3 takes brief requests: [`BRIEF_PUT_S`] from now, in seconds since 1970 by its clock.
+    /// When the PUT expires: [`BRIEF_PUT_S`] from now, in seconds since 1970 by S3's clock. `None`:
+    /// S3 doesn't support short-lived requests.
     pub expires_s: Option<u64>,
 }
 
@@ -82,43 +85,43 @@ pub struct StorePlan {
     pub condition: PutCondition,
     /// The nonce of this attempt.
     pub nonce: u128,
-    /// The file's view before this flush: where the clean bytes are.
+    /// The file's layout before this flush, which says where the clean bytes are.
     pub view: FileView,
-    /// Whether the body is written anew (clean runs may be copied): data is dirty, or the size
-    /// changed. False: a server-side copy of the object with new metadata is enough.
+    /// Whether the object's bytes are written anew, because data is dirty or the size has changed;
+    /// clean stripes may still be copied. False: a server-side copy with new metadata is enough.
     pub has_data: bool,
-    /// All bytes of the object, if the state has them: those of an inline inode
-    /// ([`FileKind::is_inline`]), or of a file that has nothing but its body.
+    /// All bytes of the object, if the state machine has them: for a symbolic link or a special
+    /// file ([`FileKind::is_inline`]), and for a file that consists only of its inline data.
     pub target: Option<Vec<u8>>,
     /// Extended attributes, for the object's metadata.
     pub xattrs: Xattrs,
     /// For a file with several names: its tag, for the object's metadata.
     pub link: Option<LinkVersion>,
-    /// Whether the old object has headers, metadata or a directory marker's body from other
-    /// programs. The new object keeps them (R76).
+    /// Whether the old object has headers or metadata from other programs, or is a directory marker
+    /// with content. The new object keeps all of these (R76).
     pub foreign: bool,
-    /// Whether to use a multipart upload, whatever the size. A lost request that may still land
-    /// could take the object of a PUT for another one (docs/PROTOCOL.md, R79).
+    /// Whether to use a multipart upload, whatever the size. A PUT could produce the very etag that
+    /// the condition of a lost request names (docs/PROTOCOL.md, R79).
     pub in_parts: bool,
-    /// For a brief PUT: when S3 must refuse it, as in [`SealedInode::expires_s`].
+    /// For a short-lived PUT: when it expires, as in [`SealedInode::expires_s`].
     pub expires_s: Option<u64>,
 }
 
 /// How a plan is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Way {
-    /// A PUT by the leader: a marker, a link, or a file that is empty or only a body.
+    /// A PUT by the leader: of a marker, a link, an empty file, or a file with only inline data.
     Own,
     /// A server-side copy with new metadata.
     Copy,
-    /// One PUT by the node that holds the run.
+    /// One PUT by the node that holds the file's only stripe.
     Put,
     /// A multipart upload.
     Multipart,
 }
 
 impl StorePlan {
-    /// Whether the object's bytes are at data nodes, or in S3. The leader has all others.
+    /// Whether the object's bytes are on data nodes or in S3. Otherwise the leader has them.
     pub fn is_on_nodes(&self) -> bool {
         self.attr.kind == FileKind::File && self.attr.size > 0 && self.target.is_none()
     }
@@ -127,7 +130,7 @@ impl StorePlan {
     pub fn way(&self) -> Way {
         let size = self.attr.size;
         if self.attr.kind == FileKind::Directory && self.foreign {
-            // Another program's marker may have a body.
+            // Another program's marker may have content, which a copy keeps.
             Way::Copy
         } else if self.in_parts {
             Way::Multipart
@@ -233,7 +236,7 @@ pub struct BaseChange {
 /// The state of a key that no longer has a file's object.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum BaseFound {
-    /// A late arrival of our own.
+    /// An object of one of our own requests, which took effect late.
     LeftOver(LeftOver),
     /// An object of another program.
     Foreign(ForeignObject),
@@ -295,8 +298,8 @@ pub struct IngestAttrs {
     pub foreign: bool,
 }
 
-/// Attributes that few objects have. This is one field of [`IngestAttrs`], because old log entries
-/// must stay readable: they have the target alone there, as an `Option`.
+/// Attributes that few objects have. They share one field of [`IngestAttrs`] so that old log
+/// entries stay readable: in those, the field is an `Option` with only the target.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum More {
     /// Nothing.
@@ -305,7 +308,7 @@ pub enum More {
     Target(Vec<u8>),
     /// Extended attributes.
     Xattrs(Xattrs),
-    /// Several of them, or the object is one of several names of a file.
+    /// More than one of the above, or the object is one of several names of a file.
     Several(Box<Several>),
 }
 
@@ -320,8 +323,8 @@ pub struct Several {
     pub link: Option<LinkTag>,
 }
 
-/// A stored version of a file with several names. The leader makes the marks of their objects from
-/// it (docs/PROTOCOL.md, R58).
+/// A stored version of a file with hard links. From it the leader derives the marks that identify
+/// their objects as one file (docs/PROTOCOL.md, R58).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LinkVersion {
     /// The file's inode.
@@ -435,11 +438,12 @@ pub enum Notice {
         /// End of the range whose primaries get the notice.
         alloc_limit: u64,
     },
-    /// The view changed (a cut). When every primary has journaled the view, the cut is removed.
+    /// A truncate has changed the layout. When every primary has journaled the new layout, the
+    /// pending truncate is removed.
     ApplyView {
         /// The inode.
         inode: InodeId,
-        /// Cuts up to this generation are acknowledged when the notice is done.
+        /// When the notice is done, all pending truncates up to this generation are acknowledged.
         generation: Generation,
         /// End of the range whose primaries get the notice.
         alloc_limit: u64,
@@ -491,8 +495,9 @@ pub struct KeyWork {
 pub enum KeyWorkKind {
     /// Delete the object.
     Delete,
-    /// Requests that were given up can't land any more: look whether one did. Report `LeftOver`,
-    /// `Failed` if the look-up failed, else `Deleted`. Begins with `LookBegin`.
+    /// The final check: requests that were given up have expired, so check whether one of them took
+    /// effect. Report `LeftOver` if one did, `Failed` if the lookup failed, else `Deleted`. Begins
+    /// with `LookBegin`.
     Look,
     /// A request's outcome is unknown (leader died, reply lost): look it up (HEAD, nonce) and
     /// report.
@@ -505,7 +510,7 @@ pub enum KeyWorkKind {
         generation: Generation,
         /// The length the object would have.
         length: u64,
-        /// How it was sent. `None`: it was a delete.
+        /// How the store was sent. `None`: the request was a delete.
         way: Option<Way>,
         /// The last logged [`Doubt::valid_ms`]. `None`: the request is not in doubt yet.
         valid_ms: Option<u64>,
@@ -526,7 +531,8 @@ pub struct Doubt {
 pub struct Adopt {
     /// The inode.
     pub inode: InodeId,
-    /// Lineage of the inode when the leader looked. If it has changed since, nothing happens.
+    /// Lineage of the inode when the leader checked the bucket. If the lineage has changed since,
+    /// the command does nothing.
     pub lineage: Lineage,
     /// Etag of the object that the file had.
     pub old_etag: Option<String>,

@@ -9,16 +9,16 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Time between two samples.
 pub const SAMPLE_MS: u64 = 2_000;
-/// Older samples and decisions are forgotten.
+/// Samples and decisions are forgotten at this age.
 pub const KEPT_MS: u64 = 3_600_000;
 /// Samples of this age are thinned out, to one in [`THIN_MS`].
 const FINE_MS: u64 = 300_000;
 const THIN_MS: u64 = 10_000;
-/// More samples than an hour has, unless the clock is wrong.
+/// Maximum number of samples. An hour has fewer, unless the clock is wrong.
 const SAMPLES_MAX: usize = 600;
 /// With more decisions in an hour, the oldest are forgotten.
 const DECISIONS_MAX: usize = 256;
-/// A longer reason is cut.
+/// A longer reason is truncated.
 const REASON_CHARS_MAX: usize = 200;
 
 /// The cluster at one moment.
@@ -28,11 +28,11 @@ pub struct Sample {
     pub at_ms: u64,
     /// Data nodes that serve, or still drain.
     pub nodes: u32,
-    /// The most dirty bytes since the sample before.
+    /// The peak of dirty bytes since the previous sample.
     pub dirty_bytes: u64,
     /// S3 failed at some time since the sample before.
     pub s3_failing: bool,
-    /// They begin at 0 with each leadership.
+    /// Running totals. They restart at 0 with each new leader.
     pub totals: Totals,
 }
 

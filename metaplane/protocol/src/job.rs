@@ -23,7 +23,7 @@ pub const POD_LABEL: &str = "pod.";
 /// Maximum time for which a job lives without its holder, in ms: 30 days.
 pub const HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
-/// What a file without a name is made for. The rules of jobs hold for it before it has a name.
+/// What a tmpfile is created for. The rules of jobs apply to the file even before it has a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Purpose {
     /// A directory outside of jobs.
@@ -83,7 +83,7 @@ pub struct JobInfo {
     pub hints: JobHints,
     /// What it has used so far.
     pub used: crate::bill::Used,
-    /// The most bytes that its files have had together.
+    /// The peak of the total size of its files, in bytes.
     pub peak_bytes: u64,
     /// The job has ended, and its files are being removed.
     pub has_ended: bool,

@@ -154,7 +154,8 @@ pub enum SessionReply {
         ttl_ms: u64,
         /// Number of metadata shards.
         shards: u8,
-        /// What data nodes ask of a client without the cluster key (docs/PROTOCOL.md, R117).
+        /// The credential that a client without the cluster key shows to data nodes
+        /// (docs/PROTOCOL.md, R117).
         pass: (UserId, [u8; 32]),
     },
     /// The session is closed.

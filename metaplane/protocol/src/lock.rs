@@ -31,11 +31,11 @@ pub struct Lock {
     pub pid: u32,
 }
 
-/// The owner of claims to the end of a file ([`crate::op::Op::Append`]). Claims conflict only with
-/// each other.
+/// The lock owner of claims to the end of a file ([`crate::op::Op::Append`]). Claims conflict only
+/// with each other.
 pub const END_OWNER: u64 = u64::MAX;
 
-/// Stands for the open file of a claim: a claim belongs to all open files of its session.
+/// The open file number that claims use: a claim belongs to all open files of its session.
 pub const NO_FILE: u64 = 0;
 
 /// Claims the end of a file for a session, or returns the claim.

@@ -41,13 +41,14 @@ pub enum NodeCall {
         stats: Vec<CoreStats>,
         /// Groups with dirty data or pins.
         dirty_groups: Vec<PgId>,
-        /// Requests of the node's cores for the groups that they are primary of.
+        /// Changes of membership that the node's cores ask for, in groups of which they are
+        /// primary.
         wishes: Wishes,
         /// The last S3 request that failed or got no reply: what, and how many ms ago.
         s3_error: Option<(String, u64)>,
         /// The requests of this process to S3.
         s3_requests: S3Requests,
-        /// The last of them failed.
+        /// The last request to S3 failed.
         s3_failing: bool,
         /// Grows while the node's uploads make progress.
         upload_steps: u64,

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// The extended attribute with a file's [`Headers`]. Mounts don't list it.
 pub const HEADERS: &[u8] = b"trusted.ebb.s3";
-/// Header with the etag for which [`OF_BYTES`] hold.
+/// Header with the etag for which the headers in [`OF_BYTES`] are valid.
 const OF: &str = "ebb-of";
 /// Header with the checksum that a client sent.
 pub const CHECKSUM: &str = "ebb-sum";
@@ -36,13 +36,13 @@ pub const KEPT: [&str; 6] = [
 pub struct Etag {
     /// Without parts, the MD5 of the bytes.
     pub hash: [u8; 16],
-    /// Number of parts of the upload; 0: none. An etag that is made up has 1, so that no client
-    /// takes it for an MD5.
+    /// Number of parts of the upload; 0: none. A synthetic etag has 1, so that no client takes it
+    /// for an MD5.
     pub parts: u16,
 }
 
 impl Etag {
-    /// An etag for bytes whose MD5 is unknown: FNV-1a of the seeds.
+    /// A synthetic etag, for bytes whose MD5 is unknown: FNV-1a of the seeds.
     fn made_up(seeds: &[&[u8]]) -> Self {
         let step = |hash: u128, byte: &u8| {
             (hash ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)

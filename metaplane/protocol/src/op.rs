@@ -125,16 +125,17 @@ pub enum Op {
         /// The handles.
         handles: Vec<HandleId>,
     },
-    /// Makes a file without a name, as O_TMPFILE does, opened for writing and so already dirty
-    /// (I2). It ends with its last handle unless [`Op::Publish`] or [`Op::Link`] names it. Reply
-    /// [`OpReply::Opened`].
+    /// Creates a tmpfile, as O_TMPFILE does. The file is open for writing, and so already dirty
+    /// (I2). It is deleted with its last handle, unless [`Op::Publish`] or [`Op::Link`] gives it a
+    /// name. Reply [`OpReply::Opened`].
     Reserve {
         /// What the file is for.
         purpose: Purpose,
         /// The metadata shard that is asked first. A file gets its name in the shard that made it.
         shard: u8,
-        /// The directory that the file is for. The file is in its volume, and has the copies that
-        /// it asks for. If it has moved, its new metadata shard makes the file.
+        /// The directory that the file is for. The file belongs to the directory's volume, and gets
+        /// the directory's number of copies. If the directory has moved to another metadata shard,
+        /// that shard creates the file.
         dir: InodeId,
     },
     /// Makes a file appear with all its bytes. Reply [`OpReply::Attr`].
@@ -226,8 +227,8 @@ pub enum Op {
         /// The job's number.
         job: u64,
     },
-    /// Grows a file to at least `size` bytes, as fallocate does. Unlike a truncate it makes no cut,
-    /// so it keeps all writes of other clients. Reply [`OpReply::Attr`].
+    /// Grows a file to at least `size` bytes, as fallocate does. Unlike a truncate, it keeps all
+    /// writes of other clients. Reply [`OpReply::Attr`].
     Extend {
         /// The file.
         inode: InodeId,
@@ -256,9 +257,9 @@ pub enum Op {
         /// What the name must be.
         what: Deleted,
     },
-    /// Takes the place of another operation with the same sequence number (docs/PROTOCOL.md, R131).
-    /// The reply is that operation's, if this metadata shard has decided it. Otherwise the reply is
-    /// `Invalid`, and the shard will never carry it out.
+    /// Cancels the operation with the same sequence number (docs/PROTOCOL.md, R131). If this
+    /// metadata shard has already decided that operation, the reply is the operation's. Otherwise
+    /// the reply is `Invalid`, and the shard will never carry the operation out.
     Cancel {
         /// The metadata shard.
         shard: u8,
@@ -276,7 +277,7 @@ pub enum Op {
     },
 }
 
-/// Which existing file a new one may replace. If it may not: `Exists`.
+/// Which existing file a new file may replace. Any other existing file gives `Exists`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Replace {
     /// None.
@@ -309,8 +310,8 @@ pub struct Publish {
 /// Where the bytes of a [`Publish`] are.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Source {
-    /// In the request (R142). `TooLarge` above [`Body::BYTES_MAX`], and if there is no room for
-    /// more bodies.
+    /// In the request, as inline data (R142). `TooLarge` above [`Body::BYTES_MAX`], and if the
+    /// table of inline data is full.
     Body(Body),
     /// On the nodes, in a file of [`Op::Reserve`].
     Reserved {
@@ -324,7 +325,7 @@ pub enum Source {
 }
 
 impl Op {
-    /// The bytes of a small file that it publishes.
+    /// The inline data of the file that the operation publishes, if any.
     pub fn body(&self) -> Option<&Body> {
         match self {
             Self::Publish(Publish { source: Source::Body(body), .. }) => Some(body),
@@ -333,11 +334,11 @@ impl Op {
     }
 }
 
-/// Handles of one [`Op::Release`] at most.
+/// Maximum number of handles in one [`Op::Release`].
 pub const RELEASES_MAX: usize = 256;
 
-/// A client's report of its writes (PROTOCOL §4). Ends are merged by max and clipped by later cuts,
-/// so a close never regrows a file that another client truncated.
+/// A client's report of its writes (PROTOCOL §4). The size becomes the highest end, but each end is
+/// first clipped by later truncates. So a close never regrows a file that another client truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CommitWrite {
     /// The inode.
@@ -381,8 +382,8 @@ pub enum OpReply {
     Opened(Box<Opened>),
     /// A job that the session holds.
     Job(Box<JobInfo>),
-    /// A write-through file after a commit or a put. Each fsync and close of it has to end with
-    /// [`AdminCall::Store`](crate::AdminCall::Store).
+    /// The attributes of a write-through file after a commit or a put. The client has to end each
+    /// fsync and close of the file with [`AdminCall::Store`](crate::AdminCall::Store).
     Through(Attr),
     /// A batch is in the log.
     Batched(Box<Batched>),

@@ -13,7 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Maximum number of entries in one page of a directory.
 pub const PAGE_ENTRIES_MAX: u32 = 1000;
 
-/// Maximum number of files that are fetched with another one.
+/// Maximum number of files that are prefetched with another file.
 pub const AHEAD_MAX: u32 = 64;
 
 /// A read.
@@ -26,8 +26,8 @@ pub enum Query {
         parent: InodeId,
         /// Name.
         name: Name,
-        /// If not 0, the reply may be a [`QueryReply::LeasedPage`] with the entry, and with some of
-        /// so many after it (at most [`AHEAD_MAX`]).
+        /// How many following entries to prefetch, at most [`AHEAD_MAX`]. If not 0, the reply may
+        /// be a [`QueryReply::LeasedPage`] with the entry and some of those after it.
         ahead: u32,
     },
     /// Looks up a path from the root; doesn't follow symbolic links. Reply [`QueryReply::Attr`].
@@ -59,25 +59,25 @@ pub enum Query {
     },
     /// Space and counts. Reply [`QueryReply::StatFs`].
     StatFs,
-    /// Compares the file with S3 now, because a core found another object at its key than its view
-    /// names (PROTOCOL §9, R35). Reply [`QueryReply::Attr`].
+    /// Compares the file with S3 now, because a core found another object at the file's key than
+    /// the layout names (PROTOCOL §9, R35). Reply [`QueryReply::Attr`].
     Compare(InodeId),
     /// A lock that conflicts with this one, if any (F_GETLK). Reply [`QueryReply::Locked`].
     Locked(InodeId, Lock),
-    /// A descriptor was closed, perhaps the last one of an open file that has locks. For a moment
-    /// no other client is refused because of this session's locks on the file (docs/PROTOCOL.md,
-    /// R74). Reply [`QueryReply::Locked`], `None`.
+    /// Announces that a descriptor was closed, perhaps the last one of an open file with locks. For
+    /// a moment, the leader refuses no other client because of this session's locks on the file
+    /// (docs/PROTOCOL.md, R74). Reply [`QueryReply::Locked`], `None`.
     Closing(InodeId),
     /// Extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
     /// Whether an inode is write-through (docs/PROTOCOL.md, R109). Reply [`QueryReply::IsThrough`].
     IsThrough(InodeId),
-    /// Opens a file for reading without a log entry: the leader notes it in memory
-    /// (docs/PROTOCOL.md, R59). Also lends the files that may be opened next. For sessions
-    /// with leases. Reply [`QueryReply::Fetched`].
+    /// Opens a file for reading under an open lease, which needs no log entry: the leader notes it
+    /// in memory (docs/PROTOCOL.md, R59). Also grants open leases on files that may be opened next.
+    /// Only for sessions with a cache. Reply [`QueryReply::Fetched`].
     Fetch(InodeId, Ahead),
-    /// A [`Query::Fetch`] of the file at a name, whose lease also covers the entry. If there is no
-    /// file that can be lent, the reply is that of [`Query::Lookup`].
+    /// A [`Query::Fetch`] of the file at a name; the lease also covers the entry. If the name has
+    /// no file that can be opened under a lease, the reply is that of [`Query::Lookup`].
     FetchName {
         /// Directory.
         parent: InodeId,
@@ -107,7 +107,7 @@ pub enum Query {
     Handles {
         /// The metadata shard.
         shard: u8,
-        /// The last one of the page before.
+        /// The last handle of the previous page.
         after: Option<(InodeId, HandleId)>,
     },
     /// Like [`Query::GetAttr`] of a file, but recalls no delegation. In a reply without a lease
@@ -116,11 +116,11 @@ pub enum Query {
     Version(InodeId),
 }
 
-/// What a [`Query::Fetch`] asks for beside its file. The leader may send less.
+/// What a [`Query::Fetch`] prefetches. The leader may send less.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Ahead {
-    /// Files to lend, and directories to list and go through, depth first. At most [`AHEAD_MAX`]
-    /// count.
+    /// Files to get open leases on, and directories to list and descend into, depth first. Only the
+    /// first [`AHEAD_MAX`] count.
     pub next: Vec<InodeId>,
     /// At most this many files (and [`AHEAD_MAX`]), and as many directories.
     pub files: u32,
@@ -214,11 +214,11 @@ pub struct LeasedPage {
     pub end: bool,
     /// Covers the directory, the entries and their attributes.
     pub lease: Lease,
-    /// The directory's objects were compared with the bucket as lately as an open needs it.
+    /// The directory's objects were compared with the bucket recently enough for an open.
     pub compared: bool,
 }
 
-/// A file that may be open for reading without a handle.
+/// A file with an open lease: the client may open it for reading without a handle.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct LentFile {
     /// Attributes.
@@ -227,11 +227,11 @@ pub struct LentFile {
     pub grant: SignedGrant,
 }
 
-/// The reply to [`Query::Fetch`]. All of it is of one state, and was compared with the bucket as
-/// lately as an open needs it.
+/// The reply to [`Query::Fetch`]. All its parts come from the same state, and were compared with
+/// the bucket recently enough for an open.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Fetched {
-    /// Covers all of it. Its number is also that of the loans.
+    /// Covers the whole reply. The open leases have this lease's number.
     pub lease: Lease,
     /// The file of the query.
     pub file: LentFile,

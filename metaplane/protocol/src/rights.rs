@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Stands for all jobs of a token's user in a caveat.
+/// In a caveat, this path means all jobs of the token's user.
 pub const JOBS_PATH: &str = ".ebb/jobs";
 
 /// A volume that a token may use.
@@ -27,18 +27,18 @@ pub struct Allowed {
     pub right: Right,
 }
 
-/// What a token allows: what the roster gives its user, less its caveats.
+/// What a token allows: its user's rights in the user table, restricted by the token's caveats.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Rights {
     /// The user's number.
     pub user: UserId,
     /// The version of the roster.
     pub roster: u64,
-    /// What it may do in the whole tree. Only an admin has this.
+    /// What the token may do in the whole tree. Only an admin has this.
     pub everywhere: Option<Right>,
-    /// What it may do with its user's jobs.
+    /// What the token may do with its user's jobs.
     pub jobs: Option<Right>,
-    /// In the order of their numbers.
+    /// The volumes that the token may use, in the order of their numbers.
     pub volumes: Vec<Allowed>,
 }
 
@@ -91,13 +91,15 @@ impl Roster {
         })
     }
 
-    /// Whether a session's user has lost a right since it was opened. Then it ends (R118).
+    /// Whether a session's user has lost a right since the session was opened. The session must
+    /// then end (R118).
     pub fn has_lost(&self, opener: &Holder) -> bool {
         self.user_of(opener.user).is_none_or(|user| opener.roster < user.lost_at)
     }
 
-    /// Whether a token that is no operator's may make a change: an owner may give a right in its
-    /// volume. It may not take one, because that ends the other user's sessions (R118).
+    /// Whether a token without an operator's rights may make this change. The owner of a volume may
+    /// grant rights in it. The owner may not revoke a right, because that would end the other
+    /// user's sessions (R118).
     pub fn is_owners_to_make(&self, rights: &Rights, change: &Change) -> bool {
         let Change::Share { path, user, right } = change else { return false };
         let Ok(volume) = self.volume(path) else { return false };
@@ -169,18 +171,18 @@ pub struct Holder {
 pub enum Need {
     /// A right in an inode's volume.
     Inode(InodeId, Right),
-    /// The same for the inode of one of the session's handles.
+    /// A right in the volume of the file that one of the session's handles has open.
     Handle(HandleId, Right),
     /// The right to change this job.
     Job(u64),
     /// The right to begin a job.
     NewJob,
-    /// The rights of an operator, for this.
+    /// The rights of an operator. The text says what for.
     Operator(&'static str),
 }
 
 impl Op {
-    /// What a token needs for it. The first inode is the one that selects the metadata shard.
+    /// What a token needs for this operation. The first inode selects the metadata shard.
     pub fn needs(&self) -> Vec<Need> {
         let write = |inode: &InodeId| Need::Inode(*inode, Right::Write);
         let right = |writes| if writes { Right::Write } else { Right::Read };
@@ -200,7 +202,7 @@ impl Op {
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
             Self::Publish(p) => match &p.source {
                 Source::Body(_) => vec![write(&p.parent)],
-                // A token could forge an MD5 or a checksum with it.
+                // Otherwise a token could forge an MD5 or a checksum.
                 Source::Reserved { object: Some(_), .. } => {
                     vec![write(&p.parent), Need::Operator("the PUT of a gateway")]
                 }
@@ -223,7 +225,8 @@ impl Op {
             Self::SetAttr { inode, .. }
             | Self::SetXattr { inode, .. }
             | Self::Extend { inode, .. } => vec![write(inode)],
-            // That claim stops all writers, and `Append` makes it.
+            // A claim to the end of a file stops all other writers, so tokens get it only through
+            // `Append`.
             Self::Lock { lock, .. }
                 if lock.owner == END_OWNER && *lock != end(LockMode::Unlock) =>
             {
@@ -239,13 +242,13 @@ impl Op {
         }
     }
 
-    /// Whether it may give its session a handle.
+    /// Whether the operation may give its session a handle.
     pub fn opens(&self) -> bool {
         use Op::*;
         matches!(self, Create { .. } | Open { .. } | Reserve { .. } | Append { handle: None, .. })
     }
 
-    /// Whether its reply may have a grant to write.
+    /// Whether the operation's reply may contain a write grant.
     pub fn grants_write(&self) -> bool {
         match self {
             Self::Create { open, .. } | Self::Open { open, .. } => open.write,
@@ -256,7 +259,7 @@ impl Op {
 }
 
 impl Query {
-    /// What a token needs for it.
+    /// What a token needs for this query.
     pub fn needs(&self) -> Option<Need> {
         match self {
             Self::Lookup { parent: inode, .. }
@@ -283,7 +286,7 @@ impl Query {
 }
 
 impl AdminCall {
-    /// What a token needs for it.
+    /// What a token needs for this call.
     pub fn needs(&self) -> Option<Need> {
         match self {
             Self::Store { inode } | Self::Warm { inode } => Some(Need::Inode(*inode, Right::Read)),

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 /// Limit of the encoded roster, which is one log entry. About 3,000 users with a volume each fit.
 pub const ROSTER_BYTES_MAX: usize = 512 << 10;
-/// Limit of a volume's path, in bytes. It leaves half of a key of S3 for what is below.
+/// Maximum length of a volume's path, in bytes. It leaves half of an S3 key for the names below.
 const PATH_BYTES_MAX: usize = 512;
 
 /// Limits of a volume; `u64::MAX`: none.
@@ -102,7 +102,7 @@ pub struct User {
     pub id: UserId,
     /// Its name.
     pub name: String,
-    /// Only tokens of this epoch are valid. It is a version of the roster.
+    /// Only tokens of this epoch are valid. The epoch is a version of the user table.
     pub epoch: u64,
     /// The version of the roster that last took a right away. Older sessions end (R118).
     pub lost_at: u64,
@@ -133,9 +133,9 @@ pub struct Volume {
     pub id: VolumeId,
     /// From the root, without a slash at either end.
     pub path: String,
-    /// Who writes, and pays. [`UserId::OPERATOR`]: no user.
+    /// The user who may write there, and who pays. [`UserId::OPERATOR`]: no user.
     pub owner: UserId,
-    /// Other users.
+    /// The rights of other users.
     pub shares: Vec<(UserId, Right)>,
     /// Its quota.
     pub limits: Limits,
@@ -169,14 +169,14 @@ pub fn is_within(path: &str, dir: &str) -> bool {
     serde::Deserialize,
 )]
 pub struct Roster {
-    /// Grows with each change, to at least the time in ms. So a roster that is begun again repeats
-    /// no epoch. 0: there was no change yet.
+    /// Grows with each change, to at least the time in ms. So even a table that is started anew
+    /// repeats no epoch. 0: there was no change yet.
     pub version: u64,
     /// The number of the newest volume.
     pub last_volume: VolumeId,
     /// In the order of their numbers, without a gap.
     pub users: Vec<User>,
-    /// None is below another.
+    /// The volumes. No volume is below another.
     pub volumes: Vec<Volume>,
 }
 
@@ -207,7 +207,8 @@ pub enum Change {
     },
     /// Makes the volume of this path an ordinary directory. Its files stay.
     RemoveVolume(String),
-    /// The same for a volume whose files the caller deletes. So no session has to end (R118).
+    /// Like `RemoveVolume`, for a volume whose files the caller deletes. So no session has to end
+    /// (R118).
     DeleteVolume(String),
     /// Sets what a user may do in a volume.
     Share {
@@ -359,7 +360,8 @@ impl Roster {
         Ok(&mut self.users[at])
     }
 
-    /// Checks all that the other functions rely on. A roster from the bucket needs this.
+    /// Checks the invariants that the other methods rely on. A table that was read from the bucket
+    /// needs this check.
     pub fn check(&self) -> FsResult<()> {
         let (mut names, mut logins) = (BTreeSet::new(), BTreeSet::new());
         for (at, user) in self.users.iter().enumerate() {
@@ -417,7 +419,7 @@ pub struct VolumeStatus {
     pub counted: bool,
 }
 
-/// What a metadata shard has of a volume.
+/// How much of a volume is used in one metadata shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct VolumeUse {
     /// The volume.

@@ -52,7 +52,8 @@ impl Shard {
     pub const fn is_first(self) -> bool {
         self.own == 0
     }
-    /// Whether this shard knows only a part of an inode: several shards share the root.
+    /// Whether this shard knows only a part of an inode. That is true of the root, if there are
+    /// several shards.
     pub const fn has_part_of(self, inode: InodeId) -> bool {
         self.has_others() && inode.0 == InodeId::ROOT.0
     }
@@ -66,9 +67,10 @@ impl Shard {
     }
 }
 
-/// The shard of a name of the root, and of all that is below it: the one with the highest score,
-/// from a hash of both (rendezvous hashing: Thaler and Ravishankar, 1998). So a change of their
-/// number moves as few names as possible. The name's hash is FNV-1a.
+/// The shard of a name in the root, and of all that is below the name. Each shard gets a score from
+/// a hash of name and shard, and the highest score wins (rendezvous hashing: Thaler and
+/// Ravishankar, 1998). So a change of the number of shards moves as few names as possible. The
+/// name's hash is FNV-1a.
 pub fn of_name(name: &[u8], count: u8) -> u8 {
     let hash = |h: u64, byte: &u8| (h ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let name = name.iter().fold(0xcbf2_9ce4_8422_2325, hash);
@@ -191,13 +193,13 @@ pub enum ShardCall {
     /// To the first shard: the state that the others copy. The reply is delayed for a while if
     /// neither the map nor the roster is newer than these versions. Reply `Followed`.
     Follow(MapVersion, u64),
-    /// How much it has of each volume. Reply `Uses`.
+    /// How much of each volume is used in the shard. Reply `Uses`.
     Uses,
-    /// Its part of the bill that may not be in the bucket yet. Reply `Hours`.
+    /// The shard's part of the bill that may not be in the bucket yet. Reply `Hours`.
     Hours,
-    /// Puts that into the bucket. Reply `Done`.
+    /// Stores the shard's part of the bill in the bucket. Reply `Done`.
     StoreHours,
-    /// Refuses if a file has names on both sides of this directory's border. Reply `Done`.
+    /// Refuses if a file has hard links both inside and outside of this directory. Reply `Done`.
     CheckBorder(String),
     /// To the first shard: the client of a session. Reply `Session`.
     Session(SessionId),
@@ -205,8 +207,8 @@ pub enum ShardCall {
     Ended(Vec<SessionId>),
     /// To the first shard: makes the groups of a pool. Reply `Done`.
     OpenPool(u16),
-    /// To the first shard: makes the Raft group of this name, which is still empty, the shard of
-    /// this number (PROTOCOL R68). Reply `Done`.
+    /// To the first shard: registers the Raft group of this name, which is still empty, as the
+    /// shard of this number (PROTOCOL R68). Reply `Done`.
     Found(u8, String),
     /// The voters of the shard. Reply `Voters`.
     Voters,
@@ -216,7 +218,8 @@ pub enum ShardCall {
     RemoveVoter(u64),
     /// Asks the voter to become the leader. Reply `Done`, whether it does or not.
     LeadBy(u64),
-    /// The sequence of its state machine, after all requests answered so far. Reply `Number`.
+    /// The sequence of the shard's state machine, after all requests answered so far. Reply
+    /// `Number`.
     Sequence,
     /// Which of these groups wait for a lost member that may have the only copy of data. Each comes
     /// with the state machine's sequence when the member was cut off. Reply `Groups`.
@@ -258,8 +261,8 @@ pub enum ShardCall {
     Decide(u128),
     /// Messages from the outbox of this shard. Reply `Done`.
     Messages(u8, Vec<OutboxMessage>),
-    /// Recalls the loans of files that have left this shard, and have lost their names (R95). Reply
-    /// `Inodes`: those that a session may still have on loan.
+    /// Recalls the open leases on files that have left this shard and were unlinked since (R95).
+    /// Reply `Inodes`: the files on which a session may still have an open lease.
     RecallLoans(Vec<InodeId>),
     /// The root's attributes, from the names that this shard has there, for a client with a cache.
     /// Reply `Root`.
@@ -292,7 +295,7 @@ pub struct OutboxMessage {
 pub enum Fact {
     /// The inode was deleted.
     Ended(InodeId),
-    /// The sender no longer looks for the inode's object at this key.
+    /// The sender no longer needs the inode's object at this key.
     Released {
         /// The key.
         key: String,
@@ -358,7 +361,7 @@ pub struct ShardCounts {
     pub leader: (u64, u32),
     /// The requests of that process to S3, for all of its shards.
     pub s3_requests: ebb_dataplane_protocol::figures::S3Requests,
-    /// The time of a sync of the leader's log lately, in ms.
+    /// Recent duration of a sync of the leader's log, in ms.
     pub recent_sync_ms: u64,
     /// Sums over its jobs.
     pub jobs: JobTotals,

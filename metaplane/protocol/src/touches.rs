@@ -21,29 +21,31 @@ fn place(dir: InodeId, name: &[u8]) -> Option<Place<'_>> {
 /// Names, inodes and handles that an operation touches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Touches<'a> {
-    /// The name that it adds. If the name exists, a create opens its file and a rename replaces it.
+    /// The name that the operation adds. If the name exists, a create opens its file and a rename
+    /// replaces it.
     pub adds: Option<Place<'a>>,
     /// Whether a file that has the name `adds` is deleted.
     pub replaces: bool,
-    /// The name that it removes.
+    /// The name that the operation removes.
     pub removes: Option<Place<'a>>,
-    /// Whether it exchanges the inodes of the names `removes` and `adds`.
+    /// Whether the operation exchanges the inodes of the names `removes` and `adds`.
     pub exchanges: bool,
-    /// The inode in its arguments.
+    /// The inode in the operation's arguments.
     pub inode: Option<InodeId>,
-    /// The handle in its arguments; of several, the first.
+    /// The handle in the operation's arguments; of several, the first.
     pub handle: Option<HandleId>,
-    /// Whether it may change attributes of `inode`.
+    /// Whether the operation may change attributes of `inode`.
     pub changes: bool,
     /// Whether the file's attributes must be compared with S3 first. The file is `inode`, else the
     /// one with the name `adds`.
     pub opens: bool,
-    /// Whether it may make a file shorter.
+    /// Whether the operation may make a file shorter.
     pub truncates: bool,
-    /// Whether a nearly full log refuses it, if the name `adds` doesn't exist yet.
+    /// Whether the operation makes the state grow. If the log is nearly full, such an operation is
+    /// refused, unless the name `adds` exists already.
     pub grows: bool,
-    /// Whether it concerns only its session, or changes nothing that other sessions see. If its
-    /// reply was lost with the session, it may be repeated.
+    /// Whether the operation changes nothing that other sessions see. If its reply was lost
+    /// together with the session, the client may repeat it.
     pub is_private: bool,
 }
 
@@ -53,7 +55,7 @@ impl<'a> Touches<'a> {
         [self.removes, self.adds].into_iter().flatten()
     }
 
-    /// The inodes in its arguments whose attributes it may change.
+    /// The inodes in the operation's arguments whose attributes it may change.
     pub fn changed(&self) -> impl Iterator<Item = InodeId> + use<'a> {
         self.names().map(|place| place.dir).chain(self.inode.filter(|_| self.changes))
     }
@@ -64,19 +66,19 @@ impl<'a> Touches<'a> {
         replaced.or(self.removes).filter(|_| !self.exchanges)
     }
 
-    /// The name of the inode that it makes.
+    /// The name of the inode that the operation creates.
     pub fn makes(&self) -> Option<Place<'a>> {
         self.adds.filter(|_| self.inode.is_none() && self.removes.is_none())
     }
 
-    /// Whether it moves a name.
+    /// Whether the operation moves a name.
     pub fn is_rename(&self) -> bool {
         self.removes.is_some() && self.adds.is_some()
     }
 }
 
 impl Op {
-    /// The names, inodes and handles that it touches.
+    /// The names, inodes and handles that the operation touches.
     pub fn touches(&self) -> Touches<'_> {
         let none = Touches::default();
         match self {
@@ -122,7 +124,7 @@ impl Op {
                 grows: true,
                 ..none
             },
-            // All this was checked when the directories were delegated.
+            // A batch needs no checks here: they were made when its directories were delegated.
             Self::Batch(_) => none,
             Self::Open { inode, open } => Touches {
                 inode: Some(*inode),
@@ -162,7 +164,8 @@ impl Op {
             }
             Self::Reserve { .. } => Touches { grows: true, is_private: true, ..none },
             Self::Cancel { .. } => Touches { is_private: true, ..none },
-            // If its session has ended, so has the first job, unless it is held for longer.
+            // Safe to repeat in a new session: without a hold, the first job ended with the old
+            // session.
             Self::BeginJob { hold_ms, .. } => Touches {
                 adds: place(InodeId::ROOT, RESERVED),
                 grows: true,

@@ -56,11 +56,13 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
     copies_of_text(if value == b"5/5" { b"5/4" } else { value })
 }
 
-/// Set a quota in earlier versions. It is refused, so that no script relies on it.
+/// In earlier versions this attribute set a quota. It is refused now, so that no script relies on
+/// it.
 const QUOTA: &[u8] = b"trusted.ebb.quota";
 
 /// Whether a token needs an operator's rights to change this attribute (docs/PROTOCOL.md, R120).
-/// [`REPLICAS`] and [`OUTSIDE`] use what all users share: nodes, and requests to S3.
+/// [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on nodes,
+/// and requests to S3.
 pub fn is_for_operators(name: &[u8]) -> bool {
     name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }

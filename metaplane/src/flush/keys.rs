@@ -2,10 +2,10 @@
 //!
 //! A DELETE is conditional on the object's etag, if the server supports that. A request in doubt is
 //! looked up by its nonce, and given up if its object isn't there. Until its signature expires, the
-//! state machine makes a late arrival harmless (R33), and requests one more look afterwards (R32).
-//! A request without a condition that fences it is given up only after it expired. Therefore such a
-//! COPY or DELETE is sent with a signature that expires in seconds. The time that is left is logged
-//! now and then, so the wait doesn't begin anew with each leader.
+//! state machine makes a late arrival harmless (R33), and afterwards it asks for a final check
+//! (R32). A request without a condition that fences it is given up only after it has expired.
+//! Therefore such a COPY or DELETE is short-lived: its signature expires in seconds. The remaining
+//! time is logged now and then, so the wait doesn't begin anew with each leader.
 
 use super::Flusher;
 use super::failures::Cause;
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 /// Keys of one page, and of one command.
 const PAGE: usize = 200;
-/// Most calls in flight.
+/// Maximum number of S3 requests in flight.
 const CONCURRENCY: usize = 32;
 /// Outcomes that arrive within this time share a command.
 const GATHER: Duration = Duration::from_millis(250);
@@ -34,13 +34,13 @@ const GATHER: Duration = Duration::from_millis(250);
 /// clocks of S3's servers may differ a little, too.
 const LANDING: Duration = Duration::from_secs(10);
 
-/// The sweep probably aborts an upload within this time.
+/// The sweep of abandoned uploads probably aborts an upload within this time.
 const ABORTED_WITHIN: Duration = Duration::from_millis(200);
 
 /// The time that is left for a request in doubt is logged again when it has shrunk by this much.
 const LOG_TIME_LEFT_EVERY: Duration = Duration::from_secs(2);
 
-/// The requests in doubt, by nonce. Each round keeps only those that it has met.
+/// The requests in doubt, by nonce. After each round, only those that are still in doubt stay.
 pub(crate) type Doubts = HashMap<u128, Wait>;
 
 /// This leader's wait for a request in doubt. It runs on the monotonic clock: the clocks of two
@@ -93,8 +93,8 @@ impl Flusher {
     /// A new leader's first step: marks the S3 requests of the last leader as doubtful, and aborts
     /// the seals that it began.
     pub(crate) async fn recover(&self) -> FsResult<Doubts> {
-        // If a lead continues in its term, its last commands may still be in flight (R93). This
-        // one changes nothing, and is applied after them.
+        // If a leadership resumes in the same term, its last commands may still be in flight (R93).
+        // This command changes nothing, and is applied after them.
         self.submit(Command::FlushAbort(Vec::new())).await?;
         let mut doubts = Doubts::default();
         let mut after: Option<String> = None;
@@ -131,8 +131,8 @@ impl Flusher {
         }
     }
 
-    /// The record that the reply to a change in S3 was lost: it may still be applied later, but not
-    /// after `at_most_ms`, if that is known.
+    /// Makes the record that the reply to a change in S3 was lost. S3 may still apply the change,
+    /// but not after `at_most_ms`, if that is known.
     pub(crate) fn doubt(&self, nonce: u128, at_most_ms: Option<u64>) -> Doubt {
         let valid_ms = self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
         Doubt { nonce, valid_ms }
@@ -146,17 +146,19 @@ impl Flusher {
         self.submit(Command::KeyDoubt(doubts)).await.map(drop)
     }
 
-    /// Makes the loop work on keys now, even while clients remove files: a caller waits for it.
+    /// Makes the loop work on keys at once, even while clients are removing files, because a caller
+    /// is waiting.
     pub(crate) fn hurry_keys(&self) {
         self.flushes.keys_are_awaited.store(true, Ordering::Release);
         self.wakes.keys.notify_one();
     }
 
-    /// The leader's loop.
+    /// The leader's loop that works on keys, until `stop`.
     pub(crate) async fn run_keys(&self, stop: Stop, mut doubts: Doubts) {
         let tick = self.config.timings.tick();
         let (mut removals, mut pause) = (Removals::default(), tick);
-        // The work that the last leader has left doesn't wait for a pause in the removals.
+        // Work that the previous leader has left begins at once, without waiting for a pause in the
+        // removals.
         self.hurry_keys();
         while !stop.wait(&self.wakes.keys, pause).await {
             let is_awaited = self.flushes.keys_are_awaited.swap(false, Ordering::AcqRel);
@@ -307,7 +309,7 @@ impl Flusher {
         Outcome { nonce, result, doubt: lost.then(|| self.doubt(nonce, None)) }
     }
 
-    /// The last looks (R32) at keys whose lost requests have expired.
+    /// Makes the final checks (R32) of keys whose lost requests have expired.
     async fn look_again(&self, work: &[KeyWork]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
@@ -329,7 +331,7 @@ impl Flusher {
                         Err(e) => AttemptResult::Failed(e.to_string()),
                     },
                     Ok(None) => AttemptResult::Deleted,
-                    // No look will ever say more.
+                    // The error is permanent, so a later check wouldn't tell more.
                     Err(e) if e.is_lasting() => AttemptResult::Deleted,
                     Err(e) => AttemptResult::Failed(e.to_string()),
                 };
@@ -351,7 +353,8 @@ impl Flusher {
         let deleted = if fenced {
             self.objects.bucket.delete(&w.key, Some(&expected)).await
         } else {
-            // Without the condition: a check first. Another program may write in between.
+            // The server has no conditional DELETE, so check the etag first. Another program may
+            // still write in between.
             match self.look_delete(&w.key, Some(&expected)).await {
                 Ok(AttemptResult::Failed(_)) => {}
                 Ok(settled) => return Deleted::certainly(settled),
@@ -433,7 +436,8 @@ impl Flusher {
             let Some((&nonce, wait)) = nonces.last().and_then(|n| doubts.get_key_value(n)) else {
                 continue;
             };
-            // Taken before the lookup: only a lookup after the expiry shows the request's outcome.
+            // Computed before the lookup, because only a lookup that begins after the expiry shows
+            // the request's outcome.
             let lands_for = if self.ends_by_abort(*way) {
                 Some(if self.has_upload(&w.key)? { ABORTED_WITHIN } else { Duration::ZERO })
             } else {
@@ -455,7 +459,8 @@ impl Flusher {
         lands_for: Option<Duration>,
     ) -> Option<Outcome> {
         let found = match self.resolve(&w).await {
-            // If S3 refuses the lookup, the request is given up. The next one names the refusal.
+            // If S3 refuses the lookup, the request is given up. The next request for the key
+            // reports the refusal.
             Err(FsError::S3Refused(_)) => Ok(AttemptResult::Ambiguous),
             found => found,
         };

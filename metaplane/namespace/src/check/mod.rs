@@ -24,7 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Records read in one step.
 const PAGE: usize = 1_000;
-/// Maximum number of cuts with a notice in memory; with more, their rule isn't checked.
+/// Maximum number of inodes with a truncate notice that a check remembers. With more, the rule
+/// about pending truncates isn't checked.
 const CUTS_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
@@ -88,7 +89,7 @@ pub struct Check {
     counts: BTreeMap<u8, i64>,
     /// The highest number in use for each counter of new numbers.
     numbers: BTreeMap<u8, u64>,
-    /// Inodes with a cut for which there is a notice; `None`: too many.
+    /// Inodes that have a notice of a pending truncate; `None`: too many to remember.
     cut: Option<BTreeSet<InodeId>>,
     moves: bool,
     /// The right sums of each volume.

@@ -22,7 +22,8 @@ impl Repairer<'_, '_> {
         for repair in repairs {
             self.repair(repair)?;
         }
-        // From now on, corrections of counts that were found in this state, or before, are refused.
+        // From now on, refuse corrections of counts that a check found in this state or an earlier
+        // one.
         if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Usage { .. })) {
             self.ctx.kv.next(Counter::Repairs)?;
         }
@@ -68,7 +69,8 @@ impl Repairer<'_, '_> {
         }
         for pg in self.ctx.read().groups_of_held(&n)? {
             if !self.ctx.read().is_held(pg, id, u64::MAX)? {
-                // The oldest value: the group's member may have the only copy.
+                // Sequence 0 is the safe value: it means that the group's member may have the only
+                // copy.
                 let place = key(HELD, &[&pg.0.to_be_bytes(), &be(id.0)]);
                 self.ctx.kv.put(&place, &be(0));
             }
@@ -370,7 +372,8 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    /// Changes since the check have altered the wrong and the right count equally.
+    /// Corrects a counter by a difference. That is still right, because commands since the check
+    /// have changed the wrong count and the right count equally.
     fn mend_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
         let Some(counter) = Counter::of(number).filter(|c| super::COUNTED.contains(c)) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Checks sessions, handles, keys, notices and the map, and their connections to other records.
+//! Checks sessions, handles, keys, notices and the map, and their references to other records.
 
 use super::{Check, Found, finding};
 use crate::Reader;

@@ -1,4 +1,5 @@
-//! Checks stamps and accounts against the roster and the jobs, and repairs them.
+//! Checks the inodes' volume ids and the accounts against the user table and the jobs, and repairs
+//! them.
 
 use super::{Check, Found, finding};
 use crate::Reader;
@@ -49,7 +50,7 @@ pub(super) fn roster(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
 }
 
 impl Check {
-    /// Checks an inode's stamp, and adds the inode to the sums.
+    /// Checks an inode's volume id, and adds the inode to the sums.
     pub(super) fn stamp(&mut self, r: Reader<'_>, n: &Inode, found: Found<'_>) -> FsResult<()> {
         let by = n.charge().usage.since(Usage::default());
         accounts_of(n.volume).for_each(|id| self.used.entry(id).or_default().add(by));
@@ -85,7 +86,7 @@ impl Ctx<'_> {
     pub(super) fn mend_volumes(&mut self) -> FsResult<()> {
         self.follow_roster()?;
         let due = self.read().accounts_due()?;
-        // The next census closes that of a job that has ended.
+        // The account of an ended job is left to the next usage scan, which closes it.
         let is_stray = |id: &VolumeId| !id.is_job() && !due.contains_key(id);
         for stray in self.read().account_ids()?.into_iter().filter(is_stray) {
             self.accounts().close(stray);

@@ -1,5 +1,5 @@
-//! The changes that the holder of a delegation makes by itself. It refuses none: whatever might
-//! fail is left to a request.
+//! The changes that the holder of a delegation makes without a request. The holder never refuses a
+//! change: if the change might fail, the caller sends it to the leader as a request.
 
 use super::{Delegated, Held, KNOWN_MAX, Node, Now, Observer};
 use crate::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
@@ -9,13 +9,14 @@ use crate::query::KnownPart;
 use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
 use std::time::Instant;
 
-/// Limit of delegated directories.
+/// Maximum number of delegated directories.
 const HELD_MAX: usize = 8_192;
-/// Limit of the names in them.
+/// Maximum number of names in all delegated directories.
 const NAMES_MAX: usize = 1_000_000;
-/// With the attributes of more inodes, those of closed files are dropped.
+/// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
+/// are dropped.
 const NODES_MAX: usize = 65_536;
-/// Limit of open files without a handle in one directory.
+/// Maximum number of open files without a handle in one directory.
 const OPEN_MAX: usize = 64;
 /// Longer targets of symbolic links need a request.
 const TARGET_BYTES_MAX: usize = 1_024;
@@ -119,7 +120,7 @@ impl<O: Observer> Delegated<O> {
         self.held.len() < HELD_MAX && self.names < NAMES_MAX
     }
 
-    /// Why no change can be made in a directory now.
+    /// Why no change can be queued in a directory now. `None`: a change can be queued.
     fn obstacle(&self, dir: InodeId) -> Option<Decided> {
         match (self.held.get(&dir), self.wanting) {
             (None | Some(Held { is_closing: true, .. }), _) => Some(Decided::Ask),
@@ -168,8 +169,9 @@ impl<O: Observer> Delegated<O> {
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
         let awaits_body = kind == FileKind::File && new.body.is_none();
         held.names.insert(name.to_vec(), Some(inode));
-        // The leader compares each directory in which a batch makes a name. The batch doesn't wait
-        // for S3, so this only continues comparisons that a request has begun.
+        // The leader compares a directory with the bucket whenever a batch creates a name in it.
+        // But a batch doesn't wait for S3. So a create only extends a recent comparison, which a
+        // request has started.
         if now.instant < held.compared.max(held.looked_up) + KNOWN_MAX {
             held.compared = held.compared.max(now.instant);
         }
@@ -213,13 +215,13 @@ impl<O: Observer> Delegated<O> {
         self.restat(inode, stat, || None, now)
     }
 
-    /// Whether a file was made without a body, and can still get one.
+    /// Whether a file was created without inline data, and can still get it.
     pub fn awaits_body(&self, file: InodeId) -> bool {
         self.nodes.get(&file).is_some_and(|node| node.awaits_body)
     }
 
-    /// Gives such a file its attributes, and its body of at most [`Body::BYTES_MAX`]. If `body`
-    /// returns `None`, the file goes on waiting for one.
+    /// Gives a file that [`Self::awaits_body`] its attributes, and its inline data of at most
+    /// [`Body::BYTES_MAX`]. If `body` returns `None`, the file goes on waiting.
     pub fn fill(
         &mut self,
         file: InodeId,

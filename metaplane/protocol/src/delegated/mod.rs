@@ -4,9 +4,10 @@
 //! without a request (`decide`), and its changes leave in batches (`queue`). `tenure` says when it
 //! asks for a directory, and when it returns one.
 //!
-//! The caller has three duties. It sends each request behind the queue, and announces each change
-//! among them with [`Delegated::begin_request`]. It drops what a queued change touches from its
-//! cache. It asks and decides nothing here without a lease (R52): its session may have ended.
+//! The caller has three duties. It sends each request after the queued batches, and announces each
+//! request that changes something with [`Delegated::begin_request`]. It drops from its cache
+//! whatever a queued change touches. And it uses this type only while it has a lease (R52), because
+//! otherwise its session may have ended.
 
 mod decide;
 mod queue;
@@ -29,10 +30,10 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-/// How long a listing, the absence of a name and the attributes of a file are used. Other tools
-/// change the bucket, and the leader looks there only for a request.
+/// How long a listing, the absence of a name and the attributes of a file stay valid. Other tools
+/// may change the bucket, and the leader checks the bucket only when it gets a request.
 const KNOWN_MAX: Duration = Duration::from_secs(1);
-/// How long a kernel may use the names and attributes that it has got.
+/// How long the kernel may cache names and attributes of a delegated directory.
 pub const LENT: Duration = Duration::from_millis(60);
 
 /// A moment on both clocks of the client.
@@ -44,7 +45,7 @@ pub struct Now {
     pub day: Time,
 }
 
-/// Gets each change before it joins its batch.
+/// Is told of each change before the change is added to its batch.
 pub trait Observer {
     /// `batch` doesn't have the change yet.
     fn queued(&mut self, batch: &Batch, change: &Change);
@@ -54,15 +55,15 @@ impl Observer for () {
     fn queued(&mut self, _: &Batch, _: &Change) {}
 }
 
-/// An inode with its only name in a delegated directory, which no request has touched.
+/// An inode whose only name is in a delegated directory, and which no request has touched.
 #[derive(Debug)]
 struct Node {
     dir: InodeId,
     attr: Attr,
     known: KnownPart,
-    /// When it was listed or made.
+    /// When the inode was listed or created.
     since: Instant,
-    /// It is an open file that was made without a body.
+    /// The inode is an open file that was created without inline data.
     awaits_body: bool,
 }
 
@@ -70,32 +71,34 @@ struct Node {
 #[derive(Debug)]
 struct Held {
     attr: Attr,
-    /// `false` after a request there: the times and the link count are the leader's to say.
+    /// Whether `attr` is certain. After a request in the directory, only the leader knows its times
+    /// and its link count.
     is_exact: bool,
-    /// All names that may exist. Of one without a node, only the leader knows more.
+    /// All names that may exist. If a name has no cached inode, only the leader knows more about
+    /// it.
     names: BTreeMap<Name, Option<InodeId>>,
     /// Files that were made here and are open, perhaps without a handle in the log.
     open: BTreeMap<InodeId, Name>,
-    /// Most bytes of a key below it.
+    /// How many bytes a key below the directory may add to the directory's prefix.
     room: usize,
     listed: Instant,
     /// When the client last asked for its listing.
     asked: Instant,
     /// When the leader last had a reason to compare all its names with the bucket.
     compared: Instant,
-    /// When the leader last compared one of them.
+    /// When the leader last compared a single name of the directory with the bucket.
     looked_up: Instant,
     used: Instant,
-    /// Until then a kernel may use what it has got of it.
+    /// Until then the kernel may use its cached names and attributes of the directory.
     lent_until: Instant,
-    /// So many more of its subdirectories are likely to be removed.
+    /// The number of subdirectories that the program is expected to remove next.
     doomed: usize,
-    /// It takes no more changes, and is about to be returned.
+    /// The directory accepts no more changes, and is about to be returned.
     is_closing: bool,
 }
 
-/// What a session has in a metadata shard. It has delegations in one shard at a time, so a batch
-/// for a shard that is away holds up no return in another.
+/// The session's delegation state in one metadata shard. A session has delegations in only one
+/// shard at a time, so a batch for an unreachable shard never delays a return in another shard.
 #[derive(Debug, Default)]
 struct Lane {
     shard: u8,
@@ -104,7 +107,8 @@ struct Lane {
     next: u64,
     /// The log may have delegations of the session.
     may_hold: bool,
-    /// All of them have to be returned before the client asks for more.
+    /// The leader has recalled all delegations. The client must return them before it asks for
+    /// more.
     is_recalled: bool,
 }
 
@@ -117,7 +121,7 @@ struct Request {
     has_ended: bool,
 }
 
-/// See the head of this file.
+/// A client's delegated directories, and its queue of changes in them.
 #[derive(Debug)]
 pub struct Delegated<O = ()> {
     /// The batches.
@@ -128,25 +132,28 @@ pub struct Delegated<O = ()> {
     shards: u8,
     held: BTreeMap<InodeId, Held>,
     nodes: HashMap<InodeId, Node>,
-    /// Of all held directories.
+    /// Number of names in all delegated directories.
     names: usize,
     lane: Lane,
-    /// Those in flight, and those that a listing on its way may lack.
+    /// Requests in flight, and ended requests whose effect may be missing from a listing in flight.
     requests: BTreeMap<u64, Request>,
     last_request: u64,
     /// The batch that asks for delegations, until it has ended.
     wanting: Option<u64>,
-    /// A return waits for the end of that batch. No other such batch may come before it.
+    /// A return is waiting for the end of the `wanting` batch. Until the return is queued, no other
+    /// batch may ask for delegations.
     is_return_due: bool,
-    /// For directories that aren't held: the changes there in a row, and the time of the last.
+    /// For each directory that isn't delegated: the number of consecutive changes there, and the
+    /// time of the last one.
     streaks: HashMap<InodeId, (u32, Instant)>,
     /// The directory and the time of the last change, if it was a removal.
     removing: Option<(InodeId, Instant)>,
-    /// The time of the last change or delegation, and until when waits since then are accounted.
+    /// The time of the last change or new delegation, and the time up to which waits were already
+    /// subtracted from idle times.
     worked: Option<(Instant, Instant)>,
     /// When a request was last seen in flight.
     requested: Option<Instant>,
-    /// A time of the leader, which it had between these two moments.
+    /// A reading of the leader's clock, and the two local instants between which it was taken.
     clock: Option<(Time, Instant, Instant)>,
     is_delete_denied: bool,
     is_memory_short: bool,
@@ -178,7 +185,8 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Names the client's session. The delegations of an earlier one have ended.
+    /// Sets the client's session. If the session is new, all delegations of the old one are
+    /// dropped.
     pub fn in_session(&mut self, session: SessionId, shards: u8) {
         if session != self.session {
             (self.session, self.shards, self.names) = (session, shards, 0);
@@ -191,7 +199,7 @@ impl<O: Observer> Delegated<O> {
         self.held.contains_key(&dir)
     }
 
-    /// Whether an inode is such a directory, or is known to be in one.
+    /// Whether an inode is a delegated directory, or is known to be in one.
     pub fn covers(&self, inode: InodeId) -> bool {
         self.holds(inode) || self.nodes.contains_key(&inode)
     }
@@ -239,8 +247,8 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Takes the leader's reply to a look-up that was sent at `sent`. If the name exists and is new
-    /// here, another tool has made it.
+    /// Handles the leader's reply to a lookup that was sent at `sent`. If the name exists but was
+    /// unknown here, another tool has created it.
     pub fn looked_up(&mut self, place: Place<'_>, exists: bool, sent: Instant) {
         let Some(held) = self.held.get_mut(&place.dir) else { return };
         if !exists {
@@ -284,18 +292,18 @@ impl<O: Observer> Delegated<O> {
         Some((entries, rest.next().is_none()))
     }
 
-    /// Lets a kernel keep the attributes of an inode, and the names in it, for [`LENT`]. `false`:
-    /// the delegation that covers them may end sooner.
+    /// Lets the kernel cache the attributes of an inode, and the names in it, for [`LENT`]. Returns
+    /// `false` if the delegation that covers them may end sooner.
     pub fn lend(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self.nodes.get(&inode).map(|node| node.dir).filter(|_| !self.holds(inode));
         let held = self.held.get_mut(&parent.unwrap_or(inode)).filter(|held| !held.is_closing);
         held.map(|held| held.lent_until = now + LENT).is_some()
     }
 
-    /// Announces a change that is sent as a request. Returns its number, for
-    /// [`Self::end_request`], and the open files that must get handles before it is sent.
-    /// `ends`: an inode that the request needs without a delegation, such as the one that it
-    /// removes, if the cache knows it.
+    /// Announces a change that is sent as a request. Returns the request's number, for
+    /// [`Self::end_request`], and the open files that must get handles before the request is sent.
+    /// `ends` is an inode that must not be delegated for the request, such as the directory that it
+    /// removes, if the cache knows the inode.
     pub fn begin_request(
         &mut self,
         touches: &Touches<'_>,
@@ -309,7 +317,7 @@ impl<O: Observer> Delegated<O> {
         let mut open = Vec::new();
         for (dir, name) in &places {
             let files = self.held.get(dir).into_iter().flat_map(|held| &held.open);
-            // The log may have given such a name to any of them.
+            // The state machine may have given a conflict name to any of the open files.
             let is_conflict = str::from_utf8(name).is_ok_and(|name| name.contains(".conflict-"));
             open.extend(
                 files.filter(|(_, called)| is_conflict || *called == name).map(|(file, _)| *file),
@@ -331,7 +339,7 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Forgets what a request may change.
+    /// Forgets the names and attributes that a request may change.
     fn leave_to_leader(&mut self, request: &Request) {
         for (dir, name) in &request.places {
             let Some(held) = self.held.get_mut(dir) else { continue };
@@ -343,15 +351,16 @@ impl<O: Observer> Delegated<O> {
         }
         request.inode.into_iter().for_each(|inode| self.forget(inode));
         if request.is_rename {
-            // It may move any directory whose name is not known here.
+            // A rename may move any delegated directory whose own name isn't known here.
             for (dir, held) in &mut self.held {
                 held.is_exact &= self.nodes.contains_key(dir);
             }
         }
     }
 
-    /// Leaves an inode to the leader. A file gets no body from now on, and a directory no changes:
-    /// their group may depend on its attributes.
+    /// Forgets an inode, so that only the leader decides about it. From now on a file gets no
+    /// inline data. A directory gets no queued changes, because the group id of a new inode may
+    /// depend on the directory's attributes.
     pub fn forget(&mut self, inode: InodeId) {
         self.nodes.remove(&inode);
         if let Some(held) = self.held.get_mut(&inode) {

@@ -4,14 +4,14 @@ use crate::batch::{Batch, CHANGES_MAX, Change, Wanted};
 use ebb_dataplane_protocol::SessionId;
 use std::collections::VecDeque;
 
-/// With so many batches, the one in flight included, no new change is made.
+/// When the queue has this many batches, including the one in flight, new changes wait.
 const BATCHES_MAX: usize = 3;
 
-/// See the head of this file.
+/// The queue of batches.
 #[derive(Debug)]
 pub struct Queue {
     waiting: VecDeque<Batch>,
-    /// Of the last waiting batch, before its changes were joined.
+    /// Size of the last waiting batch, counted as if no changes had been merged.
     bytes: usize,
     bytes_max: usize,
     /// The numbers of the last batch that was begun, taken and ended.
@@ -27,7 +27,7 @@ impl Queue {
         Self { waiting, bytes: 0, bytes_max, begun: last, taken: last, ended: last }
     }
 
-    /// The batch that gets so many more bytes.
+    /// Returns the batch to which `bytes` more bytes are added. Begins a new batch if necessary.
     fn open(&mut self, (session, shard): (SessionId, u8), bytes: usize) -> &mut Batch {
         let fits = self.waiting.back().is_some_and(|batch| {
             (batch.session, batch.shard) == (session, shard)
@@ -44,7 +44,7 @@ impl Queue {
         self.waiting.back_mut().expect("a batch waits")
     }
 
-    /// Adds a change. `note` first gets it, with its batch.
+    /// Adds a change. Before that, calls `note` with the batch and the change.
     pub(super) fn push(
         &mut self,
         of: (SessionId, u8),
@@ -56,7 +56,7 @@ impl Queue {
         batch.push(change);
     }
 
-    /// Has the last batch ask for delegations.
+    /// Adds a request for delegations to the last batch.
     pub(super) fn want(&mut self, of: (SessionId, u8), wanted: Wanted) {
         self.open(of, 0).wanted = wanted;
     }

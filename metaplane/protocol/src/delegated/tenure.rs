@@ -1,5 +1,5 @@
-//! When a client asks for a delegation, and when it returns one. Both go through the queue, so no
-//! late reply brings a delegation that has ended.
+//! Decides when a client asks for a delegation, and when it returns one. Both go through the queue,
+//! so a late reply can't bring back a delegation that has ended.
 
 use super::{Delegated, Held, KNOWN_MAX, Lane, Node, Observer};
 use crate::attr::{Attr, FileKind};
@@ -13,15 +13,17 @@ use std::time::{Duration, Instant};
 
 /// A delegation is returned after this time without a change.
 pub const IDLE: Duration = Duration::from_millis(250);
-/// A wait for a server, or for the bytes of a new file, doesn't count as idle for this time.
+/// Up to this much waiting for a server, or for the bytes of a new file, doesn't count as idle
+/// time.
 pub const WAIT_MAX: Duration = Duration::from_secs(3);
-/// A client asks for a directory at this change in a row there, and again at each doubling.
+/// A client asks for a delegation after this many consecutive changes in a directory, and again
+/// each time their number has doubled.
 const STREAK_MIN: u32 = 4;
-/// From here on it asks at each multiple.
+/// From this many consecutive changes on, the client asks at each multiple of this number.
 const STREAK_LONG: u32 = 256;
-/// Each change in a row pays for so many names in the listing.
+/// For each consecutive change, the client accepts this many more names in the directory's listing.
 const NAMES_PER_CHANGE: u32 = 64;
-/// Limit of directories whose changes are counted.
+/// Maximum number of directories whose changes are counted.
 const STREAKS_MAX: usize = 4_096;
 
 impl Held {
@@ -51,7 +53,7 @@ impl<O: Observer> Delegated<O> {
         if self.holds(dir) {
             return self.before_look(dir, now);
         }
-        // A program that has emptied a held directory goes on in its parent.
+        // A program that has emptied a delegated directory is likely to continue in its parent.
         let emptied = self
             .removing
             .take_if(|(last, _)| self.held.get(last).is_some_and(|held| held.names.is_empty()));
@@ -62,13 +64,13 @@ impl<O: Observer> Delegated<O> {
             return None;
         }
         let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(LISTED_MAX);
-        // A program that goes down from a held directory is likely to go further.
+        // A program that descends from a delegated directory is likely to descend further.
         let is_deep = self.nodes.contains_key(&dir);
         self.want(Wanted { dirs: vec![dir], is_deep, names_max })
     }
 
     fn streak(&self, dir: InodeId) -> u32 {
-        // The changes in a held directory count for its subdirectories.
+        // The changes in a delegated directory also count for its subdirectories.
         let inherited = if self.nodes.contains_key(&dir) { STREAK_MIN - 1 } else { 0 };
         self.streaks.get(&dir).map_or(inherited, |(streak, _)| *streak)
     }
@@ -80,14 +82,16 @@ impl<O: Observer> Delegated<O> {
         self.streaks.insert(dir, (streak, now));
     }
 
-    /// Notes a directory that a request has made. The changes in its parent count for it.
+    /// Notes a directory that a request has created. The new directory inherits its parent's count
+    /// of changes.
     pub fn made_by_request(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
         let streak = if self.holds(parent) { STREAK_MIN } else { self.streak(parent) };
         self.set_streak(dir, streak.min(STREAK_MIN - 1), now);
     }
 
-    /// Must come before a listing, and before a look-up in a held directory. While a program
-    /// removes a tree, returns a batch to wait for. It brings the directories that come next.
+    /// Must be called before a listing, and before a lookup in a delegated directory. While a
+    /// program is removing a tree, returns a batch to wait for, which asks for the directories that
+    /// the program will need next.
     pub fn before_look(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         let (last, _) = self.removing.filter(|(_, at)| now < *at + IDLE)?;
         let Some(held) = self.held.get_mut(&dir) else {
@@ -101,7 +105,8 @@ impl<O: Observer> Delegated<O> {
         self.want(Wanted { dirs: vec![dir], is_deep: false, names_max: LISTED_MAX })
     }
 
-    /// A subdirectory of a held directory, and those that follow it, depth first.
+    /// The directories that a recursive removal will probably visit next, depth first. `first` is a
+    /// subdirectory of a delegated directory, and begins the list.
     fn next_to_remove(&self, first: InodeId) -> Option<Vec<InodeId>> {
         self.held.get(&self.nodes.get(&first)?.dir).filter(|parent| !parent.is_closing)?;
         let is_wanted = |inode: &&InodeId| {
@@ -118,7 +123,8 @@ impl<O: Observer> Delegated<O> {
         Some(dirs)
     }
 
-    /// Makes a metadata shard that of the next batches. `false`: the client is busy in another.
+    /// Selects the metadata shard for the next batches. Returns `false` if the client still has
+    /// delegations or batches in another shard.
     fn enter(&mut self, shard: u8) -> bool {
         let is_free = !self.lane.may_hold && self.queue.ended() == self.queue.begun();
         if is_free && shard != self.lane.shard {
@@ -138,8 +144,8 @@ impl<O: Observer> Delegated<O> {
         self.wanting
     }
 
-    /// Ends the batch that was taken from the queue, and first sent at `sent`. Without a reply, all
-    /// delegations end.
+    /// Ends the batch that was taken from the queue and first sent at `sent`. If the batch got no
+    /// reply, all delegations end.
     pub fn ended(&mut self, batch: &Batch, reply: Option<Batched>, sent: Instant, now: Instant) {
         self.excuse_wait(now);
         self.queue.end();
@@ -201,7 +207,8 @@ impl<O: Observer> Delegated<O> {
         Some(held)
     }
 
-    /// Takes a recall of a directory, or of [`ALL`] in a metadata shard. [`Self::tend`] follows.
+    /// Handles the recall of a directory, or of [`ALL`] in a metadata shard. The caller must call
+    /// [`Self::tend`] afterwards.
     pub fn recall(&mut self, shard: u8, dir: InodeId) {
         if !self.enter(shard) {
             // An earlier process may have had delegations there.
@@ -212,7 +219,7 @@ impl<O: Observer> Delegated<O> {
         } else if let Some(held) = self.held.get_mut(&dir) {
             held.is_closing = true;
         } else if self.wanting.is_none() {
-            // The leader repeats a recall that has overtaken its delegation.
+            // If this recall has overtaken the delegation itself, the leader will repeat it.
             self.push(Change::returns(dir));
         }
     }
@@ -229,7 +236,8 @@ impl<O: Observer> Delegated<O> {
         self.held.values_mut().for_each(|held| held.is_exact = false);
     }
 
-    /// Returns a directory that a request is about to remove, if a kernel can have no name in it.
+    /// Gives back the delegation of a directory that a request is about to remove, provided that
+    /// the kernel can't have cached a name in it.
     pub(super) fn return_empty(&mut self, dir: InodeId) {
         let is_empty =
             |held: &Held| held.names.values().all(Option::is_none) && held.open.is_empty();
@@ -244,7 +252,8 @@ impl<O: Observer> Delegated<O> {
         !self.streaks.is_empty() || self.lane.may_hold
     }
 
-    /// Takes the time since the last call out of the idle times, if the client waits.
+    /// If the client is waiting, subtracts the time since the last call from the directories' idle
+    /// times.
     fn excuse_wait(&mut self, now: Instant) {
         let Some((worked, accounted)) = &mut self.worked else { return };
         let end = now.min(*worked + WAIT_MAX);
@@ -256,9 +265,9 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Forgets the changes in directories that are idle. The directory of the latest change isn't
-    /// idle while requests follow each other: on a slow link those of one file take longer than
-    /// [`IDLE`].
+    /// Forgets the counts of changes in idle directories. The directory of the latest change isn't
+    /// idle while requests follow each other: on a slow link, the requests for one file take longer
+    /// than [`IDLE`].
     fn end_streaks(&mut self, now: Instant) {
         if !self.requests.is_empty() {
             self.requested = Some(now);
@@ -269,8 +278,9 @@ impl<O: Observer> Delegated<O> {
         self.streaks.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
-    /// Returns the delegations that are recalled or idle. The result has the directories that wait
-    /// for handles of their open files, each with such a file ([`Self::needs_no_handle`]).
+    /// Gives back the delegations that are recalled or idle. A directory with open files has to
+    /// wait until these have handles ([`Self::needs_no_handle`]). The result lists each such file
+    /// after its directory.
     pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
         self.excuse_wait(now);
         self.end_streaks(now);

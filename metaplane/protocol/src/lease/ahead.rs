@@ -1,11 +1,12 @@
-//! Decides which files an open fetches with its own (docs/PROTOCOL.md, R59).
+//! Decides which other files are prefetched by the request for an open (docs/PROTOCOL.md, R59).
 //!
-//! A program that reads a tree opens files in the order of their listings. Such opens make a *run*.
-//! An open that needs a request fetches twice as many files as the run has, depth first. A program
-//! that picks files makes no run, and nothing is fetched for it.
+//! A program that reads a tree opens files in the order of their listings. Such consecutive opens
+//! form a *streak*. An open that needs a request prefetches twice as many files as the streak has,
+//! depth first. A program that opens files in another order has no streak, so nothing is prefetched
+//! for it.
 //!
-//! `git status` lists nothing first, but looks names up in their order. Such look-ups make a run of
-//! their own, and fetch the next entries of their directory.
+//! `git status` lists nothing first, but looks names up in sorted order. Such lookups form their
+//! own streak, and prefetch the next entries of their directory.
 
 use super::client::Entry;
 use super::{Cache, Lease, Ticket};
@@ -15,16 +16,17 @@ use ebb_dataplane_protocol::InodeId;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-/// A pause of this length ends a run.
+/// A pause of this length ends a streak.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Nothing is fetched ahead for a shorter run.
+/// Minimum length of a streak of opens for which files are prefetched.
 const RUN_MIN: u32 = 2;
-/// The same for look-ups. Each path has a few.
+/// Minimum length of a streak of lookups. It is higher, because resolving any path takes a few
+/// lookups.
 const LOOK_UPS_MIN: u32 = 8;
-/// Most entries that one open looks at.
+/// Maximum number of entries that one open examines.
 const STEPS_MAX: usize = 512;
 
-/// The opens that followed listings, or the look-ups that followed the order of names.
+/// Counts consecutive opens in the order of listings, or consecutive lookups in the order of names.
 #[derive(Default)]
 pub(super) struct Run {
     length: u32,
@@ -90,8 +92,8 @@ impl Cache {
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
     }
 
-    /// What to fetch with a file: the next files without an offer, and directories without a
-    /// listing. `age_max` is that of [`Self::borrow`].
+    /// What to prefetch with a file: the next files without a cached open lease, and the next
+    /// directories without a cached listing. `age_max` is as in [`Self::borrow`].
     pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Ahead {
         if self.run.length < RUN_MIN {
             return Ahead::default();

@@ -1,4 +1,4 @@
-//! The client's part: a cache of attributes, names, listings and lent files.
+//! The client's cache of attributes, names, listings and open leases.
 
 use super::ahead::Run;
 use super::loans::Loans;
@@ -17,11 +17,11 @@ const NAMES_MAX: usize = 100_000;
 /// How long attributes are used without a request. The leader compares with the bucket only inodes
 /// that clients asked for within the last minute, so clients have to ask for those in use.
 const ASKED_MAX: Duration = Duration::from_secs(30);
-/// The same for a dirty file. It may get an object at any moment, which the leader compares only
-/// from the next request on.
+/// How long the attributes of a dirty file are used without a request. The file may get an object
+/// at any moment, and the leader compares that object only after the next request.
 const DIRTY_ASKED_MAX: Duration = Duration::from_secs(4);
-/// How long the absence of a name is cached, and so a listing. The bucket may have got the name
-/// meanwhile, and the leader looks there only for a request.
+/// How long the absence of a name is cached, and therefore also a complete listing. The name may
+/// appear in the bucket meanwhile, and the leader checks the bucket only when it gets a request.
 const ABSENT_MAX: Duration = Duration::from_millis(1_000);
 /// Maximum number of inodes for which the time of their last removal is known.
 const DROPPED_MAX: usize = 65_536;
@@ -34,13 +34,14 @@ pub(super) enum Entry {
 /// A directory in the cache.
 #[derive(Default)]
 pub(super) struct Dir {
-    /// Each with the metadata shard that reported it: the root has names of all shards.
+    /// The cached names, each with the metadata shard that reported it: the root has names of all
+    /// shards.
     pub(super) names: BTreeMap<Name, (Entry, u8)>,
     /// Number of the latest lease.
     number: u64,
     /// Some of the names came with a page.
     pub(super) was_listed: bool,
-    /// When these were all names, also in the bucket.
+    /// When `names` was last known to be complete, also compared with the bucket.
     complete: Option<Instant>,
 }
 
@@ -54,7 +55,8 @@ pub(super) struct Known {
     pub(super) place: Option<(InodeId, Name)>,
 }
 
-/// State for one metadata shard. Each has its own leader, and so its own lease.
+/// The state of the lease from one metadata shard. Each shard has its own leader, and so its own
+/// lease.
 #[derive(Default)]
 struct Grantor {
     epoch: u64,
@@ -66,7 +68,8 @@ struct Grantor {
     until: Option<Instant>,
 }
 
-/// The time of a request. Its reply may be outdated when it arrives.
+/// Records when a request was sent, so that the cache can tell whether the reply is outdated when
+/// it arrives.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct Ticket {
@@ -94,7 +97,7 @@ pub struct Counts {
     pub resets: u64,
 }
 
-/// The client's part.
+/// Metadata that a client may use without a request while its lease lasts.
 #[derive(Default)]
 pub struct Cache {
     /// By metadata shard.
@@ -111,16 +114,16 @@ pub struct Cache {
     /// Counts removals from the cache.
     clock: u64,
     dropped: HashMap<InodeId, u64>,
-    /// For some of these inodes: the latest lease whose reply came too late to be cached. The
-    /// leader has noted it, and forgets it only if this client names it (R84).
+    /// For some inodes in `dropped`: the latest lease whose reply came too late to be cached. The
+    /// leader has noted that lease, and forgets it only if this client names it (R84).
     unused: HashMap<InodeId, u64>,
     /// The number of this client's operations in flight that change an inode. Nothing is cached of
     /// such an inode.
     changing: HashMap<InodeId, u32>,
-    /// Replies to requests from before this time aren't cached.
+    /// Replies to requests whose ticket has a lower clock aren't cached.
     floor: u64,
     counts: Counts,
-    /// Numbers of calls are above this one.
+    /// All [`Watch`] calls get higher numbers than this.
     calls_above: u64,
 }
 
@@ -301,7 +304,8 @@ impl Cache {
         may_keep
     }
 
-    /// The epoch of a shard's new loans; 0: no loans.
+    /// The cache's epoch in a metadata shard, which new open leases belong to. 0: the client has no
+    /// lease there.
     pub fn epoch(&self, shard: u8) -> u64 {
         self.grantors.get(&shard).map_or(0, |of| of.epoch)
     }
@@ -315,7 +319,8 @@ impl Cache {
             self.is_full = true;
             return;
         }
-        // Between two shards, the one asked last has the inode: the other one has recalled it.
+        // If two shards have reported the inode, the later report is right: the other shard has
+        // recalled the inode.
         let is_newer =
             |known: u64| shard_of(known) != shard_of(lease.number) || known < lease.number;
         if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.number)) {

@@ -1,4 +1,4 @@
-//! The leader's part: what each client has cached, and which replies have to wait.
+//! The leader's lease table: what each client has cached, and which replies have to wait.
 
 use super::{LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, Watched, shard_of};
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
@@ -38,25 +38,26 @@ struct Change {
     /// Inodes that it changed, and that later commands changed whose replies wait for this change.
     inodes: HashSet<InodeId>,
     /// Inodes that the commands and queries waiting for this change have read. A command that
-    /// changes one of these waits, too.
+    /// changes one of them has to wait, too.
     looked: HashSet<InodeId>,
     /// Number of unconfirmed recalls.
     recalls: usize,
 }
 
-/// The inodes that a command needn't recall from its own session. The client has removed what the
-/// command changes, and caches nothing of them until its reply ([`super::Cache::begin_change`]).
+/// The inodes that a command needn't recall from its own session. The client has already dropped
+/// what the command changes, and caches nothing of these inodes until the reply
+/// (`Cache::begin_change`).
 #[derive(Clone, Copy, Debug)]
 pub struct Kept<'a> {
     /// The session.
     pub session: SessionId,
-    /// The inodes, each with the epoch in which that holds.
+    /// The inodes, each with the epoch of the client's cache in which the exemption is valid.
     pub dirs: &'a [(InodeId, u64)],
 }
 
 impl Kept<'_> {
-    /// In `dirs`: nothing is recalled from the session. Its client has dropped what a batch changes
-    /// when it made each change (R143).
+    /// An entry of `dirs` that exempts all inodes. It is for batches: the client has dropped each
+    /// inode from its cache when it queued the change (R143).
     pub const ALL: (InodeId, u64) = (InodeId(0), 0);
 
     /// Whether an inode stays in the cache of a session that has this epoch.
@@ -70,7 +71,7 @@ fn without(left_out: Option<InodeId>, inodes: &[InodeId]) -> impl Iterator<Item 
     inodes.iter().copied().filter(move |inode| Some(*inode) != left_out)
 }
 
-/// The leader's part.
+/// The leases that one leader has granted.
 #[derive(Default)]
 pub struct Leases {
     term: u64,
@@ -85,9 +86,9 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Starts the lead of this voter for the metadata shard `shard` in `term`. Must come before
-    /// every other call. In a new term no client has a lease. If an earlier leader may have given
-    /// leases, this one must not serve before [`LEASE`] has passed.
+    /// Notes that this voter leads the metadata shard `shard` in `term`. Must come before every
+    /// other call. In a new term no client has a lease. If an earlier leader may have granted
+    /// leases, the new leader must not serve before [`LEASE`] has passed.
     pub fn lead(&mut self, shard: u8, term: u64) {
         if self.term != term {
             // Numbers differ from those of earlier leaders, which may have been other processes,
@@ -174,9 +175,9 @@ impl Leases {
         while let Some(recall) = client.recalls.pop_front_if(|r| r.number <= forgotten) {
             done.push(recall.change);
         }
-        // The lease isn't extended while the client has unconfirmed recalls from an earlier reply.
-        // Otherwise others could wait for this client without limit. The same if it has confirmed
-        // those, but is slow to fetch the next ones.
+        // The lease isn't extended while the client has unconfirmed recalls from an earlier reply,
+        // or is slow to fetch the next recalls. Otherwise other clients could wait for this one
+        // without limit.
         let is_slow = client.recalls.front().is_some_and(|r| r.since + LEASE < now);
         let lease = if forgotten >= client.told && !is_slow { LEASE } else { Duration::ZERO };
         client.until = client.until.max(now + lease);
@@ -202,7 +203,8 @@ impl Leases {
         (recalled, client.told)
     }
 
-    /// Whether a client may get leases on inodes that it didn't ask for: its cache is rather empty.
+    /// Whether a client may get leases on inodes that it didn't ask for. That needs plenty of
+    /// space, both in its cache and in this table.
     pub fn has_much_room(&self, session: SessionId) -> bool {
         let few = |c: &Client| c.held.len() < HELD_PER_CLIENT_MAX / 4;
         self.clients.get(&session).is_some_and(few) && self.held < HELD_MAX / 2
@@ -228,8 +230,8 @@ impl Leases {
         Some(Lease { epoch: client.epoch, number })
     }
 
-    /// Notes that `session` has removed these inodes from its cache by itself. Later leases than
-    /// those named stay: this message may come late.
+    /// Notes that `session` has removed these inodes from its cache by itself. A lease with a
+    /// higher number than the one named stays, because this message may arrive late.
     pub fn dropped(&mut self, session: SessionId, inodes: &[(InodeId, u64)]) {
         for &(inode, number) in inodes {
             let Some(client) = self.clients.get_mut(&session) else { return };
@@ -254,8 +256,9 @@ impl Leases {
         }
     }
 
-    /// Names the directory that all users change (R122). Replies that show it wait only for its own
-    /// recalls, and not for those of other inodes that the same or an earlier command has changed.
+    /// Names the one directory that all users change: that of jobs (R122). A reply that shows this
+    /// directory waits only for the directory's own recalls. It doesn't wait for recalls of other
+    /// inodes that the same or an earlier command has changed.
     pub fn set_apart(&mut self, dir: InodeId) {
         if self.apart.replace(dir) != Some(dir) {
             self.changes.values_mut().for_each(|change| _ = change.looked.remove(&dir));

@@ -1,47 +1,49 @@
-//! The leader's list of files that clients have open without a handle in the log (docs/PROTOCOL.md,
-//! R59).
+//! The leader's table of open leases: the files that clients have open without a handle in the log
+//! (docs/PROTOCOL.md, R59).
 
 use super::{LENT_PER_SESSION_MAX, RECALLS_MAX};
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::collections::BTreeMap;
 
-/// Maximum number of files lent to all sessions.
+/// Maximum number of open leases of all sessions together.
 const LENT_MAX: usize = 2_000_000;
 
 #[derive(Default)]
 struct Borrower {
     files: HashSet<InodeId>,
-    /// All of them were lent under this number or a later one.
+    /// All open leases of the session have this number or a higher one.
     settled: u64,
-    /// Recalled files, each with the number of its latest loan, and whether a reply has contained
-    /// the recall.
+    /// Recalled files, each with the number of its latest open lease, and whether a reply has
+    /// contained the recall.
     wanted: BTreeMap<InodeId, (u64, bool)>,
 }
 
-/// Files lent by this leader, and sessions that may have loans of an earlier one.
+/// The open leases that this leader has granted, and the sessions that may still have open leases
+/// from an earlier leader.
 ///
-/// Loans outlive leases: they end when the session returns the file, or ends.
+/// An open lease doesn't expire with the lease on the client's cache. It ends when the session
+/// returns the file, or when the session ends.
 #[derive(Default)]
 pub struct Lent {
     term: u64,
     files: HashMap<InodeId, Vec<(SessionId, u64)>>,
     sessions: HashMap<SessionId, Borrower>,
     count: usize,
-    /// Sessions that may have loans of an earlier leader; `None`: not known yet.
+    /// Sessions that may have open leases from an earlier leader; `None`: not known yet.
     unsettled: Option<HashSet<SessionId>>,
 }
 
 impl Lent {
-    /// Starts the lead of this node in `term`. Must come before every other call.
+    /// Notes that this voter leads in `term`. Must come before every other call.
     pub fn lead(&mut self, term: u64) {
         if self.term != term {
             *self = Self { term, ..Self::default() };
         }
     }
 
-    /// Sets the sessions that may have loans of earlier leaders: those that the log named when this
-    /// lead began, or later.
+    /// Sets the sessions that may have open leases from earlier leaders. These are the sessions
+    /// that the log allowed open leases when this leadership began, or later.
     pub fn earlier(&mut self, term: u64, sessions: impl IntoIterator<Item = SessionId>) {
         if self.term == term && self.unsettled.is_none() {
             self.unsettled = Some(sessions.into_iter().collect());
@@ -53,8 +55,9 @@ impl Lent {
         self.unsettled.is_none()
     }
 
-    /// Lends a file to `session`, under the number of a lease. The file must have a name, and no
-    /// command may be applied between reading it and this call. `false`: too many loans.
+    /// Grants `session` an open lease on a file, with the `number` of a lease on its cache. The
+    /// file must have a name, and no command may be applied between reading the file and this call.
+    /// Returns `false` if there are too many open leases.
     pub fn lend(&mut self, session: SessionId, inode: InodeId, number: u64) -> bool {
         let has = self.sessions.get(&session).map_or(0, |b| b.files.len());
         if has >= LENT_PER_SESSION_MAX || self.count >= LENT_MAX {
@@ -71,14 +74,14 @@ impl Lent {
         true
     }
 
-    /// Whether sessions of one user may get more loans (R122).
+    /// Whether the sessions of one user may get more open leases (R122).
     pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
         let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
         ebb_dataplane_protocol::share::has_room(LENT_MAX, self.count, own)
     }
 
-    /// Ends loans up to the given numbers. `session` has closed the files, or has handles in the
-    /// log for them.
+    /// Ends open leases up to the given numbers. `session` has closed the files, or has handles in
+    /// the log for them.
     pub fn returned(&mut self, session: SessionId, files: &[(InodeId, u64)]) {
         for &(inode, number) in files {
             let holders = self.files.get(&inode).into_iter().flatten();
@@ -88,7 +91,7 @@ impl Lent {
         }
     }
 
-    /// Ends all loans of `session` from before the number `since`, whichever leader gave them.
+    /// Ends all open leases of `session` with numbers below `since`, whichever leader granted them.
     pub fn settled(&mut self, session: SessionId, since: u64) {
         if let Some(unsettled) = &mut self.unsettled {
             unsettled.remove(&session);
@@ -123,7 +126,7 @@ impl Lent {
         }
     }
 
-    /// Deletes the loans of a session that has ended.
+    /// Deletes the open leases of a session that has ended.
     pub fn forget(&mut self, session: SessionId) {
         if let Some(unsettled) = &mut self.unsettled {
             unsettled.remove(&session);
@@ -134,19 +137,20 @@ impl Lent {
         }
     }
 
-    /// Sessions that may have one of these files on loan.
+    /// Sessions that may have an open lease on one of these files.
     pub fn holders(&self, files: &[InodeId]) -> HashSet<SessionId> {
         let holders = files.iter().filter_map(|file| self.files.get(file)).flatten();
         holders.map(|h| &h.0).chain(self.unsettled.iter().flatten()).copied().collect()
     }
 
-    /// Sessions that may have any file on loan.
+    /// Sessions that may have any open lease.
     pub fn sessions(&self) -> HashSet<SessionId> {
         self.sessions.keys().chain(self.unsettled.iter().flatten()).copied().collect()
     }
 
-    /// Whether a file without a name may be deleted: no session has it on loan, and none will. If
-    /// one has, its loan is recalled. `wake` gets the sessions that don't know of the recall yet.
+    /// Whether an unlinked file may be deleted: no session has an open lease on it, and none will
+    /// get one. Any existing open lease is recalled, and `wake` is called for each session that
+    /// doesn't know of the recall yet.
     pub fn may_go(&mut self, inode: InodeId, mut wake: impl FnMut(SessionId)) -> bool {
         let Some(holders) = self.files.get(&inode) else {
             return self.unsettled.as_ref().is_some_and(HashSet::is_empty);
@@ -161,8 +165,8 @@ impl Lent {
         false
     }
 
-    /// The recalled files of a session, each with the number to return it under. The session
-    /// returns them, or opens them with handles.
+    /// The recalled files of a session, each with the number of its open lease. The session returns
+    /// each file, or opens it with a handle.
     pub fn wanted(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
         let Some(borrower) = self.sessions.get_mut(&session) else { return Vec::new() };
         let first = borrower.wanted.iter_mut().take(RECALLS_MAX);

@@ -1,8 +1,8 @@
-//! The part of a client's [`Cache`] that has lent files (docs/PROTOCOL.md, R59).
+//! The open leases in a client's [`Cache`] (docs/PROTOCOL.md, R59).
 //!
-//! A loan has *uses*: the opens under it, and its *offer*. An offer is the grant that the cache
-//! keeps beside the file's attributes, so that the next open needs no request. The loan is returned
-//! with its last use.
+//! The client counts the *uses* of each open lease. Each open of the file is one use. One more use
+//! is the *cached open lease*: the cache keeps the grant beside the file's attributes, so that the
+//! next open needs no request. The open lease is returned when its last use ends.
 
 use super::{Cache, Lease, RETURNED_MAX, Recent, Ticket, Watch, shard_of};
 use crate::attr::Attr;
@@ -11,10 +11,10 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
 use std::time::{Duration, Instant};
 
-/// Maximum number of offers; one with a body counts once more for each KiB. A session may have
-/// twice as many loans.
+/// Maximum number of cached open leases. A file with inline data counts once more for each KiB of
+/// it. A session may have twice as many open leases in all.
 const OFFERS_MAX: usize = 32_768;
-/// How long an offer stays at most.
+/// Maximum age of a cached open lease.
 const OFFER_AGE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Offer {
@@ -22,38 +22,40 @@ pub(super) struct Offer {
     lease: Lease,
     /// When the leader last compared the file with its object.
     compared: Instant,
-    /// The last open. `None`: the file was fetched ahead.
+    /// The time of the last open. `None`: the file was only prefetched.
     pub(super) opened: Option<Instant>,
 }
 
-/// A use of a loan, for an open. It must be ended with [`Cache::end_loan`].
+/// One use of an open lease, by an open. It must be ended with [`Cache::end_loan`].
 #[derive(Debug)]
 pub struct Borrowed {
     /// The file's attributes and grant.
     pub file: LentFile,
-    /// The lease whose number the loan has.
+    /// The lease whose number the open lease has.
     pub lease: Lease,
     /// For [`Cache::may_borrow`].
     pub ticket: Ticket,
 }
 
-/// Loans of a client, and returns that it has not reported yet.
+/// A client's open leases, and the returns that it has not reported yet.
 #[derive(Default)]
 pub(super) struct Loans {
-    /// For each file: the number of uses, and the highest number that it was lent under. If two
-    /// metadata shards have lent a file, one of them gets it back only after its recall.
+    /// For each file: the number of uses, and the highest number of its open leases. If two
+    /// metadata shards have granted one, only one shard gets the return; the other has to recall
+    /// its lease.
     files: HashMap<InodeId, (usize, u64)>,
     pub(super) offers: Recent<Offer>,
-    /// Never more than the leader has noted, and it lends no more while there are many.
+    /// Returns that are not reported yet. The list is bounded: the leader has noted each of these
+    /// open leases, and grants no more while it has many.
     returned: Vec<(InodeId, u64)>,
-    /// By metadata shard.
+    /// For each metadata shard: the epoch that [`Cache::settled`] has noted.
     settled: HashMap<u8, u64>,
     #[cfg(test)]
     pub(super) uses_replies_from_before_a_return: bool,
 }
 
 impl Cache {
-    /// Begins a use of a loan with this number.
+    /// Begins a use of the open lease with this number.
     pub fn begin_loan(&mut self, inode: InodeId, number: u64) {
         let (uses, latest) = self.loans.files.entry(inode).or_default();
         (*uses, *latest) = (*uses + 1, number.max(*latest));
@@ -72,18 +74,19 @@ impl Cache {
         if self.loans.uses_replies_from_before_a_return {
             return;
         }
-        // The return also ends loans with lower numbers, whose replies may be on their way.
+        // The return also ends open leases with lower numbers, whose replies may still be in
+        // flight.
         self.note_drop(inode);
     }
 
-    /// Whether a lent file may be used: the present leader has noted the loan, and the file was
+    /// Whether an open lease may be used: the present leader has granted it, and the file was
     /// neither recalled nor returned since the request.
     pub fn may_borrow(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         self.may_keep(ticket, lease, inode)
     }
 
-    /// Takes a file from a reply, and offers it. `false`: the loan may not be used, and is
-    /// returned.
+    /// Caches the open lease on a file from a reply. Returns `false` if the lease may not be used;
+    /// it is then given back.
     pub fn store_lent(&mut self, ticket: Ticket, lease: Lease, file: &LentFile) -> bool {
         let inode = file.attr.inode;
         self.begin_loan(inode, lease.number);
@@ -100,8 +103,8 @@ impl Cache {
         true
     }
 
-    /// Whether a file has an offer that an open may use. `age_max`: the greatest age of the file's
-    /// last comparison with its object.
+    /// Whether a file has a cached open lease that an open may use. The file must have been
+    /// compared with its object within `age_max`.
     pub(super) fn is_offered(&self, inode: InodeId, now: Instant, age_max: Duration) -> bool {
         let is_good = |(offer, attr): (&Offer, &Attr)| {
             // Other tools can't change the file of a job.
@@ -110,7 +113,7 @@ impl Cache {
         self.loans.offers.get(inode).zip(self.good_attr(inode, now)).is_some_and(is_good)
     }
 
-    /// Opens a file under its offer. `None`: the open needs a request.
+    /// Opens a file under its cached open lease. `None`: the open needs a request.
     pub fn borrow(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<Borrowed> {
         if !self.is_offered(inode, now, age_max) {
             return None;
@@ -120,7 +123,8 @@ impl Cache {
         self.borrow_fetched(LentFile { attr, grant }, now)
     }
 
-    /// Opens a file under its offer, and closes it. Returns its attributes.
+    /// Counts as an open and a close of a file under its cached open lease. Returns the file's
+    /// attributes.
     pub fn glance(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<&Attr> {
         if !self.is_offered(inode, now, age_max) {
             return None;
@@ -130,7 +134,7 @@ impl Cache {
         self.good_attr(inode, now)
     }
 
-    /// Opens a file right after [`Self::store_lent`] has taken it, however long the request took.
+    /// Opens a file right after [`Self::store_lent`] has cached it, however long the request took.
     pub fn borrow_fetched(&mut self, file: LentFile, now: Instant) -> Option<Borrowed> {
         let offer = self.loans.offers.get_mut(file.attr.inode)?;
         offer.opened = Some(now);
@@ -149,41 +153,41 @@ impl Cache {
         }
     }
 
-    /// Drops the offer of a file.
+    /// Drops the cached open lease of a file.
     pub fn withdraw(&mut self, inode: InodeId) {
         if self.loans.offers.remove(inode).is_some() {
             self.end_loan(inode);
         }
     }
 
-    /// Drops old offers, and those beyond the limit.
+    /// Drops cached open leases that are too old, or beyond the limit.
     pub fn expire(&mut self, now: Instant) {
         let dropped = self.loans.offers.trim(now, OFFERS_MAX, OFFER_AGE_MAX);
         dropped.into_iter().for_each(|inode| self.end_loan(inode));
     }
 
-    /// Takes recalls of the leader, with the numbers of the loans. Files that aren't in use are
-    /// returned.
+    /// Handles the leader's recalls of open leases, each with its number. Files that aren't in use
+    /// are returned.
     pub fn wanted(&mut self, files: &[(InodeId, u64)]) {
         for &(inode, number) in files {
             self.begin_loan(inode, number);
-            // The file may still have its name, and so an offer (R143).
+            // The file may still have its name, and so a cached open lease (R143).
             self.withdraw(inode);
             self.end_loan(inode);
         }
     }
 
-    /// Notes that no loan of another epoch of this epoch's metadata shard is still in use.
+    /// Notes that all open leases in use from the metadata shard of `epoch` belong to that epoch.
     pub fn settled(&mut self, epoch: u64) {
         self.loans.settled.insert(shard_of(epoch), epoch);
     }
 
-    /// Whether this was noted before.
+    /// Whether [`Self::settled`] has noted this epoch.
     pub fn is_settled(&self, epoch: u64) -> bool {
         self.loans.settled.get(&shard_of(epoch)) == Some(&epoch)
     }
 
-    /// Takes the returns back: the call got no reply.
+    /// Puts the returns of a call that got no reply back, so that the next call reports them.
     pub fn not_sent(&mut self, watch: &Watch) {
         self.loans.returned.extend_from_slice(&watch.returned);
     }

@@ -42,7 +42,7 @@ pub const HOLD: Duration = Duration::from_millis(300);
 /// Maximum number of recalls in one reply.
 pub const RECALLS_MAX: usize = 1_000;
 
-/// Maximum number of files lent to a session.
+/// Maximum number of open leases of one session.
 pub const LENT_PER_SESSION_MAX: usize = 65_536;
 /// Maximum number of files that one [`Watch`] call returns.
 pub const RETURNED_MAX: usize = 8_192;
@@ -96,7 +96,7 @@ pub struct Watch {
     /// Files that were lent ([`Lent`]) under this number or an earlier one, and are returned; at
     /// most [`RETURNED_MAX`].
     pub returned: Vec<(InodeId, u64)>,
-    /// Nothing that was lent in another epoch than this one is still in use. 0: not known.
+    /// All open leases that are still in use were granted in this epoch. 0: not known.
     pub settled: u64,
 }
 
@@ -111,7 +111,7 @@ pub struct Watched {
     pub recalled: Vec<InodeId>,
     /// Number of the last of these recalls. The next call reports it as `forgotten`.
     pub through: u64,
-    /// Files to return, each with the number to return it under.
+    /// Recalled open leases: the files to return, each with the number of its lease.
     pub wanted: Vec<(InodeId, u64)>,
     /// Delegations (docs/PROTOCOL.md, R49) that the session has to return, or
     /// [`crate::batch::ALL`].

@@ -1,15 +1,15 @@
-//! A table by inode that is bounded in weight and in age, without a queue: it has a young and an
-//! old half, and drops the old one whole.
+//! A table by inode that is bounded in weight and in age. It needs no queue: it has a young and an
+//! old half, and drops the whole old half at once.
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use std::time::{Duration, Instant};
 
-/// See the head of this file.
+/// A table of recently inserted values.
 pub struct Recent<V> {
     young: HashMap<InodeId, V>,
     old: HashMap<InodeId, V>,
-    /// The weight of all that was put into the young half.
+    /// The total weight of the values that were inserted into the young half.
     weight: usize,
     /// When the young half began.
     since: Option<Instant>,
@@ -27,17 +27,18 @@ impl<V> Recent<V> {
         self.young.get(&inode).or_else(|| self.old.get(&inode))
     }
 
-    /// The same, for a change that doesn't make the value younger.
+    /// The value of an inode, for a change that doesn't reset its age.
     pub fn get_mut(&mut self, inode: InodeId) -> Option<&mut V> {
         self.young.get_mut(&inode).or_else(|| self.old.get_mut(&inode))
     }
 
-    /// Takes the value of an inode.
+    /// Removes the value of an inode, and returns it.
     pub fn remove(&mut self, inode: InodeId) -> Option<V> {
         self.young.remove(&inode).or_else(|| self.old.remove(&inode))
     }
 
-    /// Returns the value that this one replaces. [`Self::trim`] must follow.
+    /// Inserts a value, and returns the value that it replaces. The caller must call [`Self::trim`]
+    /// afterwards.
     pub fn insert(&mut self, inode: InodeId, value: V, weight: usize) -> Option<V> {
         let earlier = self.young.insert(inode, value);
         if earlier.is_none() {
@@ -46,8 +47,8 @@ impl<V> Recent<V> {
         earlier.or_else(|| self.old.remove(&inode))
     }
 
-    /// Drops the old half, if the young one has half of `weight_max` or of `age_max`. Returns the
-    /// inodes that were dropped.
+    /// Drops the old half, if the young half has reached half of `weight_max` or of `age_max`.
+    /// Returns the inodes that were dropped.
     pub fn trim(&mut self, now: Instant, weight_max: usize, age_max: Duration) -> Vec<InodeId> {
         let age = now.saturating_duration_since(*self.since.get_or_insert(now));
         if self.weight < weight_max / 2 && age < age_max / 2 {
