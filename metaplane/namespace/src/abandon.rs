@@ -17,6 +17,7 @@ use crate::tables::*;
 use ebb_dataplane_protocol::{
     HandleId, InodeId, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
 };
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject, More, Notice};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
@@ -43,8 +44,8 @@ fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
     n.view.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
 }
 
-fn goes_back_to_body(n: &Inode) -> bool {
-    n.has_body() && !n.is_in_job()
+fn reverts_to_inline_data(n: &Inode) -> bool {
+    n.has_inline_data() && !n.is_in_job()
 }
 
 impl Reader<'_> {
@@ -56,7 +57,7 @@ impl Reader<'_> {
             size: n.size,
             stored: base_of(&n)
                 .map(|b| b.length)
-                .or(goes_back_to_body(&n).then(|| n.view.valid_bytes())),
+                .or(reverts_to_inline_data(&n).then(|| n.view.valid_bytes())),
         }))
     }
 
@@ -110,10 +111,12 @@ impl Ctx<'_> {
             };
         }
         let (parent, name) = (n.parent, n.name.clone());
-        let (owner, size, times) = ((n.mode(), n.uid, n.gid), n.size, (n.atime, n.mtime));
+        let owner = Permissions { mode: n.mode(), uid: n.uid, gid: n.gid };
+        let (size, atime, mtime) = (n.size, n.atime, n.mtime);
         let xattrs = self.read().xattrs(&n)?;
         let base = base_of(&n).cloned();
-        let body = goes_back_to_body(&n).then(|| self.read().view_of(&n).ok()).flatten();
+        let inline_layout =
+            reverts_to_inline_data(&n).then(|| self.read().layout_of(&n).ok()).flatten();
         let alloc_limit = n.reach();
         let linked = n.has_links();
         let elsewhere = self.take_object_elsewhere(id)?;
@@ -129,10 +132,10 @@ impl Ctx<'_> {
             Some(b) => {
                 let attrs = IngestAttrs {
                     kind: FileKind::File,
-                    mode: owner.0,
-                    uid: owner.1,
-                    gid: owner.2,
-                    mtime: times.1,
+                    mode: owner.mode,
+                    uid: owner.uid,
+                    gid: owner.gid,
+                    mtime,
                     more: More::None,
                     // The attributes from when that object was stored: a HEAD returns them.
                     complete: false,
@@ -149,17 +152,17 @@ impl Ctx<'_> {
             }
             None => {
                 let new = self.new_inode_id(parent, FileKind::File)?;
-                let mut n = Inode::new(new, FileKind::File, (parent, &name), owner, self.now);
-                (n.size, n.atime, n.mtime) = (size, times.0, times.1);
-                n.lost = body.is_none();
-                if let Some(view) = body {
-                    self.give_body(&mut n, &view.body);
+                let mut n = Inode::new(new, FileKind::File, parent, &name, owner, self.now);
+                (n.size, n.atime, n.mtime) = (size, atime, mtime);
+                n.lost = inline_layout.is_none();
+                if let Some(view) = inline_layout {
+                    self.set_inline_data(&mut n, &view.body);
                     n.mark_dirty(self.now);
                 }
                 self.put_xattrs(&mut n, &xattrs);
                 self.save(Loaded::created(n))?;
                 self.put_entry(parent, &name, new);
-                self.brought(parent)?;
+                self.note_outside_name(parent)?;
                 new
             }
         };
@@ -170,7 +173,7 @@ impl Ctx<'_> {
             self.relink(id, new)?;
             if !self.read().inode(new)?.lost {
                 // The objects of its further names may have attributes that were given up.
-                self.links_are_old(new, self.now)?;
+                self.mark_links_dirty(new, self.now)?;
             }
         }
         self.touch_dir(parent, 0)

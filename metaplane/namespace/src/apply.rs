@@ -12,6 +12,7 @@ use crate::tables::Ctx;
 use crate::{Machine, Reader};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::{Access, Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
@@ -100,7 +101,7 @@ impl Ctx<'_> {
             }
             Command::SetPg { pg, from, members } => done(self.maps().set_pg(*pg, *from, members)),
             Command::StandIn { pg, from, members, cut_off } => {
-                done(self.maps().stand_in(*pg, *from, members, *cut_off))
+                done(self.maps().replace_member(*pg, *from, members, *cut_off))
             }
             Command::AbandonInodes { node, cut_off, inodes } => {
                 done(self.abandon_inodes(*node, *cut_off, inodes))
@@ -134,7 +135,9 @@ impl Ctx<'_> {
             Command::Fenced(seals) => done(self.fenced(seals)),
             Command::NoticesDone(ids) => done(self.notices_done(ids)),
             Command::KeyBegin(keys) => or_refused(self.key_begin(keys), CommandReply::Keys),
-            Command::LookBegin(keys) => or_refused(self.look_begin(keys), CommandReply::Keys),
+            Command::LookBegin(keys) => {
+                or_refused(self.final_check_begin(keys), CommandReply::Keys)
+            }
             Command::KeyDone(results) => {
                 // An error of one key must not leave the others in flight.
                 let all: Vec<_> = results.iter().map(|(nonce, r)| self.settle(*nonce, r)).collect();
@@ -160,10 +163,10 @@ impl Ctx<'_> {
             Command::Rescued(rescue) => done(self.rescued(rescue)),
             Command::MoveStep(limit) => done(self.move_step(*limit)),
             Command::Load(step, records) => done(Loader { ctx: self }.load(*step, records)),
-            Command::Borrow(session) => done(self.borrow(*session)),
+            Command::Borrow(session) => done(self.allow_open_leases(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
             Command::EndGrants(files) => done(self.end_grants(files)),
-            Command::Census(census) => done(self.take_census(census)),
+            Command::Census(usage_scan) => done(self.apply_usage_scan(usage_scan)),
             Command::ForgetHour(hour) => {
                 self.forget_hour(*hour);
                 CommandReply::Done
@@ -186,7 +189,7 @@ impl Ctx<'_> {
             }
             Command::Revert { inodes, deletes } => done(self.revert(inodes, deletes)),
             Command::UnshownGone(keys) => {
-                self.forget_unshown(keys);
+                self.forget_unmappable(keys);
                 CommandReply::Done
             }
         }
@@ -216,11 +219,13 @@ impl Ctx<'_> {
         self.kv.set_counter(Counter::PgCount, u64::from(count.raw()));
         // The root's id is 1 in every incarnation.
         self.kv.set_counter(Counter::NextInode, InodeId::ROOT.0);
+        let (mode, uid, gid) = access.root;
         let mut root = Inode::new(
             InodeId::ROOT,
             FileKind::Directory,
-            (InodeId::ROOT, b""),
-            access.root,
+            InodeId::ROOT,
+            b"",
+            Permissions { mode, uid, gid },
             self.now,
         );
         if backed {

@@ -14,6 +14,7 @@ use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::quota::quota_account;
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{Body, Incarnation, InodeId, SessionId, ViewVersion};
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
     ALL, Act, Applied, BYTES_MAX, Batch, CHANGES_MAX, Change, Stat, TOKEN_BYTES_MAX,
     origin_on_devices,
@@ -32,9 +33,9 @@ pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
 
 /// The state while consecutive changes in one directory are applied. The directory is saved once,
 /// after all of them.
-struct Run<'t> {
+struct DirectoryBatch<'t> {
     session: SessionId,
-    tenure: &'t mut Tenure,
+    delegation_state: &'t mut Tenure,
     late: Option<&'t mut Late>,
     dir: Loaded,
     prefix: String,
@@ -62,118 +63,147 @@ impl Ctx<'_> {
         if batch.is_late_in(session) {
             return self.late_batch(session, batch).map(OpOutcome::Applied);
         }
-        let mut tenure = self.read().session(session)?.ok_or(FsError::SessionExpired)?.tenure;
+        let mut delegation_state =
+            self.read().session(session)?.ok_or(FsError::SessionExpired)?.tenure;
         let mut applied = Applied::default();
-        if batch.number > tenure.batch {
-            tenure.batch = batch.number;
-            let reserved = tenure.reservation(session);
-            for run in batch.runs() {
-                let id = run[0].dir;
-                let dir = self.read().find_inode(id)?.filter(|n| n.is_marked(session, &tenure));
-                if run[0].act != Act::Return {
-                    let is_whole = self.run((session, &mut tenure, None), dir, run)?;
+        if batch.number > delegation_state.batch {
+            delegation_state.batch = batch.number;
+            let reserved = delegation_state.reservation(session);
+            for changes in batch.by_directory() {
+                let id = changes[0].dir;
+                let dir = self
+                    .read()
+                    .find_inode(id)?
+                    .filter(|n| n.is_delegated_to(session, &delegation_state));
+                if changes[0].act != Act::Return {
+                    let is_whole = self.apply_in_directory(
+                        session,
+                        &mut delegation_state,
+                        None,
+                        dir,
+                        changes,
+                    )?;
                     applied.dropped_in.extend((!is_whole).then_some(id));
                 } else if let Some(mut dir) = dir {
                     dir.set_delegation(None);
                     self.save(dir)?;
                 } else if id == ALL {
-                    (tenure.stamp, tenure.volumes, tenure.recalled_bytes) =
-                        (tenure.stamp + 1, Vec::new(), None);
+                    (
+                        delegation_state.stamp,
+                        delegation_state.volumes,
+                        delegation_state.recalled_bytes,
+                    ) = (delegation_state.stamp + 1, Vec::new(), None);
                 }
             }
-            self.accounts().reserve(&reserved, &tenure.reservation(session))?;
+            self.accounts().reserve(&reserved, &delegation_state.reservation(session))?;
             if batch.must_end {
-                tenure.recall();
-            } else if tenure.recalled_bytes.is_none() {
-                applied.delegated = self.delegate((session, &mut tenure), &batch.wanted)?;
+                delegation_state.recall();
+            } else if delegation_state.recalled_bytes.is_none() {
+                applied.delegated = self.delegate(session, &mut delegation_state, &batch.wanted)?;
             }
         }
         let made = batch.changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count();
         let wanted = NUMBERS_MIN.max(3 * made as u64);
-        if !tenure.volumes.is_empty()
+        if !delegation_state.volumes.is_empty()
             && applied.dropped_in.is_empty()
-            && tenure.numbers.count() < wanted
+            && delegation_state.numbers.count() < wanted
         {
             let mut count = wanted;
-            for account in tenure.reservation(session).accounts {
+            for account in delegation_state.reservation(session).accounts {
                 count = count.min(self.read().reservable_names(account)?.unwrap_or(count));
             }
             let numbers = self.new_numbers(count)?;
-            self.change_tenure(session, &mut tenure, |tenure| tenure.numbers.0.extend(numbers))?;
+            self.change_delegation_state(session, &mut delegation_state, |delegation_state| {
+                delegation_state.numbers.0.extend(numbers)
+            })?;
         }
         (applied.numbers, applied.is_recalled) =
-            (tenure.numbers.clone(), tenure.recalled_bytes.is_some());
-        self.update_session(session, |s| s.tenure = tenure)?;
+            (delegation_state.numbers.clone(), delegation_state.recalled_bytes.is_some());
+        self.update_session(session, |s| s.tenure = delegation_state)?;
         Ok(OpOutcome::Applied(applied))
     }
 
     /// Applies changes in one directory, or drops them if `dir` is `None`. Returns `false` if any
     /// change was dropped.
-    pub(crate) fn run(
+    pub(crate) fn apply_in_directory(
         &mut self,
-        (session, tenure, late): (SessionId, &mut Tenure, Option<&mut Late>),
+        session: SessionId,
+        delegation_state: &mut Tenure,
+        late: Option<&mut Late>,
         dir: Option<Loaded>,
         all: &[Change],
     ) -> FsResult<bool> {
         let id = all[0].dir;
-        if let Some(bytes) = &mut tenure.recalled_bytes {
+        if let Some(bytes) = &mut delegation_state.recalled_bytes {
             *bytes += all.iter().map(|change| change.bytes() as u64).sum::<u64>();
         }
         let r = self.read();
         let full = if session.is_of_token() { TOKEN_BYTES_MAX } else { BYTES_MAX };
-        let is_taken = tenure.recalled_bytes <= Some((RECALLED_BATCHES_MAX * full) as u64);
+        let is_taken =
+            delegation_state.recalled_bytes <= Some((RECALLED_BATCHES_MAX * full) as u64);
         let Some(dir) = dir.filter(|dir| is_taken && r.check_job_is_open(dir).is_ok()) else {
             return Ok(false);
         };
         let (prefix, touched) = (r.prefix_of(id)?, None);
-        let mut run = Run { session, tenure, late, dir, prefix, touched, subdirs: 0, longest: 0 };
+        let mut pending = DirectoryBatch {
+            session,
+            delegation_state,
+            late,
+            dir,
+            prefix,
+            touched,
+            subdirs: 0,
+            longest: 0,
+        };
         let mut is_whole = true;
         for change in all {
-            is_whole &= self.change(&mut run, change)?;
-            if !is_whole && run.late.is_some() {
+            is_whole &= self.change(&mut pending, change)?;
+            if !is_whole && pending.late.is_some() {
                 break;
             }
         }
-        if let Some(at) = run.touched.map(|at| self.believed(at)) {
+        if let Some(at) = pending.touched.map(|at| self.plausible_ctime(at)) {
             let now = self.now;
             self.update(id, |dir| {
-                dir.nlink = dir.nlink.saturating_add_signed(run.subdirs);
+                dir.nlink = dir.nlink.saturating_add_signed(pending.subdirs);
                 dir.changed_by_holder(at, now);
                 dir.mtime = dir.ctime;
             })?;
-            self.note_depth(id, run.longest)?;
+            self.note_depth(id, pending.longest)?;
         }
         // The directory may have become part of a volume since it was delegated.
-        let (r, volume) = (self.read(), run.dir.volume);
-        let is_reserved =
-            run.tenure.reserves_in(volume) || r.reservable_names(quota_account(volume))?.is_none();
-        if run.tenure.recalled_bytes.is_none()
-            && !(is_reserved && r.may_stay_delegated(&run.dir)?)
+        let (r, volume) = (self.read(), pending.dir.volume);
+        let is_reserved = pending.delegation_state.reserves_in(volume)
+            || r.reservable_names(quota_account(volume))?.is_none();
+        if pending.delegation_state.recalled_bytes.is_none()
+            && !(is_reserved && r.may_stay_delegated(&pending.dir)?)
         {
-            run.tenure.recall();
+            pending.delegation_state.recall();
         }
         Ok(is_whole)
     }
 
-    fn believed(&self, at: Time) -> Time {
+    fn plausible_ctime(&self, at: Time) -> Time {
         if at.0 > self.now.0.saturating_add(AHEAD_NS_MAX) { self.now } else { at }
     }
 
     /// Applies one change. Returns `false` if the change breaks a rule.
-    fn change(&mut self, run: &mut Run<'_>, change: &Change) -> FsResult<bool> {
+    fn change(&mut self, pending: &mut DirectoryBatch<'_>, change: &Change) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
         let lineage = match &change.act {
             Act::Make { name, at, kind, stat, body } => {
-                run.touched = Some(*at);
-                return self.make_queued(run, (id, name), *kind, stat, body.as_ref());
+                pending.touched = Some(*at);
+                return self.make_queued(pending, id, name, *kind, stat, body.as_ref());
             }
             Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
             Act::Return => return Ok(false),
         };
-        let id = run.late.as_ref().map_or(id, |late| late.inode(id));
+        let id = pending.late.as_ref().map_or(id, |late| late.inode(id));
         let is_same = |n: &Loaded| {
             let is_covered = match &n.dir {
-                Some(_) => n.is_marked(run.session, run.tenure) && !n.is_moving(),
+                Some(_) => {
+                    n.is_delegated_to(pending.session, pending.delegation_state) && !n.is_moving()
+                }
                 None => n.nlink > 0 && n.link_of().is_none() && !n.is_moving(),
             };
             is_covered && n.parent == dir && n.view.lineage == lineage
@@ -181,7 +211,7 @@ impl Ctx<'_> {
         let named = self.read().find_inode(id)?.filter(|n| n.nlink > 0);
         let (is_gone, mut found) = (named.is_none(), named.filter(is_same));
         let mut body = change.body();
-        if let Some(late) = run.late.as_deref_mut() {
+        if let Some(late) = pending.late.as_deref_mut() {
             body = body.filter(|body| !body.0.is_empty());
             let is_removal = matches!(change.act, Act::Remove { .. });
             match &found {
@@ -193,7 +223,7 @@ impl Ctx<'_> {
                 }
                 Some(n) if body.is_none() && late.is_changed(n) => return Ok(true),
                 Some(n) if body.is_some() && (late.is_used(n) || !n.awaits_body()) => {
-                    found = self.file_for_body(late, n)?;
+                    found = self.new_file_for_inline_data(late, n)?;
                 }
                 _ => {}
             }
@@ -206,32 +236,34 @@ impl Ctx<'_> {
             (Act::Remove { name, at, .. }, Some(n))
                 if n.name == *name
                     && (!n.is_dir() || r.check_empty(&n).is_ok())
-                    && r.check_unpinned(&run.dir, name).is_ok() =>
+                    && r.check_not_on_volume_path(&pending.dir, name).is_ok() =>
             {
                 let key =
-                    n.has_key().then(|| r.key_in(&run.prefix, name, n.is_dir())).transpose()?;
-                (run.touched, run.subdirs) = (Some(*at), run.subdirs - i32::from(n.is_dir()));
+                    n.has_key().then(|| r.key_in(&pending.prefix, name, n.is_dir())).transpose()?;
+                (pending.touched, pending.subdirs) =
+                    (Some(*at), pending.subdirs - i32::from(n.is_dir()));
                 self.delete_entry(dir, name);
                 self.drop_name(id, key.as_deref())?;
             }
             // Another tool has changed the bucket, and its change counts as the later one (I13).
-            _ => run.tenure.recall(),
+            _ => pending.delegation_state.recall(),
         }
         Ok(body.is_none())
     }
 
     fn make_queued(
         &mut self,
-        run: &mut Run<'_>,
-        (id, name): (InodeId, &[u8]),
+        pending: &mut DirectoryBatch<'_>,
+        id: InodeId,
+        name: &[u8],
         kind: FileKind,
         stat: &Stat,
         body: Option<&Body>,
     ) -> FsResult<bool> {
-        let (dir, is_dir) = (run.dir.id, kind == FileKind::Directory);
+        let (dir, is_dir) = (pending.dir.id, kind == FileKind::Directory);
         let is_on_devices = kind == FileKind::File && id.origin() == origin_on_devices(dir);
         if id.origin() != dir.origin() && !is_on_devices
-            || !run.tenure.numbers.take(id.with_origin(0).0)
+            || !pending.delegation_state.numbers.take(id.with_origin(0).0)
             || !is_valid(kind, body)
             || check_name(dir, name).is_err()
         {
@@ -242,24 +274,26 @@ impl Ctx<'_> {
             // The name has come from the bucket, or the batch is late. Both files stay, and the new
             // one gets a conflict name.
             name = self.conflict_name(dir, &name, id)?;
-            run.tenure.recall();
+            pending.delegation_state.recall();
         }
         let length = name.len() + usize::from(is_dir);
-        if run.prefix.len() + length > KEY_BYTES_MAX {
+        if pending.prefix.len() + length > KEY_BYTES_MAX {
             return Ok(false);
         }
-        let mut n = Inode::new(id, kind, (dir, &name), (0, 0, 0), self.now);
+        let mut n = Inode::new(id, kind, dir, &name, Permissions::default(), self.now);
         n.take_stat(stat);
-        (n.ctime, n.etag) = (self.believed(stat.ctime), Etag::default().next(id, stat.ctime));
+        (n.ctime, n.etag) =
+            (self.plausible_ctime(stat.ctime), Etag::default().next(id, stat.ctime));
         n.mark_dirty(self.now);
-        n.set_delegation(Some((run.session, run.tenure.stamp)));
+        n.set_delegation(Some((pending.session, pending.delegation_state.stamp)));
         if kind == FileKind::File {
-            self.give_body(&mut n, body.unwrap_or(&Body::default()));
-            n.set_awaits_body(body.is_none());
+            self.set_inline_data(&mut n, body.unwrap_or(&Body::default()));
+            n.set_awaits_inline_data(body.is_none());
         } else if let Some(Body(target)) = body {
             (n.size, n.target) = (target.len() as u64, target.clone());
         }
-        (run.subdirs, run.longest) = (run.subdirs + i32::from(is_dir), run.longest.max(length));
+        (pending.subdirs, pending.longest) =
+            (pending.subdirs + i32::from(is_dir), pending.longest.max(length));
         self.put_entry(dir, &name, id);
         self.save(Loaded::created(n)).map(|()| true)
     }
@@ -269,14 +303,14 @@ impl Ctx<'_> {
             if !n.awaits_body() || !is_valid(n.kind, Some(body)) {
                 return Ok(false);
             }
-            self.give_body(&mut n, body);
-            n.set_awaits_body(false);
+            self.set_inline_data(&mut n, body);
+            n.set_awaits_inline_data(false);
             n.etag = Etag::default().next(n.id, stat.ctime);
             n.view.version = ViewVersion(n.view.version.0 + 1);
         }
         if *stat != Stat::from(&n.attr()) {
             n.take_stat(stat);
-            n.changed_by_holder(self.believed(stat.ctime), self.now);
+            n.changed_by_holder(self.plausible_ctime(stat.ctime), self.now);
         }
         self.save(n).map(|()| true)
     }

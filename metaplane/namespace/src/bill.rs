@@ -92,7 +92,7 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    fn has_room_for_lines(&self) -> FsResult<bool> {
+    fn has_space_for_lines(&self) -> FsResult<bool> {
         Ok(self.read().counter(Counter::Lines)? < LINES_MAX as u64)
     }
 
@@ -125,7 +125,7 @@ impl Ctx<'_> {
         }
         account.meter.billed = account.meter.sums;
         self.accounts().put(volume, &account);
-        if volume.is_job() && (path[1..] == *JOBS_PATH || !self.has_room_for_lines()?) {
+        if volume.is_job() && (path[1..] == *JOBS_PATH || !self.has_space_for_lines()?) {
             let all_jobs = line(roster, owner, format!("/{JOBS_PATH}"), used);
             return self.add_line(VolumeId::of_jobs(owner), all_jobs);
         }
@@ -150,18 +150,19 @@ impl Ctx<'_> {
 
     /// Applies the result of a usage scan. A volume that the scan doesn't name has nothing in the
     /// cache.
-    pub(crate) fn take_census(&mut self, census: &Census) -> FsResult<()> {
-        let (roster, census) = (self.read().roster()?, BTreeMap::from_iter(census.iter().copied()));
+    pub(crate) fn apply_usage_scan(&mut self, usage_scan: &Census) -> FsResult<()> {
+        let (roster, usage_scan) =
+            (self.read().roster()?, BTreeMap::from_iter(usage_scan.iter().copied()));
         for (volume, owner, path) in self.read().metered(&roster)? {
             if path[1..] == *JOBS_PATH && self.close_account(&roster, volume, path.clone())? {
                 continue;
             }
             // If the table of lines is full because the bucket accepts none, the meters keep the
             // sums.
-            if self.has_room_for_lines()? {
+            if self.has_space_for_lines()? {
                 self.bill(&roster, volume, owner, path)?;
             }
-            let cached = census.get(&volume).copied().unwrap_or_default();
+            let cached = usage_scan.get(&volume).copied().unwrap_or_default();
             if let Some(mut account) = self.read().account(volume)?
                 && account.meter.cached != cached
             {

@@ -17,10 +17,9 @@ use ebb_dataplane_protocol::{Body, ContentId, FileView, InodeId, Lineage, UserId
 use ebb_metaplane_protocol::roster::Roster;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-/// Maximum weight of all inline data of a metadata shard. Files of jobs may use half of it.
+/// Limit of all bodies of a metadata shard. Those of jobs may have half of it.
 const BODIES_BYTES_MAX: u64 = 256 << 20;
-/// The *weight* of a file's inline data is its size less this many bytes: the file's other records
-/// take that much space anyway.
+/// So many bytes of each body don't count: the other records of its file are no smaller.
 const FREE_BYTES: u64 = 2 << 10;
 
 /// The state of a table of inline data that is so full that it refuses some files.
@@ -57,20 +56,20 @@ impl Weight {
     }
 }
 
-/// An inode's inline data, as the table and the counters account for it.
+/// What the table and the counters have of an inode's body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Kept {
     bytes: u32,
     in_job: bool,
 }
 
-/// How much inline data of this size counts toward the limit.
+/// What a body adds to the limit.
 pub(crate) fn weight_of(bytes: usize) -> u64 {
     (bytes as u64).saturating_sub(FREE_BYTES)
 }
 
 impl Kept {
-    /// What the inline data adds to each counter.
+    /// What it adds to each counter.
     pub(crate) fn counts(self) -> [(Counter, i64); 2] {
         let weight = weight_of(self.bytes as usize) as i64;
         [(Counter::BodyBytes, weight), (Counter::JobBodyBytes, weight * i64::from(self.in_job))]
@@ -78,11 +77,11 @@ impl Kept {
 }
 
 impl Inode {
-    pub(crate) fn kept_body(&self) -> Kept {
-        Kept { bytes: self.view.body_bytes, in_job: self.has_body() && self.is_in_job() }
+    pub(crate) fn inline_charge(&self) -> Kept {
+        Kept { bytes: self.view.body_bytes, in_job: self.has_inline_data() && self.is_in_job() }
     }
 
-    pub(crate) fn has_body(&self) -> bool {
+    pub(crate) fn has_inline_data(&self) -> bool {
         self.view.body_bytes > 0
     }
 }
@@ -92,51 +91,53 @@ impl Reader<'_> {
     /// layout was made, the layout stays without it: a newer layout exists then.
     pub fn fill_view(&self, inode: InodeId, view: &mut FileView) {
         if view.body_bytes > 0 {
-            let body = self.0.get(&key(BODY, &[&be(inode.0)]));
+            let body = self.0.get(&key(INLINE_DATA, &[&be(inode.0)]));
             view.body =
                 Body(body.filter(|b| b.len() == view.body_bytes as usize).unwrap_or_default());
         }
     }
 
     /// The layout of an inode, with its inline data.
-    pub(crate) fn view_of(&self, n: &Inode) -> FsResult<FileView> {
+    pub(crate) fn layout_of(&self, n: &Inode) -> FsResult<FileView> {
         let mut view = n.view.clone();
         self.fill_view(n.id, &mut view);
-        if view.lacks_body() { Err(corrupt("body")) } else { Ok(view) }
+        if view.lacks_body() { Err(corrupt("inline data")) } else { Ok(view) }
     }
 
     /// The weight of the inline data in a user's jobs.
-    fn bodies_in_jobs_of(&self, user: UserId) -> FsResult<Weight> {
+    fn inline_weight_in_jobs_of(&self, user: UserId) -> FsResult<Weight> {
         Ok(Weight::default().with(self.account(VolumeId::of_jobs(user))?))
     }
 
     /// The weight of the inline data in a user's volumes and jobs.
-    fn bodies_of(&self, roster: &Roster, user: UserId) -> FsResult<Weight> {
+    fn inline_weight_of_user(&self, roster: &Roster, user: UserId) -> FsResult<Weight> {
         let mut own = roster.volumes.iter().filter(|volume| volume.owner == user);
-        own.try_fold(self.bodies_in_jobs_of(user)?, |sum, v| Ok(sum.with(self.account(v.id)?)))
+        own.try_fold(self.inline_weight_in_jobs_of(user)?, |sum, v| {
+            Ok(sum.with(self.account(v.id)?))
+        })
     }
 
     /// The weight of all inline data of a volume's owner. Files outside of volumes have no owner.
-    fn bodies_of_owner(&self, volume: VolumeId) -> FsResult<Weight> {
+    fn inline_weight_of_owner(&self, volume: VolumeId) -> FsResult<Weight> {
         let roster = self.roster()?;
-        let of_roster = || roster.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
-        let owner = volume.job_owner().or_else(of_roster);
-        owner.map_or(Ok(Weight::default()), |owner| self.bodies_of(&roster, owner))
+        let of_table = || roster.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
+        let owner = volume.job_owner().or_else(of_table);
+        owner.map_or(Ok(Weight::default()), |owner| self.inline_weight_of_user(&roster, owner))
     }
 
     /// Refuses more inline data in a directory if the table, or the owner's share of it, is full.
     /// The client can still write the file to the data nodes.
-    pub(crate) fn check_room_for_bodies(&self, weight: u64, dir: &Inode) -> FsResult<()> {
-        if weight == 0 || self.has_room_for_bodies(weight, dir)? {
+    pub(crate) fn check_space_for_inline_data(&self, weight: u64, dir: &Inode) -> FsResult<()> {
+        if weight == 0 || self.has_space_for_inline_data(weight, dir)? {
             return Ok(());
         }
         Err(FsError::TooLarge)
     }
 
-    fn has_room_for_bodies(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
+    fn has_space_for_inline_data(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
         if dir.is_in_job() {
             let (used, size) = (self.counter(Counter::JobBodyBytes)?, BODIES_BYTES_MAX / 2);
-            let own = self.bodies_in_jobs_of(dir.volume.job_owner().unwrap_or_default())?;
+            let own = self.inline_weight_in_jobs_of(dir.volume.job_owner().unwrap_or_default())?;
             if used + weight > size || !own.has_share(weight, used, size) {
                 return Ok(false);
             }
@@ -147,24 +148,29 @@ impl Reader<'_> {
         let all = Weight { stored: used, reserved: self.counter(Counter::ReservedBodyBytes)? };
         Ok(used + weight <= size
             && (all.has_share(weight, used, size)
-                || self.bodies_of_owner(dir.volume)?.has_share(weight, used, size)))
+                || self.inline_weight_of_owner(dir.volume)?.has_share(weight, used, size)))
     }
 
     /// Whether a token's late batch may add inline data in a directory. Programs were already told
     /// that the writes succeeded. So the inline data of other users doesn't count, and the owner
     /// may exceed its share.
-    pub(crate) fn has_room_for_late_bodies(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
+    pub(crate) fn has_space_for_late_inline_data(
+        &self,
+        weight: u64,
+        dir: &Inode,
+    ) -> FsResult<bool> {
         let fits = |own: Weight, size: u64| own.stored + weight <= size - size / 8;
         if weight == 0 {
             return Ok(true);
         }
         if let Some(owner) = dir.volume.job_owner()
-            && !fits(self.bodies_in_jobs_of(owner)?, BODIES_BYTES_MAX / 2)
+            && !fits(self.inline_weight_in_jobs_of(owner)?, BODIES_BYTES_MAX / 2)
         {
             return Ok(false);
         }
         let all = Weight { stored: self.counter(Counter::BodyBytes)?, reserved: 0 };
-        Ok(fits(all, BODIES_BYTES_MAX) || fits(self.bodies_of_owner(dir.volume)?, BODIES_BYTES_MAX))
+        Ok(fits(all, BODIES_BYTES_MAX)
+            || fits(self.inline_weight_of_owner(dir.volume)?, BODIES_BYTES_MAX))
     }
 
     /// The state of the table, if it would refuse inline data of the maximum size in some
@@ -179,9 +185,9 @@ impl Reader<'_> {
         let mut is_crowded = bytes + more > size || in_jobs + more > size / 2;
         let (roster, mut largest) = (self.roster()?, (0, UserId::OPERATOR));
         for user in roster.users.iter().map(|user| user.id).chain([UserId::OPERATOR]) {
-            let own = self.bodies_of(&roster, user)?;
+            let own = self.inline_weight_of_user(&roster, user)?;
             is_crowded |= !own.has_share(more, bytes, size)
-                || !self.bodies_in_jobs_of(user)?.has_share(more, in_jobs, size / 2);
+                || !self.inline_weight_in_jobs_of(user)?.has_share(more, in_jobs, size / 2);
             largest = largest.max((own.stored, user));
         }
         let largest = (largest.0 > 0).then_some((largest.1, largest.0));
@@ -191,20 +197,20 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Gives a new inode its inline data. The caller saves the inode.
-    pub(crate) fn give_body(&mut self, n: &mut Inode, body: &Body) {
+    pub(crate) fn set_inline_data(&mut self, n: &mut Inode, body: &Body) {
         (n.size, n.view.content) = (body.0.len() as u64, ContentId(1));
         n.view.body_bytes = body.0.len() as u32;
-        self.put_body(n.id, body);
+        self.put_inline_data(n.id, body);
     }
 
-    pub(crate) fn put_body(&mut self, inode: InodeId, body: &Body) {
+    pub(crate) fn put_inline_data(&mut self, inode: InodeId, body: &Body) {
         if !body.0.is_empty() {
-            self.kv.put_new(&key(BODY, &[&be(inode.0)]), &body.0);
+            self.kv.put_new(&key(INLINE_DATA, &[&be(inode.0)]), &body.0);
         }
     }
 
     /// Marks a file whose inline data is damaged as *lost*. Its handles become stale.
-    pub(crate) fn miss_body(&mut self, mut n: Loaded) -> FsResult<()> {
+    pub(crate) fn mark_inline_data_lost(&mut self, mut n: Loaded) -> FsResult<()> {
         if n.may_hold_dirty_data() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_)) {
             return self.give_up_inode(n.id);
         }
@@ -214,11 +220,16 @@ impl Ctx<'_> {
     }
 
     /// Updates the table and the counters for an inode that is saved or erased.
-    pub(crate) fn note_body(&mut self, inode: InodeId, was: Kept, is: Kept) -> FsResult<()> {
+    pub(crate) fn update_inline_table(
+        &mut self,
+        inode: InodeId,
+        was: Kept,
+        is: Kept,
+    ) -> FsResult<()> {
         if was == is {
             return Ok(());
         }
-        let place = key(BODY, &[&be(inode.0)]);
+        let place = key(INLINE_DATA, &[&be(inode.0)]);
         if is.bytes == 0 {
             self.kv.delete(&place);
         } else if is.bytes < was.bytes

@@ -24,19 +24,19 @@ impl Ctx<'_> {
         self.disown(s3_key, id)?;
         let n = self.read().inode(id)?;
         if self.read().target_key(&n)?.as_deref() == Some(s3_key) {
-            self.step_aside(id)?;
+            self.rename_for_conflict(id)?;
         }
         self.adopt_at_key(s3_key, object)
     }
 
     /// Renames the inode to `name.conflict-<id>`.
-    pub(crate) fn step_aside(&mut self, id: InodeId) -> FsResult<()> {
+    pub(crate) fn rename_for_conflict(&mut self, id: InodeId) -> FsResult<()> {
         let n = self.read().inode(id)?;
         let (parent, old) = (n.parent, n.name.clone());
         let new = self.conflict_name(parent, &old, id)?;
         self.delete_entry(parent, &old);
         self.put_entry_of(parent, &new, &n);
-        self.brought(parent)?;
+        self.note_outside_name(parent)?;
         self.note_depth(parent, new.len() + RANGE_NAME_BYTES)?;
         let now = self.now;
         self.update(id, |n| {
@@ -92,7 +92,7 @@ impl Ctx<'_> {
             parent = match self.read().entry(parent, dir.as_bytes())? {
                 Some(id) if self.read().find_inode(id)?.is_some_and(|n| n.is_dir()) => id,
                 Some(_) => return Ok(()),
-                None => self.bring_back(parent, dir.as_bytes(), object)?,
+                None => self.recreate_directory(parent, dir.as_bytes(), object)?,
             };
         }
         if check_name(parent, name.as_bytes()).is_err()
@@ -107,7 +107,7 @@ impl Ctx<'_> {
     }
 
     /// Makes a directory on the path of a foreign object.
-    fn bring_back(
+    fn recreate_directory(
         &mut self,
         parent: InodeId,
         name: &[u8],

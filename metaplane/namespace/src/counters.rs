@@ -26,7 +26,7 @@ pub(crate) enum Counter {
     Sessions = 12,
     Tombstones = 13,
     /// Listings from before this sequence are refused: the deletes since then are forgotten.
-    TombstoneFloor = 14,
+    OldestListing = 14,
     ShuttingDown = 15,
     DesiredNodes = 16,
     WakeNodes = 17,
@@ -54,7 +54,7 @@ pub(crate) enum Counter {
     MapVersion = 32,
     /// Pools that have groups, one bit each. Others may have groups, too: see the map.
     OpenPools = 33,
-    /// Volumes of the roster.
+    /// Volumes of the user table.
     Volumes = 34,
     /// The next inode of the pass ([`crate::volume`]); 0: no pass runs.
     StampFrom = 35,
@@ -71,7 +71,7 @@ pub(crate) enum Counter {
     NextJob = 41,
     /// 1: only files of jobs can be changed.
     ReadOnly = 42,
-    /// The roster's version.
+    /// The user table's version.
     Roster = 43,
     /// Grows when a token's session ends.
     SessionsEnded = 44,

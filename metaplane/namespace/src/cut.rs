@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::{Cut, FILE_BYTES_MAX, Generation, RUN_BYTES, ViewVer
 use ebb_metaplane_protocol::flush::Notice;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 
-/// Rounds `end` up to whole stripes, at least one.
+/// Rounds `end` up to whole runs, at least one.
 pub(crate) fn whole_runs(end: u64) -> u64 {
     end.max(1).div_ceil(RUN_BYTES) * RUN_BYTES
 }
@@ -41,11 +41,11 @@ impl Inode {
         if size == self.size && !dirty_data {
             return Ok(None);
         }
-        let cut = Cut { generation: self.generation, at: size };
+        let truncate = Cut { generation: self.generation, at: size };
         // The new generation must be above that of a running flush, and above that of all writes
         // before the truncate.
-        self.step_above_floor();
-        self.generation = self.generation.max(cut.generation.next());
+        self.advance_to_open_generation();
+        self.generation = self.generation.max(truncate.generation.next());
         if size < self.size || dirty_data {
             if let Some(b) = &mut self.view.backing {
                 b.limit = b.limit.min(size);
@@ -64,11 +64,11 @@ impl Inode {
         if !notice {
             return Ok(None);
         }
-        self.remember_clip(cut);
-        self.view.cuts.push(cut);
+        self.remember_clip(truncate);
+        self.view.cuts.push(truncate);
         Ok(Some(Notice::ApplyView {
             inode: self.id,
-            generation: cut.generation,
+            generation: truncate.generation,
             alloc_limit: self.alloc_limit,
         }))
     }
@@ -88,9 +88,9 @@ impl Inode {
 
     /// Remembers a truncate for clipping late commits. Keeps only the truncates that still have an
     /// effect, in order of generation and of `at`.
-    fn remember_clip(&mut self, cut: Cut) {
-        self.clips.retain(|c| c.at < cut.at);
-        self.clips.push(cut);
+    fn remember_clip(&mut self, truncate: Cut) {
+        self.clips.retain(|c| c.at < truncate.at);
+        self.clips.push(truncate);
         if self.clips.len() > CLIPS_MAX {
             // This can only be too lenient: after a very late commit, a hole may reappear at the
             // end. It never loses acknowledged bytes.
@@ -125,19 +125,18 @@ mod tests {
     use ebb_metaplane_protocol::FileKind;
 
     fn file() -> Inode {
-        let place = (InodeId::ROOT, b"f".as_slice());
-        Inode::new(InodeId(2), FileKind::File, place, (0o644, 0, 0), Time(0))
+        Inode::new(InodeId(2), FileKind::File, InodeId::ROOT, b"f", Default::default(), Time(0))
     }
 
     #[test]
     fn a_late_end_is_clipped_by_every_later_cut_and_by_none_before() {
         let mut n = file();
-        let cut = |generation, at| Cut { generation: Generation(generation), at };
-        for c in [cut(1, 50), cut(3, 20), cut(5, 30)] {
+        let truncate = |generation, at| Cut { generation: Generation(generation), at };
+        for c in [truncate(1, 50), truncate(3, 20), truncate(5, 30)] {
             n.remember_clip(c);
         }
-        // The cut at 20 makes the one at 50 redundant.
-        assert_eq!(n.clips, [cut(3, 20), cut(5, 30)]);
+        // The truncate at 20 makes the one at 50 redundant.
+        assert_eq!(n.clips, [truncate(3, 20), truncate(5, 30)]);
         assert_eq!(n.clip(Generation(1), 100), 20);
         assert_eq!(n.clip(Generation(3), 100), 20);
         assert_eq!(n.clip(Generation(4), 100), 30);

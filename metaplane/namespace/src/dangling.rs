@@ -1,6 +1,6 @@
 //! Requests that were given up but may still land (PROTOCOL R32, R33).
 //!
-//! A request whose reply was lost, and that a look-up didn't find, may still land as long as its
+//! A request whose reply was lost, and that a lookup didn't find, may still land as long as its
 //! signature is valid. Its condition protects later objects, but conditions recur: a key is absent
 //! again after a delete, and equal content has an equal etag. So while a request may land:
 //!
@@ -13,8 +13,8 @@
 //!   over.
 //!
 //! All other requests proceed. When the time is over, the key gets a final check
-//! ([`Mutation::Look`]). An object that landed unnoticed is overwritten or deleted like any object
-//! of ours. A key with [`DANGLING_PER_KEY_MAX`] such requests starts nothing more.
+//! ([`Mutation::FinalCheck`]). An object that landed unnoticed is overwritten or deleted like any
+//! object of ours. A key with [`DANGLING_PER_KEY_MAX`] such requests starts nothing more.
 
 use crate::Reader;
 use crate::counters::Counter;
@@ -107,7 +107,8 @@ impl KeyState {
     /// Remembers an attempt that is given up. Its condition was the present `expected`.
     pub(crate) fn leave_dangling(
         &mut self,
-        (nonce, what): (u128, Mutation),
+        nonce: u128,
+        what: Mutation,
         length: Option<u64>,
         until: Time,
     ) {
@@ -242,7 +243,7 @@ impl Ctx<'_> {
     /// If the object has replaced the base of its own file, it becomes the new base. That is safe,
     /// because the object was made from the old base, and what was dirty then is still dirty on the
     /// nodes. The file doesn't become clean.
-    pub(crate) fn take_left_over(&mut self, s3_key: &str, found: &LeftOver) -> FsResult<()> {
+    pub(crate) fn record_late_object(&mut self, s3_key: &str, found: &LeftOver) -> FsResult<()> {
         let mut state = self.read().key_state_or_owner(s3_key)?;
         let what = state.landed(found.nonce);
         state.expected = Expected::Etag(found.etag.clone());

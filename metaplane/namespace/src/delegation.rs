@@ -20,23 +20,20 @@ use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::of_inode;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Maximum length of the prefix of a directory that gets delegated. It leaves space for the suffix
-/// of a conflict name.
+/// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
 pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;
 
 /// Maximum number of volumes in a session's delegation state.
 const VOLUMES_MAX: usize = 16;
 
-/// A session's state for its delegations and batches.
+/// What a session has for its batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Tenure {
-    /// Only delegations that carry this stamp are valid. So incrementing it ends all of them at
-    /// once.
+    /// Only delegations with this stamp count, so a step of it ends all of them.
     pub(crate) stamp: u64,
-    /// The volumes in which directories were delegated with the present stamp. [`VolumeId::NONE`]
-    /// means any volume.
+    /// The volumes in which directories have got that stamp. [`VolumeId::NONE`] stands for any.
     pub(crate) volumes: Vec<VolumeId>,
-    /// `Some`: all delegations are recalled, and batches with this many bytes have arrived since.
+    /// All are recalled, and batches of so many bytes have come since.
     pub(crate) recalled_bytes: Option<u64>,
     /// The number of the last batch.
     pub(crate) batch: u64,
@@ -97,8 +94,8 @@ impl Reader<'_> {
     /// The stamp of a session's delegation of a directory, or of any ([`ALL`]).
     pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
         let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
-        let tenure = self.session(session)?.map(|s| s.tenure);
-        Ok(tenure.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
+        let delegation_state = self.session(session)?.map(|s| s.tenure);
+        Ok(delegation_state.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
     }
 
     /// The sessions that may have delegations in a volume, with their stamps. For
@@ -140,17 +137,19 @@ impl Reader<'_> {
     /// be refused nor wait for S3.
     pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
         Ok(self.refuse_in_shutdown().is_ok()
-            && self.check_room_for_bodies(1, dir).is_ok()
-            && !self.is_tight(dir.volume)
+            && self.check_space_for_inline_data(1, dir).is_ok()
+            && !self.is_nearly_full(dir.volume)
             && !self.is_through(dir.id)?)
     }
 
     /// Whether a session may get delegations in a volume: the names that it could create there are
     /// reserved in the quota, or can be.
-    fn may_reserve(&self, tenure: &Tenure, volume: VolumeId) -> FsResult<bool> {
+    fn may_reserve(&self, delegation_state: &Tenure, volume: VolumeId) -> FsResult<bool> {
         let Some(room) = self.reservable_names(quota_account(volume))? else { return Ok(true) };
-        let has_place = tenure.volumes.contains(&volume) || tenure.volumes.len() < VOLUMES_MAX;
-        Ok(has_place && (tenure.reserves_in(volume) || tenure.numbers.count() <= room))
+        let has_place = delegation_state.volumes.contains(&volume)
+            || delegation_state.volumes.len() < VOLUMES_MAX;
+        Ok(has_place
+            && (delegation_state.reserves_in(volume) || delegation_state.numbers.count() <= room))
     }
 
     /// Whether a batch can make inodes in a directory as a request would.
@@ -182,9 +181,9 @@ impl Reader<'_> {
             && self.prefix_of(dir)?.len() <= PREFIX_BYTES_MAX
             // The holder decides an rmdir of or in the directory by itself, so no such rmdir may be
             // able to fail.
-            && self.check_all_shown(dir).is_ok()
+            && self.check_all_mappable(dir).is_ok()
             && (self.volume_of(&n)? != VolumeId::NONE
-                || self.check_unpinned(&*self.inode(n.parent)?, &n.name).is_ok());
+                || self.check_not_on_volume_path(&*self.inode(n.parent)?, &n.name).is_ok());
         let names = if may_be { self.entries(dir, b"", names_max as usize + 1)? } else { vec![] };
         if !may_be || names.len() > names_max as usize {
             return Ok(None);
@@ -244,13 +243,14 @@ impl Ctx<'_> {
     /// Delegates directories to a session, up to the first that can't be. Returns them.
     pub(crate) fn delegate(
         &mut self,
-        (session, tenure): (SessionId, &mut Tenure),
+        session: SessionId,
+        delegation_state: &mut Tenure,
         wanted: &Wanted,
     ) -> FsResult<Vec<InodeId>> {
         let (mut given, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
         for dir in wanted.dirs.iter().take(WANTED_MAX) {
             let Some((mut n, inodes)) = self.read().delegable(session, *dir, room)? else { break };
-            if !self.read().may_reserve(tenure, n.volume)? {
+            if !self.read().may_reserve(delegation_state, n.volume)? {
                 break;
             }
             room -= inodes.len() as u32;
@@ -259,16 +259,24 @@ impl Ctx<'_> {
             inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
             self.kv.recall(*dir);
             // A file can get its inline data only under the delegation in which it was created.
-            let is_new = !n.is_marked(session, tenure);
+            let is_new = !n.is_delegated_to(session, delegation_state);
             for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_body()) {
-                file.set_awaits_body(false);
+                file.set_awaits_inline_data(false);
                 self.save(file)?;
             }
-            let volume = if tenure.volumes.len() < VOLUMES_MAX { n.volume } else { VolumeId::NONE };
-            if !tenure.volumes.contains(&n.volume) && !tenure.volumes.contains(&volume) {
-                self.change_tenure(session, tenure, |tenure| tenure.volumes.push(volume))?;
+            let volume = if delegation_state.volumes.len() < VOLUMES_MAX {
+                n.volume
+            } else {
+                VolumeId::NONE
+            };
+            if !delegation_state.volumes.contains(&n.volume)
+                && !delegation_state.volumes.contains(&volume)
+            {
+                self.change_delegation_state(session, delegation_state, |delegation_state| {
+                    delegation_state.volumes.push(volume)
+                })?;
             }
-            n.set_delegation(Some((session, tenure.stamp)));
+            n.set_delegation(Some((session, delegation_state.stamp)));
             self.save(n)?;
             given.push(*dir);
         }
@@ -276,20 +284,20 @@ impl Ctx<'_> {
     }
 
     /// Changes the delegation state of a live session, and updates its reservation to match.
-    pub(crate) fn change_tenure(
+    pub(crate) fn change_delegation_state(
         &mut self,
         session: SessionId,
-        tenure: &mut Tenure,
+        delegation_state: &mut Tenure,
         change: impl FnOnce(&mut Tenure),
     ) -> FsResult<()> {
-        let before = tenure.reservation(session);
-        change(tenure);
-        self.accounts().reserve(&before, &tenure.reservation(session))
+        let before = delegation_state.reservation(session);
+        change(delegation_state);
+        self.accounts().reserve(&before, &delegation_state.reservation(session))
     }
 
     /// Notes that a directory got a name that no client has added. The holder of the directory
     /// doesn't know the name, so the reply to its next batch has a recall.
-    pub(crate) fn brought(&mut self, dir: InodeId) -> FsResult<()> {
+    pub(crate) fn note_outside_name(&mut self, dir: InodeId) -> FsResult<()> {
         match self.read().delegated_to_another(dir, SessionId(0))? {
             Some(holder) => self.update_session(holder, |s| s.tenure.recall()),
             None => Ok(()),
@@ -323,8 +331,10 @@ impl Tenure {
 impl Inode {
     /// Whether this is a directory that was last delegated to `session`, with the session's present
     /// stamp.
-    pub(crate) fn is_marked(&self, session: SessionId, tenure: &Tenure) -> bool {
-        self.dir.as_ref().is_some_and(|dir| dir.delegation == Some((session, tenure.stamp)))
+    pub(crate) fn is_delegated_to(&self, session: SessionId, delegation_state: &Tenure) -> bool {
+        self.dir
+            .as_ref()
+            .is_some_and(|dir| dir.delegation == Some((session, delegation_state.stamp)))
     }
 
     pub(crate) fn set_delegation(&mut self, delegation: Option<(SessionId, u64)>) {

@@ -250,7 +250,7 @@ impl Reader<'_> {
     }
 
     /// The first name on an object's path that a completely listed directory lacks: the directory,
-    /// and the end of the name in the key. `None`: no name is missing, or a look-up asks S3 for it.
+    /// and the end of the name in the key. `None`: no name is missing, or a lookup asks S3 for it.
     pub fn unknown_name(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;

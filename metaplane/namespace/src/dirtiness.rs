@@ -88,18 +88,18 @@ impl Inode {
 
     /// The highest generation that is sealed, fenced or stored. No grant may name it or a lower
     /// one.
-    pub(crate) fn floor(&self) -> Generation {
+    pub(crate) fn last_closed_generation(&self) -> Generation {
         let flushing = match &self.phase {
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
             _ => Generation(0),
         };
-        self.sealed_floor.max(self.view.clean_generation).max(flushing)
+        self.sealed_up_to.max(self.view.clean_generation).max(flushing)
     }
 
     /// Advances to a generation that is still open, so that a running flush notices the write or
     /// truncate.
-    pub(crate) fn step_above_floor(&mut self) {
-        self.generation = self.generation.max(self.floor().next());
+    pub(crate) fn advance_to_open_generation(&mut self) {
+        self.generation = self.generation.max(self.last_closed_generation().next());
     }
 
     /// Whether nodes may have data that S3 doesn't have.
@@ -116,7 +116,7 @@ impl Inode {
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
             Phase::Clean | Phase::Dirty => Generation(0),
         };
-        self.sealed_floor > self.view.clean_generation.max(sealed)
+        self.sealed_up_to > self.view.clean_generation.max(sealed)
     }
 
     /// Whether S3 has exactly this inode at `key`.

@@ -15,7 +15,7 @@ use crate::limits::SYMLINK_BYTES_MAX;
 use crate::tables::*;
 use crate::walks::Walk;
 use ebb_dataplane_protocol::{Backing, ContentId, InodeId};
-use ebb_metaplane_protocol::attr::LINKS_MAX;
+use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
 use ebb_metaplane_protocol::dump::{LoadStep, Object, Record};
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time, xattr};
@@ -108,7 +108,7 @@ impl Reader<'_> {
     }
 
     fn dump_record(&self, n: &Inode, path: String) -> FsResult<Record> {
-        let unstored = n.may_hold_dirty_data() || n.has_body();
+        let unstored = n.may_hold_dirty_data() || n.has_inline_data();
         Ok(Record {
             path,
             kind: n.kind,
@@ -201,7 +201,7 @@ impl Loader<'_, '_> {
             return refuse(&d.path, "it is not in a directory");
         }
         if d.kind == FileKind::HardLink {
-            return self.load_link(d, (parent, name));
+            return self.load_link(d, parent, name);
         }
         let is_dir = d.kind == FileKind::Directory;
         let below = name.len() + usize::from(is_dir);
@@ -212,8 +212,8 @@ impl Loader<'_, '_> {
             return refuse(&d.path, "the link's target is too long");
         }
         let id = self.ctx.new_inode_id(parent, d.kind)?;
-        let (place, owner) = ((parent, name.as_bytes()), (d.mode, d.uid, d.gid));
-        let mut n = Inode::new(id, d.kind, place, owner, self.ctx.now);
+        let owner = Permissions { mode: d.mode, uid: d.uid, gid: d.gid };
+        let mut n = Inode::new(id, d.kind, parent, name.as_bytes(), owner, self.ctx.now);
         self.fill(&mut n, d)?;
         let key = n.view.backing.as_ref().map(|b| b.key.clone());
         let listed = d.listed;
@@ -233,7 +233,7 @@ impl Loader<'_, '_> {
     }
 
     /// Loads another name of a file that was loaded before.
-    fn load_link(&mut self, d: &Record, (parent, name): (InodeId, &str)) -> FsResult<()> {
+    fn load_link(&mut self, d: &Record, parent: InodeId, name: &str) -> FsResult<()> {
         let path = str::from_utf8(&d.target).unwrap_or_default();
         let top = path.split('/').next().unwrap_or_default();
         if self.ctx.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
@@ -253,8 +253,9 @@ impl Loader<'_, '_> {
             return refuse(&d.path, "too long");
         }
         let id = self.ctx.new_inode_id(parent, FileKind::HardLink)?;
-        let place = (parent, name.as_bytes());
-        let mut link = Inode::new(id, FileKind::HardLink, place, (0, 0, 0), self.ctx.now);
+        let owner = Permissions::default();
+        let mut link =
+            Inode::new(id, FileKind::HardLink, parent, name.as_bytes(), owner, self.ctx.now);
         link.target = be(file.id.0).to_vec();
         let object = match &d.object {
             Some(o) if self.ctx.read().owner_of(&o.key)?.is_none() => Some(o),

@@ -1,7 +1,7 @@
 //! A cache of counters and records for the time in which a log entry is applied.
 //!
 //! A create reads some twenty counters, its directory or file seven times, and its session five
-//! times. Each read is a look-up in the store, and mostly a record to decode. So counters stay here
+//! times. Each read is a lookup in the store, and mostly a record to decode. So counters stay here
 //! until the entry is applied, and are then written together. The last few records stay decoded
 //! until their command is done. The store still gets each read and each change of a record, as if
 //! there were no cache: the leases of clients depend on that (PROTOCOL R52).

@@ -92,11 +92,11 @@ impl Ctx<'_> {
             {
                 continue;
             }
-            n.set_awaits_body(false);
+            n.set_awaits_inline_data(false);
             let needs_seal = n.may_hold_dirty_data();
             let generation = n.generation;
             if needs_seal {
-                n.sealed_floor = n.sealed_floor.max(generation);
+                n.sealed_up_to = n.sealed_up_to.max(generation);
             }
             n.phase = Phase::Sealing(Flush {
                 generation,
@@ -177,10 +177,10 @@ impl Ctx<'_> {
             self.save(n)?;
             return Ok(FlushPlan::Rescue(Box::new(plan)));
         }
-        let body = match n.link_of() {
-            None if n.has_body() => {
+        let content = match n.link_of() {
+            None if n.has_inline_data() => {
                 let mut all = Content::of(&n, has_data, self.read().xattrs(&n)?);
-                all.view = self.read().view_of(&n)?;
+                all.view = self.read().layout_of(&n)?;
                 // R142: without a write or a truncate, the inline data is the whole file.
                 all.from_nodes = f.needs_seal;
                 all.target = (!f.needs_seal).then(|| all.view.body.0.clone());
@@ -188,7 +188,7 @@ impl Ctx<'_> {
             }
             None => Content::of(&n, has_data, self.read().xattrs(&n)?),
             Some(file) => match self.read().link_source(file)? {
-                Source::Stored(body) => *body,
+                Source::Stored(content) => *content,
                 Source::Unstored(file) => {
                     self.give_up(n, f)?;
                     return Ok(FlushPlan::Blocked { blocker: Some(file) });
@@ -206,22 +206,22 @@ impl Ctx<'_> {
         let store = Mutation::Store {
             inode: n.id,
             generation: f.generation,
-            length: body.length,
+            length: content.length,
             meta_version: n.meta_version,
         };
-        let copied = body.view.backing.as_ref().filter(|_| body.copied);
+        let copied = content.view.backing.as_ref().filter(|_| content.copied);
         let intent = Intent {
             what: &store,
-            length: body.length,
+            length: content.length,
             same_as: copied.map(|b| b.etag.as_str()),
-            base: if body.from_nodes { base_at(&n, &target) } else { None },
+            base: if content.from_nodes { base_at(&n, &target) } else { None },
         };
         let form = state.form_of(&intent).filter(|_| state.attempt.is_none());
         let free = blocker.is_none() && self.nonce_key(s.nonce)?.is_none();
         let Some(form) = form.filter(|_| free) else {
             self.give_up(n, f)?;
             if let Some(b) = blocker {
-                self.unsettle(b)?;
+                self.mark_blocker_dirty(b)?;
             }
             return Ok(FlushPlan::Blocked { blocker });
         };
@@ -229,30 +229,30 @@ impl Ctx<'_> {
         f.nonce = s.nonce;
         f.key.clone_from(&target);
         f.meta_version = n.meta_version;
-        f.copies_base = body.copied;
+        f.copies_base = content.copied;
         f.old_valid_bytes = n.view.valid_bytes();
         let mut plan = StorePlan {
             inode: n.id,
             generation: f.generation,
-            attr: body.attr,
+            attr: content.attr,
             key: target,
             condition: state.expected.condition(),
             nonce: s.nonce,
-            view: body.view,
-            has_data: body.from_nodes,
-            target: body.target,
-            xattrs: body.xattrs,
-            link: body.link,
-            foreign: body.foreign,
+            view: content.view,
+            has_data: content.from_nodes,
+            target: content.target,
+            xattrs: content.xattrs,
+            link: content.link,
+            foreign: content.foreign,
             in_parts: form == Form::Parts,
             expires_s: None,
         };
         // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
         plan.expires_s = s.expires_s.filter(|_| matches!(plan.way(), Way::Own | Way::Put));
-        let is_brief = plan.expires_s.is_some() && body.length <= BRIEF_PUT_BYTES_MAX;
+        let is_short_lived = plan.expires_s.is_some() && content.length <= BRIEF_PUT_BYTES_MAX;
         state.delete = false;
         let attempt = Attempt::begin(s.nonce, store.in_form(form));
-        state.attempt = Some(Attempt { way: Some(plan.way()), is_brief, ..attempt });
+        state.attempt = Some(Attempt { way: Some(plan.way()), is_short_lived, ..attempt });
         self.put_key(&plan.key, &state)?;
         n.phase = Phase::Flushing(f);
         self.save(n)?;
@@ -261,7 +261,7 @@ impl Ctx<'_> {
 
     /// Marks an inode whose object blocks a key as dirty, so that the object moves to its path's
     /// key even before the walk of a directory rename reaches the inode.
-    fn unsettle(&mut self, id: InodeId) -> FsResult<()> {
+    fn mark_blocker_dirty(&mut self, id: InodeId) -> FsResult<()> {
         let now = self.now;
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
         if n.nlink > 0 {

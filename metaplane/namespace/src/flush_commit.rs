@@ -25,7 +25,8 @@ impl Ctx<'_> {
         nonce: u128,
         s3_key: &str,
         mut state: KeyState,
-        (result, may_be_hit): (&AttemptResult, bool),
+        result: &AttemptResult,
+        may_be_hit: bool,
     ) -> FsResult<()> {
         let flush = match self.read().find_inode(inode)? {
             Some(n) => match &n.phase {
@@ -91,7 +92,7 @@ impl Ctx<'_> {
             AttemptResult::LeftOver(found) => {
                 self.put_key(s3_key, &state)?;
                 self.try_again(flush)?;
-                self.take_left_over(s3_key, found)
+                self.record_late_object(s3_key, found)
             }
             AttemptResult::Failed(_) | AttemptResult::Ambiguous => {
                 self.put_key(s3_key, &state)?;
@@ -167,7 +168,7 @@ impl Ctx<'_> {
         self.save(n)?;
         self.set_owner(&f.key, id);
         if let Some(since) = links_since {
-            self.links_are_old(id, since)?;
+            self.mark_links_dirty(id, since)?;
         }
         if file {
             self.notify(notice)?;

@@ -23,7 +23,7 @@ impl Inode {
     pub(crate) fn grant_write(&mut self, write_end: u64, now: Time) -> FsResult<()> {
         self.check_grant_write(write_end)?;
         self.reserve(self.size.max(write_end))?;
-        self.step_above_floor();
+        self.advance_to_open_generation();
         // Readers may get the new bytes before a commit reports them (R128).
         if self.etag.is_md5() {
             self.renew_etag();
@@ -55,7 +55,7 @@ impl Reader<'_> {
     /// A read grant with the file's inline data. Only for replies that the state machine doesn't
     /// remember.
     pub(crate) fn read_grant(&self, n: &Inode, session: SessionId) -> FsResult<Grant> {
-        Ok(Grant { view: self.view_of(n)?, ..self.make_grant(n, session, GrantMode::Read)? })
+        Ok(Grant { view: self.layout_of(n)?, ..self.make_grant(n, session, GrantMode::Read)? })
     }
 
     /// The cluster's identity.

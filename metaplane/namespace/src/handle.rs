@@ -57,9 +57,9 @@ impl Reader<'_> {
     }
     /// Whether another session may have the inode open.
     pub(crate) fn is_open_besides(&self, inode: InodeId, session: SessionId) -> bool {
-        const LOOKED_AT_MAX: usize = 64;
-        let some = self.scan_prefix(&key(OPEN, &[&be(inode.0)]), None, LOOKED_AT_MAX);
-        some.len() == LOOKED_AT_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
+        const SCANNED_MAX: usize = 64;
+        let some = self.scan_prefix(&key(OPEN, &[&be(inode.0)]), None, SCANNED_MAX);
+        some.len() == SCANNED_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
     }
     /// Whether this session has the inode open.
     pub(crate) fn session_has_open(&self, session: SessionId, inode: InodeId) -> bool {
@@ -93,7 +93,7 @@ impl Reader<'_> {
             }
         }
     }
-    pub(crate) fn check_handle_room(&self, session: SessionId) -> FsResult<()> {
+    pub(crate) fn check_handle_limit(&self, session: SessionId) -> FsResult<()> {
         match self.session(session)? {
             None => Err(FsError::SessionExpired),
             Some(s) if s.handles >= HANDLES_PER_SESSION_MAX => {

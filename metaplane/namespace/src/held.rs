@@ -32,10 +32,10 @@ fn place(pg: PgId, inode: InodeId) -> Vec<u8> {
 /// The groups of a file's stripes below `limit`. The work is bounded by the stripes of the largest
 /// file.
 fn groups(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTreeSet<PgId> {
-    let runs = limit.map_or(0, RunIndex::count_for);
+    let stripes = limit.map_or(0, RunIndex::count_for);
     let mut found = BTreeSet::new();
-    for run in 0..runs {
-        found.insert(PgId::of(inode, RunIndex(run), count));
+    for stripe in 0..stripes {
+        found.insert(PgId::of(inode, RunIndex(stripe), count));
         if found.len() == usize::from(count.per_pool()) {
             break;
         }
@@ -109,7 +109,7 @@ impl Maps<'_> {
     /// Replaces the lost member of a group (R23, R24). One command both checks for data that only
     /// the lost node may have, and begins the new epoch. So the check sees each earlier grant, and
     /// each later grant names a map that only the new member knows (R26).
-    pub(crate) fn stand_in(
+    pub(crate) fn replace_member(
         &mut self,
         pg: PgId,
         from: PgEpoch,

@@ -12,6 +12,7 @@ use crate::key_state::{Expected, KeyState};
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, Generation, InodeId, Lineage, ViewVersion};
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{Adopt, ForeignObject, IngestAttrs, IngestEntry, IngestObject};
 use ebb_metaplane_protocol::object::Etag;
@@ -30,7 +31,7 @@ impl Ctx<'_> {
         page: Option<&IngestPage>,
     ) -> FsResult<()> {
         self.read().refuse_while_loading()?;
-        if listed_at < self.read().counter(Counter::TombstoneFloor)? {
+        if listed_at < self.read().counter(Counter::OldestListing)? {
             return Err(FsError::Invalid("the listing is too old: list again".into()));
         }
         let d = self.read().dir_inode(dir)?;
@@ -70,7 +71,7 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         if check_name(dir, &e.name).is_err() {
             if let Some(o) = &e.object {
-                self.note_unshown((dir, &e.name), &o.key);
+                self.note_unmappable(dir, &e.name, &o.key);
             }
             return Ok(());
         }
@@ -89,7 +90,7 @@ impl Ctx<'_> {
             if is_dir || !self.read().is_left_over(existing)? {
                 let kind = self.read().find_inode(existing)?.map(|n| n.is_dir());
                 if kind == Some(!is_dir) && !self.is_ours(&s3_key, is_dir, listed_at)? {
-                    self.note_unshown((dir, &e.name), &s3_key);
+                    self.note_unmappable(dir, &e.name, &s3_key);
                 }
                 return self.ingest_existing(existing, object, &e.attrs);
             }
@@ -167,7 +168,7 @@ impl Ctx<'_> {
         attrs: &IngestAttrs,
     ) -> FsResult<InodeId> {
         let id = self.new_inode_id(parent, attrs.kind)?;
-        let mut n = Inode::new(id, attrs.kind, (parent, name), (0, 0, 0), self.now);
+        let mut n = Inode::new(id, attrs.kind, parent, name, Permissions::default(), self.now);
         n.stored_meta = n.meta_version;
         let is_dir = n.is_dir();
         if is_dir {
@@ -197,7 +198,7 @@ impl Ctx<'_> {
             }
         }
         self.put_entry(parent, name, id);
-        self.brought(parent)?;
+        self.note_outside_name(parent)?;
         self.note_depth(parent, name.len() + usize::from(is_dir))?;
         if is_dir {
             let mut p = self.read().inode(parent)?;
@@ -301,7 +302,7 @@ impl Ctx<'_> {
                 // all their grants end.
                 n.clip_all_at(o.size);
                 n.generation = n.generation.next();
-                n.sealed_floor = n.generation;
+                n.sealed_up_to = n.generation;
                 n.view.clean_generation = n.generation;
                 n.size = if n.is_dir() { 0 } else { o.size };
                 let ours = n.meta_version != n.stored_meta;
@@ -320,7 +321,7 @@ impl Ctx<'_> {
                 let linked = n.has_links();
                 self.save(n)?;
                 if linked {
-                    self.links_are_old(a.inode, self.now)?;
+                    self.mark_links_dirty(a.inode, self.now)?;
                 }
                 if let Some(k) = self.read().key_state(&backing.key)? {
                     let expected = Expected::Etag(o.etag.clone());

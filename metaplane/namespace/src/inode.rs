@@ -14,7 +14,7 @@ use crate::late::LastUse;
 use crate::quota::Charge;
 use crate::tables::*;
 use ebb_dataplane_protocol::{codec, *};
-use ebb_metaplane_protocol::attr::made_in;
+use ebb_metaplane_protocol::attr::{Permissions, made_in};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
@@ -33,7 +33,7 @@ const BASE_REPLACED: u32 = 1 << 28;
 /// Flag: it belongs to a job, and has no key in S3 ([`crate::job`]).
 const IN_JOB: u32 = 1 << 27;
 /// Flag: a batch has created the file, and a later batch may bring its inline data (PROTOCOL R142).
-const AWAITS_BODY: u32 = 1 << 26;
+const AWAITS_INLINE_DATA: u32 = 1 << 26;
 
 /// An inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub(crate) struct Inode {
     /// The highest generation granted or begun.
     pub(crate) generation: Generation,
     /// Generations up to this one were sealed or fenced, and are never granted again (I5).
-    pub(crate) sealed_floor: Generation,
+    pub(crate) sealed_up_to: Generation,
     pub(crate) phase: Phase,
     /// When the inode became dirty.
     pub(crate) dirty_since: Time,
@@ -95,10 +95,12 @@ impl Inode {
     pub(crate) fn new(
         id: InodeId,
         kind: FileKind,
-        (parent, name): (InodeId, &[u8]),
-        (mode, uid, gid): (u32, u32, u32),
+        parent: InodeId,
+        name: &[u8],
+        permissions: Permissions,
         now: Time,
     ) -> Self {
+        let Permissions { mode, uid, gid } = permissions;
         Self {
             id,
             kind,
@@ -118,7 +120,7 @@ impl Inode {
             meta_version: 1,
             stored_meta: 0,
             generation: Generation(0),
-            sealed_floor: Generation(0),
+            sealed_up_to: Generation(0),
             phase: Phase::Clean,
             dirty_since: now,
             view: FileView {
@@ -162,13 +164,9 @@ impl Inode {
         self.mode_and_flags = (self.mode_and_flags & !0o7777) | (mode & 0o7777);
     }
     /// Mode, owner and group of a new inode in this directory.
-    pub(crate) fn owner_below(
-        &self,
-        kind: FileKind,
-        (mode, uid, gid): (u32, u32, u32),
-    ) -> (u32, u32, u32) {
-        let (mode, gid) = made_in((self.mode(), self.gid), kind, (mode, gid));
-        (mode, uid, gid)
+    pub(crate) fn owner_below(&self, kind: FileKind, requested: Permissions) -> Permissions {
+        let (mode, gid) = made_in(self.mode(), self.gid, kind, requested.mode, requested.gid);
+        Permissions { mode, uid: requested.uid, gid }
     }
     pub(crate) fn has_xattrs(&self) -> bool {
         self.mode_and_flags & HAS_XATTRS != 0
@@ -208,14 +206,14 @@ impl Inode {
     /// Whether a batch may still bring the file's inline data. A write grant, a truncate, an open,
     /// another name and a flush each end the wait.
     pub(crate) fn awaits_body(&self) -> bool {
-        self.mode_and_flags & AWAITS_BODY != 0 && self.is_untouched()
+        self.mode_and_flags & AWAITS_INLINE_DATA != 0 && self.is_untouched()
     }
     /// Whether a file has one name, and never had bytes or a write grant.
     pub(crate) fn is_untouched(&self) -> bool {
         self.generation == Generation(0) && self.size == 0 && self.nlink == 1
     }
-    pub(crate) fn set_awaits_body(&mut self, awaits: bool) {
-        self.set_flag(AWAITS_BODY, awaits);
+    pub(crate) fn set_awaits_inline_data(&mut self, awaits: bool) {
+        self.set_flag(AWAITS_INLINE_DATA, awaits);
     }
 
     fn set_flag(&mut self, flag: u32, on: bool) {
@@ -347,7 +345,7 @@ impl Reader<'_> {
             held: inode.held(),
             lost: inode.lost,
             charge: inode.charge(),
-            body: inode.kept_body(),
+            body: inode.inline_charge(),
             named_in: (inode.nlink > 0).then_some(inode.parent),
             saved_ctime: inode.ctime,
             is_new: false,
@@ -445,9 +443,10 @@ impl Ctx<'_> {
         }
         self.note_held(inode.id, held, inode.held())?;
         debug_assert!(
-            inode.view.body.0.is_empty() && !(inode.has_body() && inode.view.backing.is_some())
+            inode.view.body.0.is_empty()
+                && !(inode.has_inline_data() && inode.view.backing.is_some())
         );
-        self.note_body(inode.id, body, inode.kept_body())?;
+        self.update_inline_table(inode.id, body, inode.inline_charge())?;
         if inode.lost != lost {
             self.kv.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
         }
@@ -476,7 +475,7 @@ impl Ctx<'_> {
             self.kv.add(Counter::DirtyInodes, -1)?;
         }
         self.note_held(n.inode.id, n.held, None)?;
-        self.note_body(n.inode.id, n.body, Kept::default())?;
+        self.update_inline_table(n.inode.id, n.body, Kept::default())?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
         self.accounts().recharge(n.charge, Charge::NONE)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;

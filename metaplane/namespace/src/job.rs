@@ -15,6 +15,7 @@ use crate::inode::Inode;
 use crate::tables::*;
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
     HOLD_MS_MAX, JOBS, JOBS_MAX, JobHints, JobInfo, JobTotals, LABEL_BYTES_MAX, RESERVED,
@@ -229,17 +230,20 @@ impl Jobs<'_, '_> {
         for name in [RESERVED, JOBS] {
             jobs = match self.ctx.read().entry(jobs, name)? {
                 Some(there) => there,
-                None => self.ctx.make(jobs, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
+                None => {
+                    let owner = Permissions { mode: 0o755, uid: 0, gid: 0 };
+                    self.ctx.make(jobs, name, FileKind::Directory, owner, &[])?.id
+                }
             };
         }
         self.ctx.kv.set_apart(jobs);
         let number = self.ctx.kv.next(Counter::NextJob)?;
         let name = format!("{label}-{number}");
         // The mode of /tmp: workers of any user may use the directory.
-        let owner = (0o1777, 0, 0);
+        let owner = Permissions { mode: 0o1777, uid: 0, gid: 0 };
         let dir = self.ctx.new_inode_id_in(pool, jobs, FileKind::Directory)?;
         let mut n =
-            Inode::new(dir, FileKind::Directory, (jobs, name.as_bytes()), owner, self.ctx.now);
+            Inode::new(dir, FileKind::Directory, jobs, name.as_bytes(), owner, self.ctx.now);
         let inherited = self.ctx.read().inherited(jobs)?;
         self.ctx.put_xattrs(&mut n, &inherited);
         n.set_in_job(true);

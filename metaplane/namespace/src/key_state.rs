@@ -55,12 +55,12 @@ pub(crate) struct Attempt {
     pub(crate) way: Option<Way>,
     /// A short-lived PUT: it lands within [`BRIEF_PUT_LANDS_MS`] or never, whatever its sender
     /// does.
-    pub(crate) is_brief: bool,
+    pub(crate) is_short_lived: bool,
 }
 
 impl Attempt {
     pub(crate) fn begin(nonce: u128, what: Mutation) -> Self {
-        Self { nonce, what, ambiguous: false, valid_ns: 0, way: None, is_brief: false }
+        Self { nonce, what, ambiguous: false, valid_ns: 0, way: None, is_short_lived: false }
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) enum Mutation {
     },
     Delete,
     /// No change: the final check of the key, after requests that were given up have expired (R32).
-    Look,
+    FinalCheck,
 }
 
 /// The state of a key.
@@ -169,13 +169,13 @@ impl Reader<'_> {
                             Mutation::Store { inode, generation, length, .. } => {
                                 (Some(inode), generation, length)
                             }
-                            Mutation::Delete | Mutation::Look => (None, Generation(0), 0),
+                            Mutation::Delete | Mutation::FinalCheck => (None, Generation(0), 0),
                         };
                         let (nonces, way) = (vec![a.nonce], a.way);
                         let valid_ms = a.ambiguous.then(|| a.valid_ns.unsigned_abs() / 1_000_000);
                         KeyWorkKind::Resolve { nonces, inode, generation, length, way, valid_ms }
                     }
-                    None if state.has_lapsed(now) => KeyWorkKind::Look,
+                    None if state.has_lapsed(now) => KeyWorkKind::FinalCheck,
                     None if state.delete && !state.delete_waits() => KeyWorkKind::Delete,
                     _ => continue,
                 };
@@ -287,7 +287,7 @@ impl Ctx<'_> {
         for (s3_key, nonce) in keys {
             let Some(state) = self.read().key_state(s3_key)? else { continue };
             if let Some(a) = &state.attempt {
-                // A look-up for this very attempt may go on.
+                // A lookup for this very attempt may go on.
                 if a.nonce == *nonce {
                     go_on.push(s3_key.clone());
                 }
@@ -308,7 +308,7 @@ impl Ctx<'_> {
     }
 
     /// Begins final checks (R32). No other request for the key starts meanwhile.
-    pub(crate) fn look_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
+    pub(crate) fn final_check_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
         let mut go_on = Vec::new();
         for (s3_key, nonce) in keys {
             let Some(mut state) = self.read().key_state(s3_key)? else { continue };
@@ -316,7 +316,7 @@ impl Ctx<'_> {
             if !due || self.nonce_key(*nonce)?.is_some() {
                 continue;
             }
-            state.attempt = Some(Attempt::begin(*nonce, Mutation::Look));
+            state.attempt = Some(Attempt::begin(*nonce, Mutation::FinalCheck));
             self.put_key(s3_key, &state)?;
             self.log_nonce(*nonce, s3_key);
             go_on.push(s3_key.clone());
@@ -336,13 +336,13 @@ impl Ctx<'_> {
         }
     }
 
-    /// Notes that the reply to a mutation was lost. Until a look-up finds its object, the request
+    /// Notes that the reply to a mutation was lost. Until a lookup finds its object, the request
     /// may land, up to `valid_ms` after it is given up (R33).
     pub(crate) fn doubt(&mut self, nonce: u128, valid_ms: u64) -> FsResult<()> {
         let Some(s3_key) = self.nonce_key(nonce)? else { return Ok(()) };
         let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
         let Some(a) = state.attempt.as_mut().filter(|a| a.nonce == nonce) else { return Ok(()) };
-        if a.what == Mutation::Look {
+        if a.what == Mutation::FinalCheck {
             // The leader that began the final check has died. The next leader repeats the check.
             state.attempt = None;
             self.kv.delete(&key(ATTEMPT, &[&nonce.to_be_bytes()]));
@@ -350,7 +350,7 @@ impl Ctx<'_> {
             return self.reconsider(&s3_key);
         }
         a.ambiguous = true;
-        let valid_ms = if a.is_brief { valid_ms.min(BRIEF_PUT_LANDS_MS) } else { valid_ms };
+        let valid_ms = if a.is_short_lived { valid_ms.min(BRIEF_PUT_LANDS_MS) } else { valid_ms };
         a.valid_ns = i64::try_from(valid_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
         self.put_key(&s3_key, &state)
     }
@@ -370,7 +370,7 @@ impl Ctx<'_> {
         if attempt.valid_ns > 0 && !landed {
             let until = Time(self.now.0.saturating_add(attempt.valid_ns));
             let length = self.expected_length(&s3_key, &state)?;
-            state.leave_dangling((nonce, attempt.what.clone()), length, until);
+            state.leave_dangling(nonce, attempt.what.clone(), length, until);
         }
         match &attempt.what {
             Mutation::Delete => {
@@ -379,7 +379,7 @@ impl Ctx<'_> {
                     AttemptResult::Deleted | AttemptResult::Missing => {
                         state.expected = Expected::Absent;
                         self.put_key(&s3_key, &state)?;
-                        self.bury(&s3_key)?;
+                        self.add_tombstone(&s3_key)?;
                     }
                     AttemptResult::Foreign(object) => {
                         state.expected = Expected::Absent;
@@ -388,7 +388,7 @@ impl Ctx<'_> {
                     }
                     AttemptResult::LeftOver(found) => {
                         self.put_key(&s3_key, &state)?;
-                        self.take_left_over(&s3_key, found)?;
+                        self.record_late_object(&s3_key, found)?;
                     }
                     _ => self.put_key(&s3_key, &state)?,
                 }
@@ -398,12 +398,12 @@ impl Ctx<'_> {
                     AttemptResult::Stored { etag, .. } => state.may_be_hit(&attempt.what, etag),
                     _ => false,
                 };
-                self.settle_store(*inode, nonce, &s3_key, state, (result, hit))?;
+                self.settle_store(*inode, nonce, &s3_key, state, result, hit)?;
             }
-            Mutation::Look => {
+            Mutation::FinalCheck => {
                 self.put_key(&s3_key, &state)?;
                 if let AttemptResult::LeftOver(found) = result {
-                    self.take_left_over(&s3_key, found)?;
+                    self.record_late_object(&s3_key, found)?;
                 }
                 // If the final check has failed, the expired requests stay, so that it is repeated.
                 if !matches!(result, AttemptResult::Failed(_)) {
@@ -425,7 +425,7 @@ impl Ctx<'_> {
     }
 
     /// Remembers a delete, so that an older listing doesn't bring the name back.
-    fn bury(&mut self, s3_key: &str) -> FsResult<()> {
+    fn add_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
         let k = key(TOMBSTONE, &[s3_key.as_bytes()]);
         let mut count = self.read().counter(Counter::Tombstones)?;
         if let Some(old) = self.read().tombstone(s3_key)? {
@@ -446,7 +446,7 @@ impl Ctx<'_> {
             self.kv.delete(&key(TOMBSTONE, &[&age_key[9..]]));
             self.kv.delete(&age_key);
             // From now on, listings from before this delete are refused.
-            self.kv.set_counter(Counter::TombstoneFloor, sequence);
+            self.kv.set_counter(Counter::OldestListing, sequence);
             count -= 1;
         }
         self.kv.set_counter(Counter::Tombstones, count);
@@ -464,7 +464,7 @@ impl Ctx<'_> {
             n.volume = self.read().volume_of(&n)?;
             n.nlink = 0;
             n.touch(self.now);
-            if n.is_file() && self.lingers(id)? {
+            if n.is_file() && self.keep_if_maybe_open(id)? {
                 self.save(n)?;
             } else {
                 self.remove_inode(n)?;

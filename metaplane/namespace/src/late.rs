@@ -35,7 +35,7 @@ pub(crate) struct Late {
     /// The sequence of the command that ended the session.
     ended: u64,
     /// A change was dropped, so all later changes are dropped, too.
-    is_cut: bool,
+    is_aborted: bool,
     /// The first directory in which the last batch was dropped.
     dropped_in: Option<InodeId>,
     /// Files that could no longer accept their inline data, each with the new file that got the
@@ -45,7 +45,7 @@ pub(crate) struct Late {
 
 #[derive(Archive, Serialize, Deserialize)]
 struct Ended {
-    tenure: Tenure,
+    delegation_state: Tenure,
     late: Late,
 }
 
@@ -87,7 +87,7 @@ impl LastUse {
 }
 
 fn changes_of(batch: &Batch) -> impl Iterator<Item = &[Change]> {
-    batch.runs().filter(|run| run[0].act != Act::Return)
+    batch.by_directory().filter(|changes| changes[0].act != Act::Return)
 }
 
 fn names(changes: &[Change]) -> u64 {
@@ -102,10 +102,11 @@ impl Reader<'_> {
     /// Whether changes fit the directory's quota, and exceed the owner's share of inline data only
     /// a little. Without this check, a token could collect ended sessions, and use their batches to
     /// bypass both limits.
-    fn has_room_for(&self, of: SessionId, dir: &Inode, run: &[Change]) -> bool {
-        let bytes = run.iter().filter_map(Change::body).map(|body| body.0.len() as u64).sum();
-        self.check_quota(dir, names(run), bytes) != Err(FsError::QuotaExceeded)
-            && (!of.is_of_token() || self.has_room_for_late_bodies(weight(run), dir) == Ok(true))
+    fn has_room_for(&self, of: SessionId, dir: &Inode, changes: &[Change]) -> bool {
+        let bytes = changes.iter().filter_map(Change::body).map(|body| body.0.len() as u64).sum();
+        self.check_quota(dir, names(changes), bytes) != Err(FsError::QuotaExceeded)
+            && (!of.is_of_token()
+                || self.has_space_for_late_inline_data(weight(changes), dir) == Ok(true))
     }
 
     /// The record of a late batch's session, if `sender` has the same token.
@@ -117,43 +118,46 @@ impl Reader<'_> {
             return Err(crate::again("the session of the batch is about to end"));
         }
         let record = self.0.get(&key(ENDED, &[&be(batch.session.0)]));
-        let decode = |bytes: Vec<u8>| codec::decode::<Ended>(&bytes).map_err(|_| corrupt("tenure"));
+        let decode =
+            |bytes: Vec<u8>| codec::decode::<Ended>(&bytes).map_err(|_| corrupt("ended session"));
         Ok(record
             .map(decode)
             .transpose()?
-            .filter(|ended| is_own(ended.late.holder) && !ended.late.is_cut))
+            .filter(|ended| is_own(ended.late.holder) && !ended.late.is_aborted))
     }
 
     /// A directory, if the ended session may have had its delegation, and it can take names.
     fn late_dir(&self, of: SessionId, ended: &Ended, id: InodeId) -> FsResult<Option<Loaded>> {
-        let (Ok(n), volumes @ [_, ..]) = (self.dir_inode(id), &ended.tenure.volumes[..]) else {
+        let (Ok(n), volumes @ [_, ..]) = (self.dir_inode(id), &ended.delegation_state.volumes[..])
+        else {
             return Ok(None);
         };
         // The leader has checked the token's present right in each directory that existed.
-        let may_write = match ended.late.holder.filter(|_| !n.is_marked(of, &ended.tenure)) {
-            Some(holder) => {
-                let volume = self.volume_of(&n)?;
-                let is_same = volume != VolumeId::NONE && volumes.contains(&volume);
-                is_same && !self.roster()?.has_lost(&holder)
-            }
-            None => true,
-        };
+        let may_write =
+            match ended.late.holder.filter(|_| !n.is_delegated_to(of, &ended.delegation_state)) {
+                Some(holder) => {
+                    let volume = self.volume_of(&n)?;
+                    let is_same = volume != VolumeId::NONE && volumes.contains(&volume);
+                    is_same && !self.roster()?.has_lost(&holder)
+                }
+                None => true,
+            };
         Ok((may_write && !n.is_moving() && self.takes_batches(&n)?).then_some(n))
     }
 
     /// The delegated directories that must be returned before a late batch is applied. `None`: the
     /// batch changes nothing. `Again` or `ShuttingDown` if the batch waits for something else.
     pub fn awaited_by(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Vec<InodeId>>> {
-        let is_new = |ended: &Ended| batch.number > ended.tenure.batch;
+        let is_new = |ended: &Ended| batch.number > ended.delegation_state.batch;
         let Some(ended) = self.ended(sender, batch)?.filter(is_new) else { return Ok(None) };
         self.refuse_in_shutdown()?;
         let (mut dirs, mut made) = (Vec::new(), 0);
-        for run in changes_of(batch) {
-            made += names(run);
-            if let Some(dir) = self.late_dir(batch.session, &ended, run[0].dir)? {
+        for changes in changes_of(batch) {
+            made += names(changes);
+            if let Some(dir) = self.late_dir(batch.session, &ended, changes[0].dir)? {
                 self.check_unreserved(dir.volume, made)?;
             }
-            for id in run.iter().map(|change| change.inode).chain([run[0].dir]) {
+            for id in changes.iter().map(|change| change.inode).chain([changes[0].dir]) {
                 if let Some(dir) = self.late_dir(batch.session, &ended, id)? {
                     dirs.extend(self.delegate_of(&dir)?.map(|_| id));
                 }
@@ -177,7 +181,7 @@ impl Reader<'_> {
 impl Ctx<'_> {
     /// Keeps the delegation state of a session that ends. At the limit, it replaces the oldest one
     /// of the same user.
-    pub(crate) fn keep_tenure(&mut self, id: SessionId, s: Session) -> FsResult<()> {
+    pub(crate) fn keep_delegation_state(&mut self, id: SessionId, s: Session) -> FsResult<()> {
         if s.tenure.batch == 0 {
             return Ok(());
         }
@@ -193,12 +197,12 @@ impl Ctx<'_> {
         let late = Late {
             holder: s.holder,
             ended: self.sequence,
-            is_cut: false,
+            is_aborted: false,
             dropped_in: None,
             replaced: Vec::new(),
         };
-        let mut ended = Ended { tenure: s.tenure, late };
-        ended.tenure.recall();
+        let mut ended = Ended { delegation_state: s.tenure, late };
+        ended.delegation_state.recall();
         self.kv.put(&key(ENDED, &[&be(id.0)]), &codec::encode(&ended));
         Ok(())
     }
@@ -206,7 +210,7 @@ impl Ctx<'_> {
     pub(crate) fn late_batch(&mut self, sender: SessionId, batch: &Batch) -> FsResult<Applied> {
         let (of, mut applied) = (batch.session, Applied::default());
         let Some(mut ended) = self.read().ended(sender, batch)? else {
-            applied.dropped_in.extend(changes_of(batch).map(|run| run[0].dir));
+            applied.dropped_in.extend(changes_of(batch).map(|changes| changes[0].dir));
             return Ok(Applied { is_lost: true, ..applied });
         };
         match self.read().awaited_by(sender, batch)? {
@@ -216,26 +220,32 @@ impl Ctx<'_> {
                     ..applied
                 });
             }
-            Some(dirs) if dirs.is_empty() => ended.tenure.batch = batch.number,
+            Some(dirs) if dirs.is_empty() => ended.delegation_state.batch = batch.number,
             Some(_) => return Err(crate::again(crate::why::DELEGATED)),
         }
         self.made_at = ended.late.ended;
-        for run in changes_of(batch) {
-            let dir = self.read().late_dir(of, &ended, run[0].dir)?;
-            let dir =
-                dir.filter(|dir| !ended.late.is_cut && self.read().has_room_for(of, dir, run));
-            if !self.run((of, &mut ended.tenure, Some(&mut ended.late)), dir, run)? {
-                applied.dropped_in.push(run[0].dir);
+        for changes in changes_of(batch) {
+            let dir = self.read().late_dir(of, &ended, changes[0].dir)?;
+            let dir = dir
+                .filter(|dir| !ended.late.is_aborted && self.read().has_room_for(of, dir, changes));
+            if !self.apply_in_directory(
+                of,
+                &mut ended.delegation_state,
+                Some(&mut ended.late),
+                dir,
+                changes,
+            )? {
+                applied.dropped_in.push(changes[0].dir);
                 // If the directory was removed or its job has ended, the changes would be gone
                 // anyway. So later changes may still apply.
-                ended.late.is_cut |= match self.read().dir_inode(run[0].dir) {
+                ended.late.is_aborted |= match self.read().dir_inode(changes[0].dir) {
                     Ok(dir) => self.read().check_job_is_open(&dir).is_ok(),
                     Err(e) => e != FsError::Stale,
                 };
             }
         }
         (ended.late.dropped_in, applied.is_lost) =
-            (applied.dropped_in.first().copied(), ended.late.is_cut);
+            (applied.dropped_in.first().copied(), ended.late.is_aborted);
         self.kv.put(&key(ENDED, &[&be(of.0)]), &codec::encode(&ended));
         Ok(applied)
     }
@@ -243,7 +253,7 @@ impl Ctx<'_> {
     /// Creates a new file for inline data that comes late, because the original file was flushed or
     /// opened since. The new file replaces the original, unless another client has used that. Then
     /// the new file gets a conflict name.
-    pub(crate) fn file_for_body(
+    pub(crate) fn new_file_for_inline_data(
         &mut self,
         late: &mut Late,
         old: &Inode,
@@ -266,7 +276,7 @@ impl Ctx<'_> {
         let mut new = self.read().inode(made.inode)?;
         // The change with the inline data sets the ctime that the client has shown.
         new.ctime = Time(0);
-        new.set_awaits_body(true);
+        new.set_awaits_inline_data(true);
         Ok(Some(new))
     }
 }

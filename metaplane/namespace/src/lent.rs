@@ -26,12 +26,12 @@ impl Inode {
 impl Reader<'_> {
     /// Whether a session may get open leases.
     pub fn is_borrower(&self, session: SessionId) -> bool {
-        self.0.get(&key(BORROWER, &[&be(session.0)])).is_some()
+        self.0.get(&key(OPEN_LEASE_SESSION, &[&be(session.0)])).is_some()
     }
 
     /// Sessions that may have open leases.
     pub fn borrowers(&self) -> FsResult<Vec<SessionId>> {
-        let all = self.scan_prefix(&[BORROWER], None, usize::MAX);
+        let all = self.scan_prefix(&[OPEN_LEASE_SESSION], None, usize::MAX);
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
 
@@ -118,18 +118,18 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Allows a session to get open leases.
-    pub(crate) fn borrow(&mut self, session: SessionId) -> FsResult<()> {
+    pub(crate) fn allow_open_leases(&mut self, session: SessionId) -> FsResult<()> {
         if self.read().session(session)?.is_none() {
             return Err(FsError::SessionExpired);
         }
-        self.kv.put(&key(BORROWER, &[&be(session.0)]), &[]);
+        self.kv.put(&key(OPEN_LEASE_SESSION, &[&be(session.0)]), &[]);
         Ok(())
     }
 
     /// Notes that a file lost its last name. `true`: it may still be open, so it stays.
-    pub(crate) fn lingers(&mut self, inode: InodeId) -> FsResult<bool> {
+    pub(crate) fn keep_if_maybe_open(&mut self, inode: InodeId) -> FsResult<bool> {
         let r = self.read();
-        if !r.any_with_prefix(&[BORROWER]) && r.earlier_shards(inode)?.is_empty() {
+        if !r.any_with_prefix(&[OPEN_LEASE_SESSION]) && r.earlier_shards(inode)?.is_empty() {
             return Ok(r.is_open(inode));
         }
         self.kv.put(&key(LINGERING, &[&be(inode.0)]), &[]);

@@ -93,7 +93,7 @@ pub mod why {
     /// The generation is being sealed.
     pub const SEALING: &str = "sealing";
     /// The file has too many pending truncates.
-    pub const CUTS: &str = "cuts";
+    pub const CUTS: &str = "pending truncates";
     /// Too many unanswered requests of this session.
     pub const REPLIES: &str = "replies";
     /// The first metadata shard must make the groups of a pool; its number follows.
@@ -111,9 +111,9 @@ pub mod why {
     pub const UNSHOWN: &str = "unshown ";
     /// The files have too much inline data for a move to another metadata shard: flush
     /// [`crate::Reader::bodies_below`], then retry.
-    pub const BODIES: &str = "bodies";
+    pub const BODIES: &str = "inline data";
     /// The quota has space only after the last close of unlinked files.
-    pub const NAMELESS: &str = "nameless";
+    pub const NAMELESS: &str = "unlinked files";
     /// A quota has room only after delegations are returned. The number of its account follows.
     pub const RESERVED: &str = "reserved ";
     /// The lock must wait for another owner's lock.

@@ -13,14 +13,14 @@ use crate::flush::Content;
 use crate::inode::{Inode, Loaded};
 use crate::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, InodeId, NAME_BYTES_MAX, ViewVersion};
-use ebb_metaplane_protocol::attr::LINKS_MAX;
+use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 /// The source for the object of a further name.
 pub(crate) enum Source {
-    /// The file's object, or bytes that the leader writes.
+    /// The file's object, or a body that the leader writes.
     Stored(Box<Content>),
     /// The file must be stored first.
     Unstored(InodeId),
@@ -117,8 +117,7 @@ impl Reader<'_> {
         }
         match n.view.backing.as_ref().filter(|_| !n.base_lost) {
             Some(b) if n.attrs_complete => {
-                // The copy has the file as it was last stored. Later writes come with the next
-                // store.
+                // As last stored: later writes come with the next store.
                 (body.attr.size, body.length, body.copied) = (b.length, b.length, b.length > 0);
                 body.link = Some(n.link_version(n.view.content, n.stored_meta));
                 Ok(Source::Stored(Box::new(body)))
@@ -161,9 +160,7 @@ impl Ctx<'_> {
                 return Err(FsError::NotFound);
             }
             self.read().check_quota_naming(&n, &dir)?;
-            return self
-                .name_file(n, (parent, name.to_vec()), self.now, false)
-                .map(OpOutcome::Attr);
+            return self.name_file(n, parent, name.to_vec(), self.now, false).map(OpOutcome::Attr);
         }
         if n.is_in_job() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));
@@ -177,7 +174,8 @@ impl Ctx<'_> {
         n.refuse_if_lost()?;
         self.read().check_quota(&dir, 0, n.used())?;
         let id = self.new_inode_id(parent, FileKind::HardLink)?;
-        let mut link = Inode::new(id, FileKind::HardLink, (parent, name), (0, 0, 0), self.now);
+        let mut link =
+            Inode::new(id, FileKind::HardLink, parent, name, Permissions::default(), self.now);
         link.target = be(inode.0).to_vec();
         link.mark_dirty(self.now);
         if n.nlink == 1 {
@@ -268,7 +266,7 @@ impl Ctx<'_> {
     }
 
     /// Marks the further names of a file as dirty, because the file has a new object.
-    pub(crate) fn links_are_old(&mut self, file: InodeId, since: Time) -> FsResult<()> {
+    pub(crate) fn mark_links_dirty(&mut self, file: InodeId, since: Time) -> FsResult<()> {
         for id in self.read().links(file)? {
             let Some(mut link) = self.read().find_inode(id)? else { continue };
             link.meta_version += 1;
@@ -349,7 +347,7 @@ impl Ctx<'_> {
 
     /// Splits up a file that can't be restored: each further name becomes a separate file with its
     /// own object, or is removed.
-    pub(crate) fn part_links(&mut self, file: InodeId) -> FsResult<()> {
+    pub(crate) fn split_links(&mut self, file: InodeId) -> FsResult<()> {
         let n = self.read().inode(file)?;
         if !n.has_links() {
             return Ok(());
@@ -385,7 +383,7 @@ impl Ctx<'_> {
                     }
                 }
             }
-            self.brought(parent)?;
+            self.note_outside_name(parent)?;
         }
         Ok(())
     }

@@ -42,7 +42,7 @@ impl Held {
 }
 
 /// The locks that conflict with `lock`.
-fn all_in_the_way(held: &[Held], session: SessionId, lock: Lock) -> impl Iterator<Item = &Held> {
+fn all_conflicts(held: &[Held], session: SessionId, lock: Lock) -> impl Iterator<Item = &Held> {
     let exclusive = lock.mode == LockMode::Exclusive;
     held.iter().filter(move |h| {
         lock.mode != LockMode::Unlock
@@ -55,8 +55,8 @@ fn all_in_the_way(held: &[Held], session: SessionId, lock: Lock) -> impl Iterato
 }
 
 /// The first conflicting lock.
-fn in_the_way<'h>(held: &'h [Held], session: SessionId, lock: &Lock) -> Option<&'h Held> {
-    all_in_the_way(held, session, *lock).next()
+fn first_conflict<'h>(held: &'h [Held], session: SessionId, lock: &Lock) -> Option<&'h Held> {
+    all_conflicts(held, session, *lock).next()
 }
 
 /// A range as programs see it: joined with the adjacent ones of the same owner and kind, which were
@@ -132,7 +132,7 @@ impl Reader<'_> {
 
     /// Returns `Again` if another session has claimed the end of the file (R71).
     pub(crate) fn check_end(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
-        match in_the_way(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
+        match first_conflict(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
             Some(_) => Err(crate::again(crate::why::LOCKED)),
             None => Ok(()),
         }
@@ -146,7 +146,7 @@ impl Reader<'_> {
         lock: &Lock,
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let held = self.locks(inode)?;
-        Ok(all_in_the_way(&held, session, *lock).map(|h| (h.session, h.owner)).collect())
+        Ok(all_conflicts(&held, session, *lock).map(|h| (h.session, h.owner)).collect())
     }
 
     /// The first lock that conflicts with `lock`.
@@ -157,7 +157,7 @@ impl Reader<'_> {
         lock: &Lock,
     ) -> FsResult<Option<Locked>> {
         let held = self.locks(inode)?;
-        Ok(in_the_way(&held, session, lock).map(|h| joined(&held, *h)).map(|h| Locked {
+        Ok(first_conflict(&held, session, lock).map(|h| joined(&held, *h)).map(|h| Locked {
             start: h.start,
             end: h.end,
             exclusive: h.exclusive,
@@ -184,7 +184,7 @@ impl Ctx<'_> {
             return Err(FsError::Stale);
         }
         let mut held = self.read().locks(inode)?;
-        if in_the_way(&held, session, lock).is_some() {
+        if first_conflict(&held, session, lock).is_some() {
             return Err(match wait {
                 true => crate::again(crate::why::LOCKED),
                 false => FsError::Locked,
@@ -277,7 +277,7 @@ impl Ctx<'_> {
     }
 
     /// Repair: deletes locks of sessions that have no record of them.
-    pub(crate) fn mend_locks(&mut self, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn repair_locks(&mut self, inode: InodeId) -> FsResult<()> {
         let mut held = self.read().locks(inode)?;
         let r = self.read();
         held.retain(|h| r.has_locks(h.session, inode));
@@ -322,7 +322,7 @@ mod tests {
                         .iter()
                         .flatten()
                         .any(|(s, o, x)| (*s, *o) != (session, owner) && (*x || exclusive));
-                let found = in_the_way(&held, SessionId(session), &lock);
+                let found = first_conflict(&held, SessionId(session), &lock);
                 assert_eq!(found.is_some(), clash, "seed {seed}: {lock:?}, {held:?}");
                 if clash {
                     continue;

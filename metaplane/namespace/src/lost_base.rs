@@ -12,6 +12,7 @@ use crate::inode::Loaded;
 use crate::key_state::Expected;
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{Backing, InodeId, Lineage};
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{
     Adopt, BaseChange, BaseFound, ForeignObject, IngestAttrs, IngestObject, More, Rescue,
 };
@@ -31,7 +32,7 @@ impl Ctx<'_> {
         }
         let object = match &c.found {
             // This object was made from the base.
-            BaseFound::LeftOver(found) => return self.take_left_over(&c.key, found),
+            BaseFound::LeftOver(found) => return self.record_late_object(&c.key, found),
             BaseFound::Foreign(object) => Some(object.clone()),
             BaseFound::Gone => None,
         };
@@ -53,7 +54,7 @@ impl Ctx<'_> {
             // The next flush takes the whole file from the nodes, as far as they have it cached.
             n.set_base_replaced(true);
             n.alloc_limit = n.reach();
-            n.step_above_floor();
+            n.advance_to_open_generation();
             return self.save(n);
         }
         // For a further name, the file's own flush finds out whether the file needs its base.
@@ -79,8 +80,8 @@ impl Ctx<'_> {
             return self.give_up_inode(id);
         }
         // An earlier conflict may have renamed the file already.
-        let aside =
-            stepped_aside(&n.name, id) && self.read().target_key(&n)?.as_deref() != Some(s3_key);
+        let aside = has_conflict_name(&n.name, id)
+            && self.read().target_key(&n)?.as_deref() != Some(s3_key);
         let mut state = self.read().key_state_or_owner(s3_key)?;
         if state.attempt.is_some() {
             // The next flush finds the change again, when the request is settled.
@@ -107,7 +108,7 @@ impl Ctx<'_> {
             self.put_key(s3_key, &state)?;
         }
         if !aside {
-            self.step_aside(id)?;
+            self.rename_for_conflict(id)?;
         }
         match object {
             Some(object) if owned => self.adopt_at_key(s3_key, object),
@@ -125,7 +126,7 @@ impl Ctx<'_> {
         let (id, parent, name, named) = (n.id, n.parent, n.name.clone(), n.nlink > 0);
         // A user who may read the file may list the directory.
         let mode = 0o700 | n.mode() | ((n.mode() & 0o444) >> 2);
-        let owner = (mode, n.uid, n.gid);
+        let owner = Permissions { mode, uid: n.uid, gid: n.gid };
         let attrs = IngestAttrs {
             kind: FileKind::File,
             mode: n.mode(),
@@ -149,7 +150,7 @@ impl Ctx<'_> {
             // No node has its bytes any more: the file is lost (I4).
             return self.give_up_inode(id);
         }
-        self.part_links(id)?;
+        self.split_links(id)?;
         self.delete_entry(parent, &name);
         self.drop_name(id, None)?;
         if r.ranges.is_empty() {
@@ -173,7 +174,7 @@ pub(crate) fn needs_lost_base(n: &crate::inode::Inode) -> bool {
 }
 
 /// Whether the name comes from a conflict.
-fn stepped_aside(name: &[u8], id: InodeId) -> bool {
+fn has_conflict_name(name: &[u8], id: InodeId) -> bool {
     let mark = format!(".conflict-{:x}", id.0);
     name.windows(mark.len()).any(|w| w == mark.as_bytes())
 }

@@ -181,7 +181,7 @@ impl Maps<'_> {
         let map = self.read().map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
         if map.pgs.iter().any(leads) {
-            self.begin_leads(map, leads);
+            self.begin_primary_terms(map, leads);
         }
         Ok(())
     }
@@ -194,11 +194,11 @@ impl Maps<'_> {
         if map.version != from {
             return refused(format!("the map is at version {}, not {from}", map.version));
         }
-        self.begin_leads(map, |e| e.primary() == Some(core));
+        self.begin_primary_terms(map, |e| e.primary() == Some(core));
         Ok(())
     }
 
-    fn begin_leads(&mut self, mut map: ClusterMap, of: impl Fn(&PgEntry) -> bool) {
+    fn begin_primary_terms(&mut self, mut map: ClusterMap, of: impl Fn(&PgEntry) -> bool) {
         map.version = MapVersion(map.version.0 + 1);
         for entry in map.pgs.iter_mut().filter(|e| of(e)) {
             entry.since_map_version = map.version;

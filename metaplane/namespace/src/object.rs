@@ -8,6 +8,7 @@ use crate::dirtiness::Phase;
 use crate::inode::{Inode, Loaded};
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Deleted;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
@@ -57,7 +58,7 @@ impl Ctx<'_> {
         &mut self,
         parent: InodeId,
         name: &[u8],
-        owner: (u32, u32, u32),
+        owner: Permissions,
     ) -> FsResult<OpOutcome> {
         self.read().check_new_name(parent, name, true)?;
         let mut n = self.new_inode(parent, name, FileKind::Directory, owner)?;

@@ -11,12 +11,12 @@ use crate::job::Jobs;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::tables::{Ctx, GONE_HANDLE, be, key};
 use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
-use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
+use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::op::{CommitWrite, Op, OpenMode, RELEASES_MAX};
 use ebb_metaplane_protocol::shards::Fact;
-use ebb_metaplane_protocol::touches::Touches;
+use ebb_metaplane_protocol::touches::{Place, Touches};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 impl Reader<'_> {
@@ -43,7 +43,7 @@ impl Reader<'_> {
             self.check_names(&dir, session)?;
             self.check_job_is_open(&dir)?;
             if touches.removes.is_some() {
-                self.check_unpinned(&dir, place.name)?;
+                self.check_not_on_volume_path(&dir, place.name)?;
             }
             if touches.is_rename()
                 && let Some(moved) = self.entry(place.dir, place.name)?
@@ -110,7 +110,8 @@ impl Ctx<'_> {
                         if open.write {
                             self.read().check_quota(&dir, 0, 1)?;
                         }
-                        self.create(session, *parent, name, (*mode, *uid, *gid), *open)
+                        let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
+                        self.create(session, *parent, name, owner, *open)
                     }
                 }
             }
@@ -123,10 +124,10 @@ impl Ctx<'_> {
                     return Err(FsError::Invalid("too many handles in one request".into()));
                 }
                 for handle in handles {
-                    self.read().check_handle_still(session, *handle)?;
+                    self.read().check_handle_not_moving(session, *handle)?;
                 }
                 for handle in handles {
-                    self.close_wherever(session, *handle)?;
+                    self.close_or_forward(session, *handle)?;
                 }
                 Ok(OpOutcome::Done)
             }
@@ -155,11 +156,13 @@ impl Ctx<'_> {
             Op::Mkdir { parent, name, mode, uid, gid } => {
                 self.read().check_new_name(*parent, name, true)?;
                 let kind = FileKind::Directory;
-                let n = self.make(*parent, name, kind, (*mode, *uid, *gid), &[])?;
+                let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
+                let n = self.make(*parent, name, kind, owner, &[])?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::Imply { parent, name, mode, uid, gid } => {
-                self.imply(*parent, name, (*mode, *uid, *gid))
+                let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
+                self.imply(*parent, name, owner)
             }
             Op::Delete { parent, name, what } => self.delete(session, *parent, name, *what),
             Op::Mknod { parent, name, kind, content, mode, uid, gid } => {
@@ -171,7 +174,8 @@ impl Ctx<'_> {
                     return Err(FsError::NameTooLong);
                 }
                 let mode = if *kind == FileKind::Symlink { 0o777 } else { *mode };
-                let n = self.make(*parent, name, *kind, (mode, *uid, *gid), content)?;
+                let owner = Permissions { mode, uid: *uid, gid: *gid };
+                let n = self.make(*parent, name, *kind, owner, content)?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::Link { inode, parent, name } => self.link(*inode, *parent, name),
@@ -194,7 +198,8 @@ impl Ctx<'_> {
                 self.remove_name(&n)
             }
             Op::Rename { parent, name, new_parent, new_name, flags } => {
-                self.rename(session, (*parent, name), (*new_parent, new_name), *flags)
+                let from = Place { dir: *parent, name };
+                self.rename(session, from, Place { dir: *new_parent, name: new_name }, *flags)
             }
         }
     }
@@ -205,7 +210,7 @@ impl Ctx<'_> {
         parent: InodeId,
         name: &[u8],
         kind: FileKind,
-        owner: (u32, u32, u32),
+        owner: Permissions,
         target: &[u8],
     ) -> FsResult<Inode> {
         let mut n = self.new_inode(parent, name, kind, owner)?;
@@ -225,11 +230,11 @@ impl Ctx<'_> {
         parent: InodeId,
         name: &[u8],
         kind: FileKind,
-        owner: (u32, u32, u32),
+        owner: Permissions,
     ) -> FsResult<Inode> {
         let id = self.new_inode_id(parent, kind)?;
         let dir = self.read().inode(parent)?;
-        let mut n = Inode::new(id, kind, (parent, name), dir.owner_below(kind, owner), self.now);
+        let mut n = Inode::new(id, kind, parent, name, dir.owner_below(kind, owner), self.now);
         n.set_in_job(dir.is_in_job());
         n.volume = self.read().stamp_for(&n)?;
         n.mark_dirty(self.now);
@@ -251,10 +256,10 @@ impl Ctx<'_> {
         session: SessionId,
         parent: InodeId,
         name: &[u8],
-        owner: (u32, u32, u32),
+        owner: Permissions,
         open: OpenMode,
     ) -> FsResult<OpOutcome> {
-        self.read().check_handle_room(session)?;
+        self.read().check_handle_limit(session)?;
         let mut n = self.new_inode(parent, name, FileKind::File, owner)?;
         let id = n.id;
         if open.write {
@@ -276,7 +281,7 @@ impl Ctx<'_> {
         open: OpenMode,
     ) -> FsResult<OpOutcome> {
         let mut n = self.read().file_inode(inode)?;
-        self.read().check_handle_room(session)?;
+        self.read().check_handle_limit(session)?;
         // Writers need all attributes. For a reader, the leader decides whether they are fetched
         // (R108).
         if !n.attrs_complete && (open.write || open.truncate) {
@@ -302,7 +307,7 @@ impl Ctx<'_> {
             })?;
         }
         let mut notice = None;
-        n.set_awaits_body(false);
+        n.set_awaits_inline_data(false);
         if open.truncate {
             notice = n.resize(0, self.now)?;
             n.mtime = self.now;
@@ -359,7 +364,11 @@ impl Ctx<'_> {
     }
 
     /// Closes a handle here, or sends a message to the metadata shard that its file moved to.
-    pub(crate) fn close_wherever(&mut self, session: SessionId, handle: HandleId) -> FsResult<()> {
+    pub(crate) fn close_or_forward(
+        &mut self,
+        session: SessionId,
+        handle: HandleId,
+    ) -> FsResult<()> {
         match self.read().handle(session, handle)? {
             Some(h) => self.close_handle(handle, &h),
             None => match self.read().handle_gone_to(session, handle) {

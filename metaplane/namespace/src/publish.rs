@@ -11,6 +11,7 @@ use crate::handle::Handle;
 use crate::inode::{Inode, Loaded};
 use crate::tables::Ctx;
 use ebb_dataplane_protocol::{Body, GrantMode, HandleId, InodeId, SessionId};
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::object::HEADERS;
@@ -85,7 +86,7 @@ impl Ctx<'_> {
         dir: InodeId,
     ) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
-        self.read().check_handle_room(session)?;
+        self.read().check_handle_limit(session)?;
         let dir = self.read().dir_inode(dir)?;
         self.read().check_quota(&dir, 0, 1)?;
         let pool = match self.read().policy(&dir)? {
@@ -93,7 +94,8 @@ impl Ctx<'_> {
             None => self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?,
         };
         let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
-        let mut n = Inode::new(id, FileKind::File, (InodeId::ROOT, b""), (0, 0, 0), self.now);
+        let mut n =
+            Inode::new(id, FileKind::File, InodeId::ROOT, b"", Permissions::default(), self.now);
         (n.nlink, n.volume) = (0, self.read().volume_of(&dir)?);
         n.set_in_job(purpose != Purpose::Bucket);
         n.grant_write(0, self.now)?;
@@ -106,7 +108,7 @@ impl Ctx<'_> {
 
     /// Makes a file appear with all its bytes. Each check comes before the first change.
     pub(crate) fn publish(&mut self, session: SessionId, p: &Publish) -> FsResult<OpOutcome> {
-        let (r, owner) = (self.read(), (p.mode, p.uid, p.gid));
+        let (r, owner) = (self.read(), Permissions { mode: p.mode, uid: p.uid, gid: p.gid });
         let is_object = matches!(p.source, Source::Reserved { object: Some(_), .. });
         let dir = match r.dir_inode(p.parent) {
             // The file is still good, and the gateway makes the directory again (R127).
@@ -121,16 +123,16 @@ impl Ctx<'_> {
             Source::Body(body) if body.0.len() > Body::BYTES_MAX => return Err(FsError::TooLarge),
             Source::Body(body) => {
                 r.check_quota(&dir, 0, body.0.len() as u64)?;
-                r.check_room_for_bodies(weight_of(body.0.len()), &dir)?;
+                r.check_space_for_inline_data(weight_of(body.0.len()), &dir)?;
                 let mut n = self.new_inode(p.parent, &p.name, FileKind::File, owner)?;
-                self.give_body(&mut n, body);
+                self.set_inline_data(&mut n, body);
                 let attr = n.attr();
                 self.place(n)?;
                 attr
             }
             Source::Reserved { handle, commit, object } => {
                 let mut n = r.reserved(session, *handle, commit)?;
-                let (mode, uid, gid) = dir.owner_below(FileKind::File, owner);
+                let Permissions { mode, uid, gid } = dir.owner_below(FileKind::File, owner);
                 n.set_mode(mode);
                 (n.uid, n.gid, n.atime, n.mtime) = (uid, gid, self.now, self.now);
                 n.merge_commit(commit, self.now)?;
@@ -144,7 +146,7 @@ impl Ctx<'_> {
                     self.put_xattrs(&mut n, &xattrs);
                 }
                 let at = commit.mtime.unwrap_or(self.now);
-                self.name_file(n, (p.parent, p.name.clone()), at, is_object)?
+                self.name_file(n, p.parent, p.name.clone(), at, is_object)?
             }
         };
         if let Some(old) = replaced {
@@ -158,7 +160,8 @@ impl Ctx<'_> {
     pub(crate) fn name_file(
         &mut self,
         mut n: Loaded,
-        (parent, name): (InodeId, Name),
+        parent: InodeId,
+        name: Name,
         at: Time,
         is_object: bool,
     ) -> FsResult<Attr> {

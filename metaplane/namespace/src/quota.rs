@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// A volume with less free space than this is nearly full: each new name there needs a request to
 /// the leader.
-const TIGHT: Limits = Limits { bytes: 256 << 20, names: 4_096 };
+const NEARLY_FULL: Limits = Limits { bytes: 256 << 20, names: 4_096 };
 
 /// A volume may have as many unlinked files as it may have names, and at least this many.
 const NAMELESS_FILES_MIN: u64 = 16_384;
@@ -41,7 +41,7 @@ pub(crate) struct Charge {
 pub(crate) struct Usage {
     pub(crate) names: u64,
     pub(crate) bytes: u64,
-    /// The part of `bytes` that belongs to unlinked files.
+    /// The part of `bytes` that files without a name have.
     pub(crate) nameless_bytes: u64,
     pub(crate) nameless_files: u64,
     /// The weight of its bodies ([`crate::body`]).
@@ -134,7 +134,7 @@ impl Reader<'_> {
     /// file, if that is unlinked. If only other unlinked files are in the way, the answer is
     /// `Again`: a removed file has often been closed already, and its client reports that a moment
     /// later.
-    fn check_room(&self, volume: VolumeId, names: u64, bytes: u64, own: u64) -> FsResult<()> {
+    fn check_space(&self, volume: VolumeId, names: u64, bytes: u64, own: u64) -> FsResult<()> {
         let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
         let mut answer = Ok(());
         for account in self.accounts(volume) {
@@ -152,12 +152,12 @@ impl Reader<'_> {
 
     /// Whether a volume is nearly full, so that clients must not decide creates there without a
     /// request.
-    pub fn is_tight(&self, volume: VolumeId) -> bool {
-        self.check_room(volume, TIGHT.names, TIGHT.bytes, 0).is_err()
-            || self.has_many_nameless(volume) != Ok(false)
+    pub fn is_nearly_full(&self, volume: VolumeId) -> bool {
+        self.check_space(volume, NEARLY_FULL.names, NEARLY_FULL.bytes, 0).is_err()
+            || self.has_max_unlinked_files(volume) != Ok(false)
     }
 
-    /// Whether an account's limit is below so many bytes.
+    /// Whether an account's limit is below this many bytes.
     pub fn is_over_quota(&self, account: VolumeId, bytes: u64) -> bool {
         self.account(account).is_ok_and(|a| a.is_some_and(|a| bytes > a.limits.bytes))
     }
@@ -169,16 +169,16 @@ impl Reader<'_> {
 
     /// Refuses more names and bytes in a directory than its volume has room for.
     pub(crate) fn check_quota(&self, dir: &Inode, names: u64, bytes: u64) -> FsResult<()> {
-        self.check_room(dir.volume, names, bytes, 0)?;
+        self.check_space(dir.volume, names, bytes, 0)?;
         self.check_unreserved(dir.volume, names)?;
-        match self.has_many_nameless(dir.volume)? {
+        match self.has_max_unlinked_files(dir.volume)? {
             true => Err(crate::again(crate::why::NAMELESS)),
             false => Ok(()),
         }
     }
 
     /// Whether a volume has reached its limit of unlinked files. Even an empty file has records.
-    fn has_many_nameless(&self, volume: VolumeId) -> FsResult<bool> {
+    fn has_max_unlinked_files(&self, volume: VolumeId) -> FsResult<bool> {
         let is_full = |a: Account| a.used.nameless_files >= a.limits.names.max(NAMELESS_FILES_MIN);
         Ok(self.account(quota_account(volume))?.is_some_and(is_full))
     }
@@ -201,7 +201,7 @@ impl Reader<'_> {
     /// requests, so that requests rarely wait for a recall. `None`: there is no limit.
     pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
-        let taken = |a: &Account| a.used.names + a.reserved.names + TIGHT.names;
+        let taken = |a: &Account| a.used.names + a.reserved.names + NEARLY_FULL.names;
         Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
     }
 
@@ -209,7 +209,7 @@ impl Reader<'_> {
     pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
         // An opened empty file may be written without another check: some bytes must be left.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
-        self.check_room(
+        self.check_space(
             n.volume,
             0,
             more.saturating_mul(n.copies()),
@@ -221,7 +221,7 @@ impl Reader<'_> {
     pub(crate) fn check_quota_naming(&self, n: &Loaded, dir: &Inode) -> FsResult<()> {
         let Charge { volume, usage } = n.saved_charge();
         let counted = if volume == dir.volume { usage.bytes } else { 0 };
-        self.check_room(dir.volume, 0, n.size.saturating_sub(counted), counted)
+        self.check_space(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
     /// Whether `bytes` more would put a volume over its quota by more than [`FAR_BYTES`]. Honest

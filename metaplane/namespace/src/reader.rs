@@ -27,7 +27,7 @@ pub enum FlushStage {
     /// `FlushBegin` was committed; `FlushSealed` or `FlushAbort` comes next.
     Sealing(Generation),
     /// The store is planned. The result of this nonce comes next (`FlushCommit`, or `KeyDone` after
-    /// a look-up).
+    /// a lookup).
     Flushing(Generation, u128),
 }
 
@@ -85,7 +85,7 @@ pub struct MachineCounts {
     pub dirty_inodes: u64,
     /// When the oldest of them became dirty.
     pub dirty_oldest: Option<Time>,
-    /// Pending deletes and look-ups.
+    /// Pending deletes and lookups.
     pub pending_keys: u64,
     /// Notices that aren't acknowledged yet.
     pub notices: u64,
@@ -186,11 +186,11 @@ impl Reader<'_> {
         let dir = be(n.parent.0);
         let before = self.0.scan(&key(ENTRY, &[&dir]), &key(ENTRY, &[&dir, &n.name]), most, true);
         let has_attrs = |v: &[u8]| u64_at(v, 0).is_ok_and(|id| !self.lacks_attrs(InodeId(id)));
-        let run = before.iter().take_while(|(_, v)| has_attrs(v)).count();
-        if run == 0 {
+        let known = before.iter().take_while(|(_, v)| has_attrs(v)).count();
+        if known == 0 {
             return Ok(Vec::new());
         }
-        let after = self.entries(n.parent, &n.name, run)?.into_iter();
+        let after = self.entries(n.parent, &n.name, known)?.into_iter();
         Ok(after.map(|(_, id)| id).filter(|id| self.lacks_attrs(*id)).collect())
     }
 
@@ -282,7 +282,7 @@ impl Reader<'_> {
     }
 
     /// Running flushes. A new leader aborts those in Sealing. Those in Flushing are settled by the
-    /// look-ups of `key_work(.., in_flight: true)`.
+    /// lookups of `key_work(.., in_flight: true)`.
     pub fn flushes_in_progress(
         &self,
         limit: usize,
@@ -356,24 +356,28 @@ impl Reader<'_> {
     /// For how long clients may see an old object after another program has changed it, if a
     /// directory above the inode sets that ([`OUTSIDE`](ebb_metaplane_protocol::xattr::OUTSIDE)).
     pub fn outside_ms(&self, inode: InodeId) -> FsResult<Option<u64>> {
-        self.set_above(inode, outside_ms_of)
+        self.nearest_setting(inode, outside_ms_of)
     }
 
     /// Whether the size and time in S3's listing are enough, if a directory above the inode says
     /// so ([`LISTING_IS_ENOUGH`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH)).
     pub fn listing_is_enough(&self, inode: InodeId) -> FsResult<Option<bool>> {
-        self.set_above(inode, listing_is_enough_of)
+        self.nearest_setting(inode, listing_is_enough_of)
     }
 
     /// Whether a directory above the inode makes it write-through
     /// ([`DURABILITY`](ebb_metaplane_protocol::xattr::DURABILITY)). Never in a job.
     pub fn is_through(&self, inode: InodeId) -> FsResult<bool> {
-        Ok(self.set_above(inode, is_through_of)? == Some(true)
+        Ok(self.nearest_setting(inode, is_through_of)? == Some(true)
             && self.find_inode(inode)?.is_some_and(|n| n.has_key()))
     }
 
     /// The setting of the nearest directory that has one, from the inode up to the root.
-    fn set_above<T>(&self, inode: InodeId, of: fn(&Xattrs) -> Option<T>) -> FsResult<Option<T>> {
+    fn nearest_setting<T>(
+        &self,
+        inode: InodeId,
+        of: fn(&Xattrs) -> Option<T>,
+    ) -> FsResult<Option<T>> {
         let mut at = inode;
         loop {
             let Some(n) = self.find_inode(at)? else { return Ok(None) };

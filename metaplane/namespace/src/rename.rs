@@ -11,10 +11,8 @@ use crate::tables::Ctx;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
+use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{FsError, FsResult};
-
-/// A name in a directory.
-type Place<'a> = (InodeId, &'a [u8]);
 
 impl Reader<'_> {
     /// Checks that a directory is empty, in S3 too.
@@ -24,7 +22,7 @@ impl Reader<'_> {
         }
         match &n.dir {
             Some(d) if d.origin != Origin::Complete => Err(crate::again(crate::why::LISTING)),
-            _ => self.check_all_shown(n.id),
+            _ => self.check_all_mappable(n.id),
         }
     }
 
@@ -56,12 +54,12 @@ impl Reader<'_> {
     }
 
     /// Checks whether an inode may move to a directory: completely listed, and no key too long.
-    fn check_move(&self, n: &Inode, (to, name): Place<'_>) -> FsResult<()> {
+    fn check_move(&self, n: &Inode, to: InodeId, name: &[u8]) -> FsResult<()> {
         let Some(d) = &n.dir else { return self.check_key_length(to, name.len()) };
         if d.incomplete > 0 {
             return Err(crate::again(crate::why::LISTING));
         }
-        self.check_all_shown(n.id)?;
+        self.check_all_mappable(n.id)?;
         let below = name.len() + 1 + d.deepest as usize;
         self.check_key_length(to, below)?;
         // The keys in a client's queue may be longer than the deepest one here.
@@ -87,14 +85,14 @@ impl Ctx<'_> {
             return Err(FsError::Invalid("rename flags".into()));
         }
         self.read().refuse_in_shutdown()?;
-        let source = self.read().existing_holder(from.0, from.1)?;
-        let dir = self.read().dir_inode(to.0)?;
+        let source = self.read().existing_holder(from.dir, from.name)?;
+        let dir = self.read().dir_inode(to.dir)?;
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
         self.read().check_border(&source, &dir)?;
-        check_name(to.0, to.1)?;
-        let target = match self.read().holder(to.0, to.1)? {
+        check_name(to.dir, to.name)?;
+        let target = match self.read().holder(to.dir, to.name)? {
             Some(id) => Some(self.read().inode(id)?),
             None => None,
         };
@@ -104,11 +102,11 @@ impl Ctx<'_> {
             _ => {}
         }
         let cycle = || FsError::Invalid("a directory can't move into itself".into());
-        if source.is_dir() && self.read().is_within(to.0, source.id)? {
+        if source.is_dir() && self.read().is_within(to.dir, source.id)? {
             return Err(cycle());
         }
         if let Some(t) = &target {
-            if t.is_dir() && self.read().is_within(from.0, t.id)? {
+            if t.is_dir() && self.read().is_within(from.dir, t.id)? {
                 return Err(if exchange { cycle() } else { FsError::NotEmpty });
             }
             // A rename between two names of one file does nothing.
@@ -119,35 +117,35 @@ impl Ctx<'_> {
                 self.read().check_replaced(session, source.is_dir(), t)?;
             }
         }
-        self.read().check_move(&source, to)?;
+        self.read().check_move(&source, to.dir, to.name)?;
         let old_key = self.read().target_key(&source)?;
         let new_prefix_key =
-            self.read().key_in(&self.read().prefix_of(to.0)?, to.1, source.is_dir())?;
+            self.read().key_in(&self.read().prefix_of(to.dir)?, to.name, source.is_dir())?;
 
         if exchange && let Some(t) = target {
-            self.read().check_move(&t, from)?;
+            self.read().check_move(&t, from.dir, from.name)?;
             let target_key = self.read().target_key(&t)?;
-            self.put_entry_of(from.0, from.1, &t);
-            self.put_entry_of(to.0, to.1, &source);
+            self.put_entry_of(from.dir, from.name, &t);
+            self.put_entry_of(to.dir, to.name, &source);
             self.moved(&source, to, old_key.as_deref())?;
             self.moved(&t, from, target_key.as_deref())?;
             let (s, t) = (i32::from(source.is_dir()), i32::from(t.is_dir()));
-            self.touch_dir(from.0, t - s)?;
-            self.touch_dir(to.0, s - t)?;
+            self.touch_dir(from.dir, t - s)?;
+            self.touch_dir(to.dir, s - t)?;
             if let Some(k) = target_key {
                 self.reconsider(&k)?;
             }
         } else {
-            self.delete_entry(from.0, from.1);
-            self.put_entry_of(to.0, to.1, &source);
+            self.delete_entry(from.dir, from.name);
+            self.put_entry_of(to.dir, to.name, &source);
             self.moved(&source, to, old_key.as_deref())?;
             let is_dir = i32::from(source.is_dir());
-            self.touch_dir(from.0, -is_dir)?;
-            self.touch_dir(to.0, is_dir)?;
+            self.touch_dir(from.dir, -is_dir)?;
+            self.touch_dir(to.dir, is_dir)?;
             if let Some(t) = target {
                 self.drop_name(t.id, Some(&new_prefix_key))?;
                 if t.is_dir() {
-                    self.update(to.0, |d| d.nlink = d.nlink.saturating_sub(1))?;
+                    self.update(to.dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
                 }
             }
         }
@@ -163,8 +161,8 @@ impl Ctx<'_> {
     fn moved(&mut self, n: &Inode, to: Place<'_>, old_key: Option<&str>) -> FsResult<()> {
         let now = self.now;
         self.update(n.id, |n| {
-            n.parent = to.0;
-            n.name = to.1.to_vec();
+            n.parent = to.dir;
+            n.name = to.name.to_vec();
             n.touch(now);
             n.mark_dirty(now);
         })?;
@@ -172,10 +170,10 @@ impl Ctx<'_> {
             self.update(file, |n| n.touch(now))?;
         }
         let below = match &n.dir {
-            Some(d) => to.1.len() + 1 + d.deepest as usize,
-            None => to.1.len(),
+            Some(d) => to.name.len() + 1 + d.deepest as usize,
+            None => to.name.len(),
         };
-        self.note_depth(to.0, below)?;
+        self.note_depth(to.dir, below)?;
         match old_key {
             Some(prefix) if n.is_dir() => self.begin_move(n.id, prefix.to_owned()),
             _ => Ok(()),

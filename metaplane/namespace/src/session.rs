@@ -149,7 +149,7 @@ impl Reader<'_> {
     /// Whether a session has an inode open that is on its way to another metadata shard.
     fn has_moving(&self, handles: &[u8]) -> FsResult<bool> {
         for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
-            if self.check_still(InodeId(u64_at(&k, 9)?)).is_err() {
+            if self.check_not_moving(InodeId(u64_at(&k, 9)?)).is_err() {
                 return Ok(true);
             }
         }
@@ -369,12 +369,12 @@ impl Ctx<'_> {
                 self.kv.delete(&k);
             }
             self.kv.delete(&key(CLIENT, &[&s.client.to_be_bytes()]));
-            self.kv.delete(&key(BORROWER, &[&be(id.0)]));
+            self.kv.delete(&key(OPEN_LEASE_SESSION, &[&be(id.0)]));
             self.kv.delete(&key(SESSION, &[&be(id.0)]));
             self.kv.add(Counter::Sessions, -1)?;
             self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
             self.accounts().reserve(&s.tenure.reservation(id), &Default::default())?;
-            self.keep_tenure(id, s)?;
+            self.keep_delegation_state(id, s)?;
         }
         Ok(())
     }
@@ -387,11 +387,11 @@ impl Ctx<'_> {
             f.fence = true;
             return self.save(n);
         }
-        if n.generation <= n.floor() {
+        if n.generation <= n.last_closed_generation() {
             return Ok(());
         }
         let generation = n.generation;
-        n.sealed_floor = generation;
+        n.sealed_up_to = generation;
         n.generation = generation.next();
         let alloc_limit = n.alloc_limit;
         self.save(n)?;

@@ -16,6 +16,7 @@ use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::shards::{HANDLE_SHARD_SHIFT, SHARDS_MAX, Shard, of_inode, of_name};
+use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 impl Reader<'_> {
@@ -71,7 +72,7 @@ impl Reader<'_> {
     /// Refuses a name of another shard. Returns `Again` for a name that is moving to another shard.
     pub(crate) fn check_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_here(dir, name)?;
-        self.holder(dir, name)?.map_or(Ok(()), |inode| self.check_still(inode))
+        self.holder(dir, name)?.map_or(Ok(()), |inode| self.check_not_moving(inode))
     }
 
     /// Refuses an operation that doesn't concern this shard alone.
@@ -96,13 +97,13 @@ impl Reader<'_> {
             }
             (None, Some(place), Some(inode)) => {
                 self.check_place(place.dir, place.name)?;
-                self.check_beside(place.dir, inode)
+                self.check_same_shard(place.dir, inode)
             }
             (Some(from), Some(to), _) => {
                 self.check_place(to.dir, to.name)?;
                 let beside = match self.name_elsewhere(from.dir, from.name)? {
                     Some(_) => Err(FsError::CrossDevice),
-                    None => self.check_beside(to.dir, from.dir),
+                    None => self.check_same_shard(to.dir, from.dir),
                 };
                 match beside {
                     // The directory has just moved there: it is a rename between shards.
@@ -117,7 +118,7 @@ impl Reader<'_> {
 
     /// Refuses an operation on two inodes in different shards. If `first` is in another shard, the
     /// error names that shard.
-    fn check_beside(&self, first: InodeId, second: InodeId) -> FsResult<()> {
+    fn check_same_shard(&self, first: InodeId, second: InodeId) -> FsResult<()> {
         if let Err(e @ FsError::Elsewhere { .. }) = self.inode(first) {
             return Err(e);
         }
@@ -132,7 +133,9 @@ impl Ctx<'_> {
     pub(crate) fn shard_command(&mut self, command: &ShardCommand) -> CommandReply {
         done(match command {
             ShardCommand::Be(shard) => self.be_shard(*shard),
-            ShardCommand::Follow { map, nodes } => self.follow(map.as_ref(), *nodes),
+            ShardCommand::Follow { map, nodes: (desired, wake) } => {
+                self.follow(map.as_ref(), *desired, *wake)
+            }
             ShardCommand::Admit { session, client, label, holder } => {
                 self.admit(*session, *client, label, *holder)
             }
@@ -140,7 +143,7 @@ impl Ctx<'_> {
             ShardCommand::Found(shard, group) => self.found(*shard, group),
             ShardCommand::Prepare(p) => return CommandReply::Op(self.prepare(p)),
             ShardCommand::Commit {
-                tx,
+                tx: (tx, begun),
                 payload,
                 session,
                 sequence,
@@ -150,7 +153,8 @@ impl Ctx<'_> {
             } => {
                 let mut committed = false;
                 let commit = |ctx: &mut Self| {
-                    let outcome = ctx.commit_rename(*session, *tx, payload, (*dir, name), *flags);
+                    let to = Place { dir: *dir, name };
+                    let outcome = ctx.commit_rename(*session, *tx, *begun, payload, to, *flags);
                     committed = outcome.is_ok();
                     outcome
                 };
@@ -209,7 +213,7 @@ impl Ctx<'_> {
     }
 
     /// Copies the first shard's map, and its wanted number of nodes.
-    fn follow(&mut self, map: Option<&ClusterMap>, (desired, wake): (u32, u32)) -> FsResult<()> {
+    fn follow(&mut self, map: Option<&ClusterMap>, desired: u32, wake: u32) -> FsResult<()> {
         if self.read().shard()?.is_first() {
             return refused("the first metadata shard doesn't copy a map");
         }

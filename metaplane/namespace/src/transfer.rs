@@ -34,6 +34,7 @@ use ebb_metaplane_protocol::command::{OpOutcome, Prepare};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::shards::{Fact, OutboxMessage, of_key};
+use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -44,7 +45,7 @@ use std::collections::BTreeSet;
 const INODES_MAX: usize = 10_000;
 const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 /// If the moving files have more inline data than this, they are flushed first.
-const BODIES_BYTES_MAX: u64 = 256 << 10;
+const INLINE_BYTES_MAX: u64 = 256 << 10;
 
 /// The owner of an object here whose inode was loaded from a dump into another shard.
 pub(crate) const LOADED: InodeId = InodeId(0);
@@ -164,7 +165,7 @@ impl Reader<'_> {
     pub fn bodies_below(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut files = Vec::new();
         for id in self.subtree(&*self.inode(inode)?)? {
-            files.extend(self.find_inode(id)?.filter(|n| n.has_body()).map(|n| n.id));
+            files.extend(self.find_inode(id)?.filter(|n| n.has_inline_data()).map(|n| n.id));
         }
         Ok(files)
     }
@@ -194,20 +195,24 @@ impl Reader<'_> {
         }
         match self.handle_gone_to(session, handle) {
             Some(to) => Err(shard.elsewhere(to)),
-            None => self.check_handle_still(session, handle),
+            None => self.check_handle_not_moving(session, handle),
         }
     }
 
     /// Returns `Again` while a handle's file is moving to another shard.
-    pub(crate) fn check_handle_still(&self, session: SessionId, handle: HandleId) -> FsResult<()> {
+    pub(crate) fn check_handle_not_moving(
+        &self,
+        session: SessionId,
+        handle: HandleId,
+    ) -> FsResult<()> {
         match self.handle(session, handle)? {
-            Some(h) => self.check_still(h.inode),
+            Some(h) => self.check_not_moving(h.inode),
             None => Ok(()),
         }
     }
 
     /// Returns `Again` while an inode is moving to another shard.
-    pub(crate) fn check_still(&self, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn check_not_moving(&self, inode: InodeId) -> FsResult<()> {
         match self.find_inode(inode)? {
             Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),
             _ => Ok(()),
@@ -215,7 +220,7 @@ impl Reader<'_> {
     }
 
     /// The transaction that moved a key's owner away; 0: none.
-    fn left_with(&self, s3_key: &str) -> FsResult<u128> {
+    fn departure_transaction(&self, s3_key: &str) -> FsResult<u128> {
         match self.0.get(&key(OWNER, &[s3_key.as_bytes()])) {
             Some(v) if v.len() > 8 => u128_at(&v, 8),
             _ => Ok(0),
@@ -336,7 +341,7 @@ impl Reader<'_> {
             }
             let (xattrs, locks) = (self.xattrs(&n)?, self.locks(id)?);
             let mut inode = (*n).clone();
-            inode.view = self.view_of(&n)?;
+            inode.view = self.layout_of(&n)?;
             payload.inodes.push(MovedInode { inode, xattrs, handles, locks, origin });
         }
         let payload = codec::encode(&payload);
@@ -370,10 +375,10 @@ impl Ctx<'_> {
             return Err(FsError::CrossDevice);
         }
         let all = self.read().subtree(&root)?;
-        let mut bodies = 0;
+        let mut inline_bytes = 0;
         for id in &all {
             let n = self.read().inode(*id)?;
-            bodies += u64::from(n.view.body_bytes);
+            inline_bytes += u64::from(n.view.body_bytes);
             if n.link_of().is_some() || n.has_links() {
                 return Err(FsError::CrossDevice);
             }
@@ -385,7 +390,7 @@ impl Ctx<'_> {
             }
             self.read().check_undelegated(&n)?;
         }
-        if bodies > BODIES_BYTES_MAX {
+        if inline_bytes > INLINE_BYTES_MAX {
             return Err(crate::again(crate::why::BODIES));
         }
         // R69: clients must remove the inodes and the name from their caches before the other shard
@@ -486,11 +491,13 @@ impl Ctx<'_> {
     pub(crate) fn commit_rename(
         &mut self,
         session: SessionId,
-        (tx, begun): (u128, u64),
+        tx: u128,
+        begun: u64,
         payload: &[u8],
-        (dir, name): (InodeId, &[u8]),
+        to: Place<'_>,
         flags: u32,
     ) -> FsResult<OpOutcome> {
+        let Place { dir, name } = to;
         if begun < self.read().counter(Counter::OldestTransaction)? {
             return Err(crate::again(crate::why::MOVING));
         }
@@ -533,8 +540,8 @@ impl Ctx<'_> {
         let (is_dir, root) = (first.inode.is_dir(), first.inode.id);
         let new_key = self.read().key_in(&self.read().prefix_of(dir)?, name, is_dir)?;
         for t in payload.inodes {
-            let place = if t.inode.id == root { Some((dir, name)) } else { None };
-            self.settle_down(payload.from, t, place, &payload.sessions)?;
+            let place = if t.inode.id == root { Some(to) } else { None };
+            self.install_moved_inode(payload.from, t, place, &payload.sessions)?;
         }
         self.note_depth(dir, name.len() + below)?;
         self.touch_dir(dir, i32::from(is_dir))?;
@@ -552,18 +559,18 @@ impl Ctx<'_> {
 
     /// Adds an inode from another shard. `place`: its new name; `None`: it keeps its name, in a
     /// directory of the same transaction.
-    fn settle_down(
+    fn install_moved_inode(
         &mut self,
         from: u8,
         t: MovedInode,
-        place: Option<(InodeId, &[u8])>,
+        place: Option<Place<'_>>,
         sessions: &[(SessionId, u128, String, Option<Holder>)],
     ) -> FsResult<()> {
         let (mut n, own) = (t.inode, self.read().shard()?);
         let id = n.id;
         n.set_moving(false);
         n.set_has_xattrs(false);
-        if let Some((dir, name)) = place {
+        if let Some(Place { dir, name }) = place {
             (n.parent, n.name) = (dir, name.to_vec());
             n.touch(self.now);
         }
@@ -573,7 +580,7 @@ impl Ctx<'_> {
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
-        self.put_body(id, &std::mem::take(&mut n.view.body));
+        self.put_inline_data(id, &std::mem::take(&mut n.view.body));
         self.put_entry(n.parent, &n.name, id);
         // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
         // (R24).
@@ -704,9 +711,9 @@ impl Ctx<'_> {
             // While an inode is on its way, its state here may be outdated: wait for the end of the
             // transaction.
             match &message.fact {
-                Fact::Released { inode, .. } => self.read().check_still(*inode)?,
+                Fact::Released { inode, .. } => self.read().check_not_moving(*inode)?,
                 Fact::Closed(session, handle) => {
-                    self.read().check_handle_still(*session, *handle)?;
+                    self.read().check_handle_not_moving(*session, *handle)?;
                 }
                 Fact::Ended(_) => {}
             }
@@ -720,9 +727,9 @@ impl Ctx<'_> {
             last = message.number;
             match &message.fact {
                 Fact::Ended(inode) => self.kv.delete(&key(GONE, &[&be(inode.0)])),
-                Fact::Closed(session, handle) => self.close_wherever(*session, *handle)?,
+                Fact::Closed(session, handle) => self.close_or_forward(*session, *handle)?,
                 Fact::Released { key: s3_key, inode, tx } => {
-                    if self.read().left_with(s3_key)? != *tx {
+                    if self.read().departure_transaction(s3_key)? != *tx {
                         continue;
                     }
                     let backing =

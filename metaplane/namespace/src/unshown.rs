@@ -13,17 +13,17 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::job::RESERVED;
 
 /// Maximum number of keys that one check reads; nearly each of them blocks the operation.
-const LOOKED_AT_MAX: usize = 1_000;
+const SCANNED_MAX: usize = 1_000;
 
 impl Reader<'_> {
     /// Refuses an operation that would leave keys behind below a directory: `Again`, with the key,
     /// until the leader has checked that key.
-    pub(crate) fn check_all_shown(&self, dir: InodeId) -> FsResult<()> {
+    pub(crate) fn check_all_mappable(&self, dir: InodeId) -> FsResult<()> {
         if !self.any_with_prefix(&[UNSHOWN]) {
             return Ok(());
         }
         let below = key(UNSHOWN, &[self.prefix_of(dir)?.as_bytes()]);
-        for (k, _) in self.scan_prefix(&below, None, LOOKED_AT_MAX) {
+        for (k, _) in self.scan_prefix(&below, None, SCANNED_MAX) {
             let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
             // A path shows the key by now, or its object is about to be deleted.
             let known = self.inode_at_key(s3_key)?.is_some()
@@ -38,14 +38,14 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Notes an object or a prefix, from a listing of `dir`, that gets no name there.
-    pub(crate) fn note_unshown(&mut self, (dir, name): (InodeId, &[u8]), s3_key: &str) {
+    pub(crate) fn note_unmappable(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
         if !(dir == InodeId::ROOT && name == RESERVED) {
             self.kv.put(&key(UNSHOWN, &[s3_key.as_bytes()]), &[]);
         }
     }
 
     /// Forgets keys that are no longer in the bucket.
-    pub(crate) fn forget_unshown(&mut self, keys: &[String]) {
+    pub(crate) fn forget_unmappable(&mut self, keys: &[String]) {
         for s3_key in keys {
             self.kv.delete(&key(UNSHOWN, &[s3_key.as_bytes()]));
         }

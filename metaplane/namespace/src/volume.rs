@@ -27,7 +27,7 @@ fn path_key(prefix: &[u8]) -> Vec<u8> {
     key(VOLUME_PATH, &[prefix])
 }
 
-/// The records of [`VOLUME_PATH`] that follow from a roster.
+/// The records of [`VOLUME_PATH`] that follow from a user table.
 pub(crate) fn paths_of(roster: &Roster) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let place = |path: &str| path_key(format!("{path}/").as_bytes());
     roster.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
@@ -37,10 +37,10 @@ impl Reader<'_> {
     /// All users and volumes.
     pub fn roster(&self) -> FsResult<Roster> {
         let Some(record) = self.0.get(&[ROSTER]) else { return Ok(Roster::default()) };
-        codec::decode(&record).map_err(|_| corrupt("roster"))
+        codec::decode(&record).map_err(|_| corrupt("user table"))
     }
 
-    /// The roster's version, without reading the roster.
+    /// The user table's version, without reading the user table.
     pub fn roster_version(&self) -> FsResult<u64> {
         self.counter(Counter::Roster)
     }
@@ -132,7 +132,7 @@ impl Reader<'_> {
 
     /// Refuses to remove, move or replace the directory at this name if it is a volume's, or above
     /// one. Also refuses to move anything to such a name.
-    pub(crate) fn check_unpinned(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
+    pub(crate) fn check_not_on_volume_path(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         if !self.has_volumes()? || self.volume_of(dir)? != VolumeId::NONE {
             return Ok(());
         }
@@ -150,7 +150,7 @@ impl Reader<'_> {
 
     /// Refuses to move a name in this directory to or from another metadata shard.
     pub(crate) fn check_outside_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
-        self.check_unpinned(dir, name)?;
+        self.check_not_on_volume_path(dir, name)?;
         match self.volume_of(dir)? {
             VolumeId::NONE => Ok(()),
             _ => Err(FsError::CrossDevice),

@@ -80,7 +80,7 @@ impl Ctx<'_> {
     }
 
     /// Repair: keeps and stores extended attributes whose inode has no flag for them.
-    pub(crate) fn mend_xattrs(&mut self, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn repair_xattrs(&mut self, inode: InodeId) -> FsResult<()> {
         let n = self.read().find_inode(inode)?;
         match (n, self.read().xattr_record(inode)) {
             (Some(mut n), Ok(Some(_))) if !n.has_xattrs() => {

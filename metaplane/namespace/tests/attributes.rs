@@ -29,7 +29,7 @@ fn new_entries_of_a_set_group_id_directory_have_its_group() {
     let below = Op::Mkdir { parent: dir, name: name("d"), mode, uid, gid };
     let below = attr(w.op(s, below).expect("made"));
     assert_eq!((below.mode, below.uid, below.gid), (0o2755, 5, 11), "and inherits the bit");
-    let link = crate::common::symlink(dir, name("l"), name("f"), (uid, gid));
+    let link = crate::common::symlink(dir, name("l"), name("f"), uid, gid);
     let kind = FileKind::Fifo;
     let pipe = Op::Mknod { parent: dir, name: name("p"), kind, content: vec![], mode, uid, gid };
     for made in [link, pipe] {

@@ -1,5 +1,5 @@
-//! Bodies and batches (R142, R143). `clients` runs the clients' real queue against the state
-//! machine. `flush_interleavings` has bodies under writes, cuts, flushes and faults.
+//! Inline data and batches (R142, R143). `clients` runs the clients' real queue against the state
+//! machine. `flush_interleavings` has inline data under writes, truncates, flushes and faults.
 
 use crate::common::{World, batch, making};
 use ebb_dataplane_protocol::*;
@@ -19,7 +19,7 @@ fn a_change_that_breaks_a_rule_is_dropped() {
     });
     let (good, next) = (making(first + 1, dir, "good", None), first + 2);
     assert!(w.op(s, Op::Batch(batch(99, vec![good.clone(); CHANGES_MAX + 1], &[]))).is_err());
-    w.make(s, (dir, "used"), None).expect("made");
+    w.make(s, dir, "used", None).expect("made");
     let wrong = [
         (first, dir, "f", 1),
         (first + 1, dir, "f", 1),
@@ -37,14 +37,14 @@ fn a_change_that_breaks_a_rule_is_dropped() {
     }
 }
 
-/// The next holder doesn't know that the file has waited for a body.
+/// The next holder doesn't know that the file has waited for inline data.
 #[test]
 fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_body() {
     let mut w = World::new();
     let s = w.session();
     let dir = w.mkdir(s, ROOT, "d").expect("made");
     assert!(w.delegate(s, dir));
-    let inode = w.make(s, (dir, "f"), None).expect("made");
+    let inode = w.make(s, dir, "f", None).expect("made");
     let before = w.attr(inode);
     let stat = Stat { mode: 0, ctime: Time(w.now), ..Stat::from(&before) };
     let act = Act::Set { lineage: before.lineage, stat, body: None };
@@ -66,6 +66,6 @@ fn bodies_are_limited_and_jobs_get_half() {
         assert_eq!(put("more", &large), Err(FsError::TooLarge));
         assert_eq!(put("small", &large[..2 << 10]), Ok(()));
     }
-    w.truncate(s, w.lookup(ROOT, "0").expect("there").inode, 1).expect("cut");
-    w.put(s, ROOT, "more", &large, Replace::Nothing).expect("the cut has made room");
+    w.truncate(s, w.lookup(ROOT, "0").expect("there").inode, 1).expect("truncated");
+    w.put(s, ROOT, "more", &large, Replace::Nothing).expect("the truncate has made room");
 }

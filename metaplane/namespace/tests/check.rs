@@ -57,7 +57,7 @@ fn world() -> World {
     let twice = w.put_file(s, root, "twice", b"written");
     w.link(s, twice, a, "again").expect("linked");
     w.link(s, twice, root, "more").expect("linked");
-    w.put(s, root, "body", &[1; 3_000], Replace::Nothing).expect("put");
+    w.put(s, root, "inline", &[1; 3_000], Replace::Nothing).expect("put");
     // A store in flight.
     let new = w.put_file(s, a, "new", b"being stored");
     w.begin_flush(vec![new], false);
@@ -91,7 +91,7 @@ fn tree(kv: &MemKv) -> BTreeMap<String, (InodeId, FileKind)> {
 }
 
 /// Repairs until no finding has a repair. Returns the remaining findings.
-fn mend(kv: &mut MemKv) -> Vec<Finding> {
+fn check_and_repair(kv: &mut MemKv) -> Vec<Finding> {
     for _ in 0..20 {
         let findings = check(kv);
         if findings.iter().all(|f| f.repair.is_none()) {
@@ -133,7 +133,7 @@ fn each_lost_record_is_found_and_derived_ones_are_made_again() {
         if k[0] == b'P' || (k[0] == b'I' && k[1..] == InodeId::ROOT.0.to_be_bytes()) {
             continue;
         }
-        let mut left = mend(&mut kv);
+        let mut left = check_and_repair(&mut kv);
         // The number of groups is stored twice, and it isn't known which one is right.
         left.retain(|f| f.rule != Rule::Map);
         assert!(left.is_empty(), "without {}: {left:#?}", k.escape_ascii());
@@ -191,7 +191,7 @@ fn damage_ends_as_a_sound_state() {
             }
         }
         println!("seed {seed}");
-        let left = mend(&mut kv);
+        let left = check_and_repair(&mut kv);
         let unreadable = |f: &Finding| f.rule == Rule::Readable || f.rule == Rule::Map;
         assert!(left.iter().all(unreadable), "seed {seed}: {left:#?}");
         let after = inodes(&kv);

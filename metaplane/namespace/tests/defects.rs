@@ -233,7 +233,7 @@ fn truncate_during_an_upload_limits_the_new_object() {
     w.take_plan(f, p);
     w.truncate(s, f, 4).expect("shrink");
     w.deliver_all();
-    // The cut is acknowledged and removed before the object arrives with all ten bytes.
+    // The truncate is acknowledged and removed before the object arrives with all ten bytes.
     w.flight_done(0, Fate::Fine, false);
     let b = w.read().grant_view(f).expect("it lives").view.backing.expect("one");
     assert_eq!((b.length, b.limit), (10, 4));
@@ -266,7 +266,7 @@ fn the_ninth_unacked_truncate_waits() {
     let s = w.session();
     let h = w.create(s, ROOT, "f").expect("create");
     for size in (1..=8).rev() {
-        w.truncate(s, h.inode, size).expect("eight cuts fit");
+        w.truncate(s, h.inode, size).expect("eight truncates fit");
     }
     assert!(is_again(&w.truncate(s, h.inode, 0)));
     assert_eq!(w.attr(h.inode).size, 1, "a refusal changes nothing");
@@ -532,7 +532,7 @@ fn keys_and_names_are_bounded_and_refused_in_words() {
         "a rename must not make a key below too long"
     );
     let target = vec![b't'; 4096];
-    let link = symlink(ROOT, b"l".to_vec(), target, (0, 0));
+    let link = symlink(ROOT, b"l".to_vec(), target, 0, 0);
     assert_eq!(w.op(s, link), Err(FsError::NameTooLong));
 }
 
@@ -578,7 +578,7 @@ fn shutting_down_refuses_new_dirt_and_lets_the_rest_end() {
 fn links_and_empty_files_go_to_s3() {
     let mut w = World::new();
     let s = w.session();
-    let link = symlink(ROOT, b"l".to_vec(), b"a/b".to_vec(), (1, 1));
+    let link = symlink(ROOT, b"l".to_vec(), b"a/b".to_vec(), 1, 1);
     w.op(s, link).expect("symlink");
     let op = Op::Create {
         parent: ROOT,
@@ -662,7 +662,7 @@ fn a_file_that_lost_its_base_and_is_written_anew_needs_none() {
     let mut w = World::new();
     let f = without_base(&mut w, true);
     let s = w.session();
-    w.truncate(s, f, 0).expect("cut");
+    w.truncate(s, f, 0).expect("truncated");
     w.deliver_all();
     let mut open = w.open(s, f, WRITE).expect("opened");
     w.write(&mut open, 0, b"anew").expect("written");

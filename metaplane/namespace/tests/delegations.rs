@@ -44,7 +44,7 @@ fn operations(d: InodeId) -> Vec<Op> {
             open: WRITE,
         },
         Op::Mkdir { parent, name: b"new".to_vec(), mode: 0, uid: 0, gid: 0 },
-        symlink(parent, b"new".to_vec(), b"t".to_vec(), (0, 0)),
+        symlink(parent, b"new".to_vec(), b"t".to_vec(), 0, 0),
         Op::Unlink { parent, name: name.clone() },
         Op::Rmdir { parent, name },
         rename((d, "first"), (ROOT, "elsewhere"), 0),
@@ -181,7 +181,7 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
 fn a_name_that_came_from_the_bucket_meanwhile_stays_and_ours_gets_another() {
     let (mut w, a, _, d) = delegated();
     w.create(a, d, "f").expect("stands for a file from the bucket");
-    let ours = w.make(a, (d, "f"), Some(b"ours")).expect("both survive");
+    let ours = w.make(a, d, "f", Some(b"ours")).expect("both survive");
     let names = w.names(d);
     assert_eq!(names.len(), 3, "{names:?}");
     assert!(names[1].starts_with("f.conflict-"), "{names:?}");
@@ -231,10 +231,10 @@ fn a_shutdown_takes_queued_files_until_their_delegation_is_returned() {
     let mut late = w.reserve(a).expect("room");
     w.done(Command::SetShutdown(true));
     assert_eq!(w.reserve(a).map(drop), Err(FsError::ShuttingDown));
-    w.make(a, (d, "f"), None).expect("the create was answered before the shutdown");
+    w.make(a, d, "f", None).expect("the create was answered before the shutdown");
     assert!(w.batch(a, vec![], &[]).is_recalled);
     w.give_back(a, ALL);
-    assert!(!w.delegate(a, d) && w.make(a, (d, "late"), None).is_none());
+    assert!(!w.delegate(a, d) && w.make(a, d, "late", None).is_none());
     assert_eq!(w.publish(&mut late, d, "late").map(drop), Err(FsError::ShuttingDown));
     assert_eq!(w.names(d), ["f", "first"]);
     w.done(Command::SetShutdown(false));
@@ -244,7 +244,7 @@ fn a_shutdown_takes_queued_files_until_their_delegation_is_returned() {
 #[test]
 fn reserved_files_count_among_the_handles_of_their_session() {
     let (mut w, a, ..) = delegated();
-    // Not by `World::apply`, whose checks of so many files take long.
+    // Not by `World::apply`, whose checks of this many files take long.
     let mut reserve = |n: u32| {
         let op = Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir: ROOT };
         let sequence = Sequence(100 + u64::from(n));
@@ -263,7 +263,7 @@ fn a_rename_that_makes_keys_very_long_waits_for_the_delegations_below() {
     let long = "x".repeat(255);
     let deep = (0..3).fold(ROOT, |above, _| w.mkdir(b, above, &long).expect("made"));
     assert!(is_again(&w.rename(b, (ROOT, "d"), (deep, "d"))));
-    w.make(a, (d, &long), None).expect("its key fits");
+    w.make(a, d, &long, None).expect("its key fits");
     w.give_back(a, ALL);
     assert_eq!(w.rename(b, (ROOT, "d"), (deep, "d")), Err(FsError::NameTooLong));
 }

@@ -1,4 +1,4 @@
-//! Buckets with existing objects: lazy listings, look-ups, outside changes.
+//! Buckets with existing objects: lazy listings, lookups, outside changes.
 
 use crate::common::*;
 use ebb_dataplane_protocol::*;
@@ -59,7 +59,7 @@ fn a_bucket_appears_page_by_page() {
         Ok(("d/".into(), Origin::Listing { continuation: String::new() }))
     );
     assert_eq!(w.read().incomplete_under(ROOT, 10), Ok(vec![d]));
-    assert_eq!(w.read().counts().expect("readable").dirty_inodes, 0, "look-ups make nothing dirty");
+    assert_eq!(w.read().counts().expect("readable").dirty_inodes, 0, "lookups make nothing dirty");
 }
 
 /// A listing is valid for a path. When it is applied, another directory may have that path.
@@ -303,14 +303,14 @@ fn an_object_deleted_outside_is_gone_and_queues_nothing() {
 /// `World` checks the state after each command, as `ebb fsck` does.
 #[test]
 fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
-    for (is_lent, is_renamed) in [(false, false), (true, false), (false, true), (true, true)] {
+    for (is_leased, is_renamed) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut w = World::new();
         let s = w.session();
         let inode = w.put_file(s, ROOT, "a", b"old");
         w.settle_all();
         let r = w.read().revalidation(inode).expect("readable").expect("clean");
-        let open = (!is_lent).then(|| w.open(s, inode, READ).expect("opened"));
-        if is_lent {
+        let open = (!is_leased).then(|| w.open(s, inode, READ).expect("opened"));
+        if is_leased {
             w.done(Command::Borrow(s));
         }
         if is_renamed {
@@ -371,7 +371,7 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     w.op(s, Op::SetAttr { inode: a, set }).expect("chmod");
     w.bucket.foreign_put("a", b"theirs");
     w.expected.insert(a, b"theirs".to_vec());
-    // The source of the copy has changed: the leader looks at it and reports.
+    // The source of the copy has changed: the leader checks it and reports.
     w.rename(s, (ROOT, "b"), (ROOT, "c")).expect("rename");
     let etag = w.bucket.foreign_put("b", b"also theirs");
     w.expected.insert(b, b"also theirs".to_vec());

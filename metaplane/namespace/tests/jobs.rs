@@ -161,7 +161,7 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
         w.close(f).expect("closed");
     }
 
-    let top = w.lookup(ROOT, ".ebb").expect("a look-up finds it").inode;
+    let top = w.lookup(ROOT, ".ebb").expect("a lookup finds it").inode;
     let all = w.lookup(top, "jobs").expect("there").inode;
     assert_eq!(w.names(ROOT), ["d"]);
     assert_eq!(w.names(all), ["one-1", "two-2"]);
@@ -197,7 +197,7 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
     w.write(&mut open, 0, b"open").expect("written");
     // Its names are delegated to a session that isn't asked.
     assert!(w.delegate(other, dir));
-    w.make(other, (dir, "first"), None).expect("made");
+    w.make(other, dir, "first", None).expect("made");
     let mut unnamed = w.reserve(other).expect("made");
     let used = w.read().counts().expect("readable").used_bytes;
     assert!(used >= 1_000);
@@ -208,7 +208,7 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
     assert_eq!(w.lookup(all, "build-1"), Err(FsError::NotFound));
     assert_eq!(w.create(other, dir, "x").map(drop), Err(FsError::NotFound));
     assert_eq!(w.mkdir(other, job.dir, "x"), Err(FsError::NotFound));
-    assert_eq!(w.make(other, (dir, "x"), None), None);
+    assert_eq!(w.make(other, dir, "x", None), None);
     assert_eq!(w.publish(&mut unnamed, dir, "x"), Err(FsError::NotFound));
     assert_eq!(check(&w.kv), []);
     let steps = step_jobs(&mut w, 10);

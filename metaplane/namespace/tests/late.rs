@@ -63,8 +63,8 @@ impl Paused {
         let [old, new, other] = [(); 3].map(|()| w.session());
         let dir = w.mkdir(old, InodeId::ROOT, "d").expect("made");
         assert!(w.delegate(old, dir));
-        let open = w.make(old, (dir, "open"), None).expect("made");
-        let closed = w.make(old, (dir, "closed"), Some(b"closed")).expect("made");
+        let open = w.make(old, dir, "open", None).expect("made");
+        let closed = w.make(old, dir, "closed", Some(b"closed")).expect("made");
         let (number, at) = (w.batch(old, vec![], &[]).numbers.first().expect("left"), Time(w.now));
         w.done(Command::EndSessions(vec![old]));
         Self { w, old, new, other, dir, open, closed, number, at }
@@ -128,8 +128,8 @@ impl Paused {
     /// The contents of the files in the bucket, by their names.
     fn stored(&mut self) -> Vec<String> {
         self.w.settle_all();
-        let body = |name| self.w.bucket.objects[&format!("d/{name}")].body.clone();
-        self.w.names(self.dir).into_iter().map(body).flat_map(String::from_utf8).collect()
+        let content = |name| self.w.bucket.objects[&format!("d/{name}")].body.clone();
+        self.w.names(self.dir).into_iter().map(content).flat_map(String::from_utf8).collect()
     }
 }
 
@@ -211,8 +211,8 @@ fn a_late_rmdir_spares_a_directory_in_which_another_client_has_made_a_name() {
         let sub = mkdir.inode;
         assert_eq!(it.send(1, &[mkdir]), Ok(true));
         if is_used {
-            it.w.put_file(it.other, sub, "brief", b"");
-            it.w.unlink(it.other, sub, "brief").expect("removed");
+            it.w.put_file(it.other, sub, "removed", b"");
+            it.w.unlink(it.other, sub, "removed").expect("removed");
         }
         it.at.0 += ahead_ns;
         assert_eq!(it.send(2, &[it.remove(sub, "sub")]), Ok(true));
@@ -244,7 +244,7 @@ fn a_late_body_is_stored_although_its_empty_file_was_flushed_or_written() {
             "a flush" => it.w.settle_all(),
             "a delegation" => {
                 assert!(it.w.delegate(it.other, it.dir));
-                assert_eq!(it.stored(), ["closed", ""], "the flush waits for no body");
+                assert_eq!(it.stored(), ["closed", ""], "the flush waits for no inline data");
                 it.w.give_back(it.other, ALL);
             }
             "a write" => {

@@ -1,5 +1,5 @@
 //! Files that may be open without a handle (PROTOCOL R59). A file without a name stays until the
-//! leader reports that no session has it on loan.
+//! leader reports that no session has an open lease on it.
 
 use crate::common::*;
 use ebb_dataplane_protocol::*;
@@ -8,8 +8,8 @@ use ebb_metaplane_protocol::command::Command;
 
 const ROOT: InodeId = InodeId::ROOT;
 
-/// A world with `a` in S3, and a session that may have files on loan.
-fn lent() -> (World, SessionId, InodeId) {
+/// A world with `a` in S3, and a session that may have open leases.
+fn world_with_open_leases() -> (World, SessionId, InodeId) {
     let mut w = World::new();
     let s = w.session();
     let id = w.put_file(s, ROOT, "a", b"bytes");
@@ -24,7 +24,7 @@ fn lingering(w: &World) -> Vec<InodeId> {
 
 #[test]
 fn an_unlinked_file_stays_with_its_object_until_it_is_reaped() {
-    let (mut w, s, id) = lent();
+    let (mut w, s, id) = world_with_open_leases();
     assert!(w.read().lend(s, id).expect("readable").is_some());
     w.unlink(s, ROOT, "a").expect("unlinked");
     assert_eq!(lingering(&w), [id]);
@@ -45,7 +45,7 @@ fn an_unlinked_file_stays_with_its_object_until_it_is_reaped() {
 
 #[test]
 fn a_close_removes_no_file_that_another_session_may_have_open() {
-    let (mut w, s, id) = lent();
+    let (mut w, s, id) = world_with_open_leases();
     let file = w.open(s, id, READ).expect("opened");
     w.unlink(s, ROOT, "a").expect("unlinked");
     w.close(file).expect("closed");
@@ -56,7 +56,7 @@ fn a_close_removes_no_file_that_another_session_may_have_open() {
 
 #[test]
 fn a_replaced_file_lingers_unless_it_has_another_name() {
-    let (mut w, s, id) = lent();
+    let (mut w, s, id) = world_with_open_leases();
     let other = w.put_file(s, ROOT, "b", b"other");
     w.link(s, other, ROOT, "c").expect("linked");
     w.unlink(s, ROOT, "b").expect("unlinked");
@@ -70,7 +70,7 @@ fn a_replaced_file_lingers_unless_it_has_another_name() {
 
 #[test]
 fn without_borrowers_nothing_waits() {
-    let (mut w, s, id) = lent();
+    let (mut w, s, id) = world_with_open_leases();
     let t = w.session();
     w.done(Command::EndSessions(vec![s]));
     assert!(w.read().borrowers().expect("readable").is_empty());
@@ -88,7 +88,7 @@ fn without_borrowers_nothing_waits() {
 
 #[test]
 fn needless_and_invalid_requests_change_nothing() {
-    let (mut w, s, id) = lent();
+    let (mut w, s, id) = world_with_open_leases();
     let before = w.kv.0.clone();
     w.done(Command::Reap(vec![id, InodeId(77), ROOT]));
     assert!(w.read().attr(id).is_ok(), "it has a name");

@@ -319,7 +319,7 @@ fn a_base_deleted_outside_is_found_under_another_name() {
         w.write(&mut f, 1, b"YT").expect("written");
         w.close(f).expect("closed");
         if replaced {
-            w.bucket.foreign_put("a", b"a stranger's");
+            w.bucket.foreign_put("a", b"from outside");
         } else {
             w.bucket.objects.remove("a");
         }
@@ -329,7 +329,7 @@ fn a_base_deleted_outside_is_found_under_another_name() {
         assert_eq!((w.attr(id).nlink, body(&w, "b")), (1, &b"bYTes"[..]));
         if replaced {
             let theirs = w.lookup(ROOT, "a").expect("there").inode;
-            w.expected.insert(theirs, b"a stranger's".to_vec());
+            w.expected.insert(theirs, b"from outside".to_vec());
         }
         w.check_bucket();
     }
@@ -355,7 +355,7 @@ fn symbolic_links_and_empty_files_have_several_names_too() {
     let mut w = World::new();
     let s = w.session();
     let (name, target) = (b"l".to_vec(), b"to/where".to_vec());
-    w.op(s, symlink(ROOT, name, target, (0, 0))).expect("made");
+    w.op(s, symlink(ROOT, name, target, 0, 0)).expect("made");
     let link = w.lookup(ROOT, "l").expect("there").inode;
     w.link(s, link, ROOT, "m").expect("linked");
     let f = w.create(s, ROOT, "empty").expect("made");

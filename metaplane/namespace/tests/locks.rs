@@ -12,7 +12,7 @@ use ebb_namespace::limits::LOCKS_PER_INODE_MAX;
 
 const ROOT: InodeId = InodeId::ROOT;
 
-fn lock(owner: u64, (start, end): (u64, u64), mode: LockMode) -> Lock {
+fn lock(owner: u64, start: u64, end: u64, mode: LockMode) -> Lock {
     Lock { owner, start, end, mode, pid: 1 }
 }
 
@@ -29,7 +29,7 @@ fn a_lock_ends_with_its_sessions_last_handle_and_with_the_session() {
     let mut w = World::new();
     let (a, b) = (w.session(), w.session());
     let f = w.put_file(a, ROOT, "f", b"data");
-    let all = lock(1, (0, u64::MAX), LockMode::Exclusive);
+    let all = lock(1, 0, u64::MAX, LockMode::Exclusive);
     assert_eq!(take(&mut w, a, f, all, false), Err(FsError::Stale), "not open");
     let (first, second) = (w.open(a, f, READ).expect("open"), w.open(a, f, READ).expect("open"));
     let other = w.open(b, f, READ).expect("open");
@@ -42,8 +42,8 @@ fn a_lock_ends_with_its_sessions_last_handle_and_with_the_session() {
     take(&mut w, b, f, all, false).expect("free");
     // The end of a session, while another session has a lock on the same file.
     let _third = w.open(a, f, READ).expect("open");
-    take(&mut w, b, f, lock(1, (0, 9), LockMode::Unlock), false).expect("free");
-    take(&mut w, a, f, lock(1, (0, 9), LockMode::Shared), false).expect("free");
+    take(&mut w, b, f, lock(1, 0, 9, LockMode::Unlock), false).expect("free");
+    take(&mut w, a, f, lock(1, 0, 9, LockMode::Shared), false).expect("free");
     w.done(Command::EndSessions(vec![a]));
     take(&mut w, b, f, all, false).expect("free");
     w.close(other).expect("closed");
@@ -56,9 +56,9 @@ fn an_unlinked_files_locks_go_with_it() {
     let s = w.session();
     let f = w.put_file(s, ROOT, "f", b"data");
     let open = w.open(s, f, READ).expect("open");
-    take(&mut w, s, f, lock(1, (3, 5), LockMode::Exclusive), false).expect("free");
+    take(&mut w, s, f, lock(1, 3, 5, LockMode::Exclusive), false).expect("free");
     w.unlink(s, ROOT, "f").expect("unlinked");
-    take(&mut w, s, f, lock(1, (7, 8), LockMode::Exclusive), false).expect("it is open");
+    take(&mut w, s, f, lock(1, 7, 8, LockMode::Exclusive), false).expect("it is open");
     w.close(open).expect("closed");
     assert_eq!(locks(&w), 0);
     assert!(w.query(ebb_metaplane_protocol::Query::GetAttr(f)).is_err(), "gone");
@@ -71,7 +71,7 @@ fn a_repeated_lock_is_not_taken_again() {
     let (a, b) = (w.session(), w.session());
     let f = w.put_file(a, ROOT, "f", b"data");
     let (_mine, _theirs) = (w.open(a, f, READ).expect("open"), w.open(b, f, READ).expect("open"));
-    let all = lock(1, (0, u64::MAX), LockMode::Exclusive);
+    let all = lock(1, 0, u64::MAX, LockMode::Exclusive);
     let command = |n: u64, lock| Command::Client {
         session: a,
         sequence: Sequence(1_000 + n),
@@ -80,10 +80,10 @@ fn a_repeated_lock_is_not_taken_again() {
     };
     let first = w.apply(command(0, all));
     assert!(matches!(first, CommandReply::Op(Ok(_))));
-    w.apply(command(1, lock(1, (0, u64::MAX), LockMode::Unlock)));
+    w.apply(command(1, lock(1, 0, u64::MAX, LockMode::Unlock)));
     take(&mut w, b, f, all, false).expect("free");
     assert_eq!(w.apply(command(0, all)), first, "the remembered reply");
-    assert_eq!(take(&mut w, b, f, lock(1, (0, 0), LockMode::Shared), false), Ok(()));
+    assert_eq!(take(&mut w, b, f, lock(1, 0, 0, LockMode::Shared), false), Ok(()));
     let found = w.read().locked(a, f, &all).expect("readable").expect("b's");
     assert_eq!((found.start, found.end, found.exclusive), (0, 0, false));
 }
@@ -95,16 +95,16 @@ fn locks_of_a_file_are_bounded() {
     let f = w.put_file(s, ROOT, "f", b"data");
     let _open = w.open(s, f, READ).expect("open");
     for n in 0..LOCKS_PER_INODE_MAX as u64 {
-        take(&mut w, s, f, lock(1, (n * 4, n * 4 + 2), LockMode::Shared), false).expect("free");
+        take(&mut w, s, f, lock(1, n * 4, n * 4 + 2, LockMode::Shared), false).expect("free");
     }
-    let split = take(&mut w, s, f, lock(1, (1, 1), LockMode::Unlock), false);
+    let split = take(&mut w, s, f, lock(1, 1, 1, LockMode::Unlock), false);
     assert_eq!(split, Err(FsError::NoLocks), "this unlock would make one more");
-    take(&mut w, s, f, lock(1, (2, 2), LockMode::Unlock), false).expect("shortened");
-    let more = lock(1, (1 << 40, 1 << 41), LockMode::Shared);
+    take(&mut w, s, f, lock(1, 2, 2, LockMode::Unlock), false).expect("shortened");
+    let more = lock(1, 1 << 40, 1 << 41, LockMode::Shared);
     assert_eq!(take(&mut w, s, f, more, false), Err(FsError::NoLocks));
-    take(&mut w, s, f, lock(1, (0, u64::MAX), LockMode::Unlock), false).expect("unlocked");
+    take(&mut w, s, f, lock(1, 0, u64::MAX, LockMode::Unlock), false).expect("unlocked");
     take(&mut w, s, f, more, false).expect("free");
-    let odd = take(&mut w, s, f, lock(1, (5, 4), LockMode::Shared), false);
+    let odd = take(&mut w, s, f, lock(1, 5, 4, LockMode::Shared), false);
     assert!(matches!(odd, Err(FsError::Invalid(_))));
 }
 
@@ -128,7 +128,7 @@ fn the_end_of_a_file_is_one_sessions_at_a_time() {
     assert_eq!(w.kv.0.len(), before, "a refusal leaves no handle");
     // Locks of programs are of another kind.
     let reader = w.open(b, f, READ).expect("open");
-    take(&mut w, b, f, lock(1, (0, u64::MAX), LockMode::Exclusive), false).expect("free");
+    take(&mut w, b, f, lock(1, 0, u64::MAX, LockMode::Exclusive), false).expect("free");
     take(&mut w, a, f, end(LockMode::Unlock), false).expect("given back");
     assert!(append(&mut w, b, Some(reader.handle)).is_ok());
     assert!(is_again(&append(&mut w, a, Some(handle))));

@@ -82,7 +82,11 @@ fn members_change_by_commands_that_name_the_epoch_they_were_made_for() {
     w.done(in_sync(2, b));
     let e = entry(&w);
     assert_eq!((e.epoch, &e.members[..], &e.syncing[..]), (PgEpoch(3), &[a, b][..], &[][..]));
-    assert_eq!((e.since_map_version, e.windows_since), (since, PgEpoch(0)), "the lead goes on");
+    assert_eq!(
+        (e.since_map_version, e.windows_since),
+        (since, PgEpoch(0)),
+        "the primary term goes on"
+    );
     // A member that was dropped and added again is syncing: earlier requests for it are void.
     w.done(drop_it(3, b, false));
     w.done(add(4, b));
@@ -114,9 +118,10 @@ fn an_in_sync_member_takes_over_and_a_syncing_one_never() {
     w.done(take_over(4, b, false));
     let e = entry(&w);
     assert_eq!((e.epoch, &e.members[..], &e.syncing[..]), (PgEpoch(5), &[b][..], &[c][..]));
-    // A new lead: grants from before it are refused there (R26). The windows are known (R27).
+    // A new primary term: grants from before it are refused there (R26). The windows are known
+    // (R27).
     assert_eq!((e.since_map_version, e.windows_since), (version(&w), PgEpoch(0)));
-    // This was requested in the old lead.
+    // This was requested in the old primary term.
     refused(&mut w, in_sync(4, c));
     // After a journaled freeze the old primary stays a member.
     w.done(in_sync(5, c));
@@ -149,7 +154,7 @@ fn a_core_leads_anew_once_for_each_wish_and_keeps_its_members() {
     let (mut w, [a, b, _]) = pair();
     let (was, from) = (entry(&w), version(&w));
     w.done(Command::LeadAnew(b, from));
-    assert_eq!(entry(&w), was, "a backup's wish changes no group");
+    assert_eq!(entry(&w), was, "a backup's request changes no group");
     refused(&mut w, Command::LeadAnew(a, from));
     let from = version(&w);
     w.done(Command::LeadAnew(a, from));

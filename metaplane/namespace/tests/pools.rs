@@ -162,7 +162,7 @@ fn a_policy_comes_back_from_the_bucket_and_from_a_dump() {
     };
     let whole = IngestAttrs { complete: true, ..bare.clone() };
     let s = w.session();
-    // One is found by a look-up, the other by a listing, after which its attributes are read.
+    // One is found by a lookup, the other by a listing, after which its attributes are read.
     for (name, shown) in [("looked-up", &whole), ("listed", &bare)] {
         found(&mut w, d, entry(name, None, shown.clone()));
         let below = w.lookup(d, name).expect("found").inode;

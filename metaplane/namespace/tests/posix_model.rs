@@ -324,7 +324,7 @@ impl Run {
                     None => {
                         let target = b"some/where".to_vec();
                         (
-                            crate::common::symlink(parent, name, target.clone(), (1, 2)),
+                            crate::common::symlink(parent, name, target.clone(), 1, 2),
                             What::Link(target),
                         )
                     }
@@ -383,7 +383,7 @@ impl Run {
                 };
                 let got = self.op(s, Op::SetAttr { inode: InodeId(id), set });
                 if is_again(&got) {
-                    // Eight cuts wait for acknowledgements, so the operation was refused.
+                    // Eight truncates wait for acknowledgements, so the operation was refused.
                     for (notice, _) in Reader(&self.kv).notices(0, 10_000).expect("readable") {
                         self.apply(Command::NoticesDone(vec![notice]));
                     }

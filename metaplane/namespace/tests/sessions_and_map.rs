@@ -165,7 +165,7 @@ fn a_truncate_has_to_wait_only_while_another_session_may_write() {
     w.write(&mut h, 0, b"abc").expect("write");
     let f = h.inode;
     let waits = |w: &World, s| w.read().another_session_writes(f, s).expect("readable");
-    assert!(!waits(&w, a), "the session's own grant has the cut");
+    assert!(!waits(&w, a), "the session's own grant has the truncate");
     assert!(waits(&w, b));
     let reader = w.open(b, f, READ).expect("open");
     assert!(!waits(&w, a), "readers don't count");
@@ -264,9 +264,9 @@ fn a_stand_in_and_the_check_for_dirty_data_are_one_decision() {
     assert_ne!(group(f), group(dirty));
     // From here on the node accepts no write.
     let cut_off = w.read().sequence().expect("readable");
-    // A client opens the clean file for writing before the stand-in is decided.
+    // A client opens the clean file for writing before the replacement is decided.
     let late = w.open(s, f, WRITE).expect("open");
-    let stand_in = |pg, from, cut_off| Command::StandIn {
+    let replace_member = |pg, from, cut_off| Command::StandIn {
         pg,
         from: PgEpoch(from),
         members: on(other),
@@ -274,12 +274,12 @@ fn a_stand_in_and_the_check_for_dirty_data_are_one_decision() {
     };
     let refused = |w: &mut World, c| assert!(matches!(w.apply(c), CommandReply::Refused(_)));
     let before = w.read().map().expect("readable");
-    refused(&mut w, stand_in(group(dirty), 1, cut_off));
-    refused(&mut w, stand_in(group(f), 0, cut_off));
+    refused(&mut w, replace_member(group(dirty), 1, cut_off));
+    refused(&mut w, replace_member(group(f), 0, cut_off));
     let now = w.read().sequence().expect("readable");
-    refused(&mut w, stand_in(group(f), 1, now));
+    refused(&mut w, replace_member(group(f), 1, now));
     assert_eq!(w.read().map().expect("readable"), before, "a refusal changes nothing");
-    w.done(stand_in(group(f), 1, cut_off));
+    w.done(replace_member(group(f), 1, cut_off));
     let map = w.read().map().expect("readable");
     let entry = &map.pgs[usize::from(group(f).0)];
     assert_eq!((&entry.members, entry.epoch), (&on(other), PgEpoch(2)));
@@ -310,11 +310,11 @@ fn a_file_counts_in_every_group_that_a_grant_reaches() {
     };
     assert_eq!(held(&w), expect(1));
     let mut limit = 0;
-    for runs in [2, 5, 300] {
-        let regrant = Op::Regrant { handle: h.handle, write: true, write_end: runs * RUN_BYTES };
+    for stripes in [2, 5, 300] {
+        let regrant = Op::Regrant { handle: h.handle, write: true, write_end: stripes * RUN_BYTES };
         w.op(s, regrant).expect("a larger grant");
         limit = w.read().grant_view(h.inode).expect("there").alloc_limit;
-        assert_eq!(held(&w), expect(limit), "{runs} runs");
+        assert_eq!(held(&w), expect(limit), "{stripes} stripes");
     }
     assert!(limit >= 300 * RUN_BYTES);
     // Without a name the file isn't flushed, but still has its only copy on the node.

@@ -58,8 +58,8 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     assert_eq!(w.apply(1, commit), CommandReply::Committed(Ok(OpOutcome::Done), true));
 }
 
-/// The leader needs this view for the notice of a truncate. After any error but `Stale` it delivers
-/// no notice at all, and so no flush or truncate of its shard ends.
+/// The leader needs this layout for the notice of a truncate. After any error but `Stale` it
+/// delivers no notice at all, and so no flush or truncate of its shard ends.
 #[test]
 fn the_leader_gets_a_view_of_a_moving_file_and_knows_when_a_moved_one_is_gone() {
     let mut w = World::new(1);

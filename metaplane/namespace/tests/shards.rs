@@ -297,7 +297,7 @@ impl World {
             0 => (Op::Mkdir { parent: dir, name, mode, uid, gid }, Node::Dir),
             1 => {
                 let target = format!("to-{number}");
-                let op = crate::common::symlink(dir, name, target.clone().into_bytes(), (uid, gid));
+                let op = crate::common::symlink(dir, name, target.clone().into_bytes(), uid, gid);
                 (op, Node::Leaf(target))
             }
             _ => {
@@ -423,14 +423,16 @@ impl World {
             }
             return;
         }
-        self.rename_between((source, &from), (dest, &to), flags, may);
+        self.rename_between(source, &from, dest, &to, flags, may);
     }
 
     /// The leader may die at each step.
     fn rename_between(
         &mut self,
-        (source, from): ((u8, InodeId, Vec<u8>), &Path),
-        (dest, to): ((u8, InodeId, Vec<u8>), &Path),
+        source: (u8, InodeId, Vec<u8>),
+        from: &Path,
+        dest: (u8, InodeId, Vec<u8>),
+        to: &Path,
         flags: u32,
         may: bool,
     ) {
@@ -524,7 +526,7 @@ impl World {
         }
     }
 
-    /// No file is lent here, so unnamed files that came from another shard may go (R95).
+    /// There are no open leases here, so unlinked files that came from another shard may go (R95).
     fn reap(&mut self, own: u8) {
         self.done(own, Command::Reap(self.reader(own).lingering(None, 999).expect("readable")));
     }

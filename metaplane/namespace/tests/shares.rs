@@ -1,4 +1,5 @@
-//! What one user's sessions can add to the state, all together: bodies (R151) and names (R152).
+//! What one user's sessions can add to the state, all together: inline data (R151) and names
+//! (R152).
 
 use crate::common::{READ, World, batch, is_again, making};
 use ebb_dataplane_protocol::*;
@@ -14,11 +15,11 @@ const ROOT: InodeId = InodeId::ROOT;
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
 static LARGE: [u8; Body::BYTES_MAX] = [1; Body::BYTES_MAX];
-/// What such a body counts.
+/// The weight of such a file's inline data.
 const WEIGHT: usize = Body::BYTES_MAX - (2 << 10);
 
 /// Ada has the volumes `ada` and `more`, and Bob has `bob`. Each volume, and each user's jobs, may
-/// have so many names.
+/// have this many names.
 fn team(names: u64) -> World {
     let (mut w, limits) = (World::new(), Limits { names, ..Limits::default() });
     w.check_every = 5_000;
@@ -63,8 +64,8 @@ impl World {
         self.put(s, dir, &name, &LARGE, Replace::Nothing).map(|_| self.expected.clear())
     }
 
-    /// Puts bodies until one is refused. Returns their weight in MiB.
-    fn fill_with_bodies(&mut self, s: SessionId, dir: InodeId) -> usize {
+    /// Puts inline files until one is refused. Returns their weight in MiB.
+    fn fill_with_inline_files(&mut self, s: SessionId, dir: InodeId) -> usize {
         ((0..5_000).take_while(|_| self.put_large(s, dir).is_ok()).count() * WEIGHT) >> 20
     }
 
@@ -84,9 +85,9 @@ fn one_users_volumes_and_jobs_get_three_quarters_of_the_bodies() {
     let mut w = team(u64::MAX);
     let (ada, bob) = (w.session_of(ADA), w.session_of(BOB));
     let (hers, his) = (w.new_job(ada), w.new_job(bob));
-    assert_eq!(w.fill_with_bodies(ada, hers), 95, "of the half that jobs have");
-    assert_eq!(w.fill_with_bodies(ada, w.top("ada")), 95);
-    assert_eq!(w.fill_with_bodies(ada, w.top("more")), 0);
+    assert_eq!(w.fill_with_inline_files(ada, hers), 95, "of the half that jobs have");
+    assert_eq!(w.fill_with_inline_files(ada, w.top("ada")), 95);
+    assert_eq!(w.fill_with_inline_files(ada, w.top("more")), 0);
     for dir in [his, w.top("bob")] {
         assert!(w.delegate(bob, dir));
         w.put_large(bob, dir).expect("there is room for others");
@@ -103,12 +104,12 @@ fn the_queues_of_many_sessions_count_in_their_users_share_of_bodies() {
         holders.extend(w.delegate(s, dir).then_some((s, dir)));
     }
     assert!(holders.len() > 100, "{} sessions have a delegation", holders.len());
-    w.fill_with_bodies(ada, hers);
+    w.fill_with_inline_files(ada, hers);
     // They ignore their recalls.
     for (s, dir) in holders {
-        (0..5).for_each(|n| _ = w.make(s, (dir, &n.to_string()), Some(&LARGE)));
+        (0..5).for_each(|n| _ = w.make(s, dir, &n.to_string(), Some(&LARGE)));
     }
-    assert!(w.fill_with_bodies(bob, his) >= 30);
+    assert!(w.fill_with_inline_files(bob, his) >= 30);
 }
 
 #[test]
@@ -119,7 +120,7 @@ fn a_late_batch_needs_no_room_in_a_full_table_of_bodies() {
     let first = w.batch(old, Vec::new(), &dirs).numbers.first().expect("numbers");
     w.done(Command::EndSessions(vec![old]));
     let job = w.new_job(operator);
-    assert_eq!([job, ROOT].map(|dir| w.fill_with_bodies(operator, dir)), [127, 127]);
+    assert_eq!([job, ROOT].map(|dir| w.fill_with_inline_files(operator, dir)), [127, 127]);
     // The last bytes.
     for length in (0..17).rev().map(|bits| (2 << 10) + (1 << bits)) {
         let _ = w.put(operator, ROOT, &format!("rest{length}"), &LARGE[..length], Replace::Nothing);

@@ -146,7 +146,7 @@ fn they_go_with_their_inode_and_stay_with_it() {
 }
 
 fn symlink(name: &str) -> Op {
-    crate::common::symlink(ROOT, name.into(), b"f".to_vec(), (1, 2))
+    crate::common::symlink(ROOT, name.into(), b"f".to_vec(), 1, 2)
 }
 
 #[test]

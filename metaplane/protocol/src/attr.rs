@@ -184,6 +184,17 @@ impl Attr {
     }
 }
 
+/// The permission bits, owner and group of an inode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Permissions {
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+}
+
 /// A change of attributes; `None` leaves a field as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SetAttr {
@@ -217,12 +228,12 @@ impl SetAttr {
 /// Permission bits and group of a new inode that is requested with `mode` and `gid`, in a directory
 /// with `dir_mode` and `dir_gid`. As in Linux, a set-group-ID directory passes its group on, and to
 /// directories also the bit.
-pub fn made_in(dir: (u32, u32), kind: FileKind, (mode, gid): (u32, u32)) -> (u32, u32) {
+pub fn made_in(dir_mode: u32, dir_gid: u32, kind: FileKind, mode: u32, gid: u32) -> (u32, u32) {
     const SET_GID: u32 = 0o2000;
-    match (dir.0 & SET_GID, kind) {
+    match (dir_mode & SET_GID, kind) {
         (0, _) => (mode, gid),
-        (bit, FileKind::Directory) => (mode | bit, dir.1),
-        _ => (mode, dir.1),
+        (bit, FileKind::Directory) => (mode | bit, dir_gid),
+        _ => (mode, dir_gid),
     }
 }
 

@@ -166,7 +166,7 @@ impl Batch {
 
     /// Splits the changes into slices. A slice is either one return, or consecutive other changes
     /// in the same directory.
-    pub fn runs(&self) -> impl Iterator<Item = &[Change]> {
+    pub fn by_directory(&self) -> impl Iterator<Item = &[Change]> {
         self.changes.chunk_by(|a, b| a.dir == b.dir && a.act != Act::Return && b.act != Act::Return)
     }
 

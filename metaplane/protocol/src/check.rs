@@ -70,7 +70,7 @@ pub enum Rule {
     /// A remembered delete is in both of its tables.
     Tombstone,
     /// Each pending truncate has a notice that tells the primaries about it.
-    Cut,
+    Truncate,
     /// The map has all groups of the cluster, on known nodes.
     Map,
     /// Counters match the state.
@@ -82,7 +82,7 @@ pub enum Rule {
     /// Exactly what is below `.ebb` is marked as belonging to a job. A job has its directory.
     Job,
     /// The table of inline data has a record exactly for the inodes that say they have inline data.
-    Body,
+    InlineData,
 }
 
 /// A broken rule.
@@ -132,7 +132,7 @@ pub enum Repair {
         /// Number of repairs in that state.
         repairs: u64,
     },
-    /// Writes again what follows from the roster and the jobs, and checks each inode's volume.
+    /// Writes again what follows from the user table and the jobs, and checks each inode's volume.
     Volumes,
     /// Corrects the sums of a volume.
     Usage {
@@ -220,7 +220,7 @@ pub struct CheckProgress {
 }
 
 impl CheckProgress {
-    /// The same without its findings.
+    /// A copy without the findings.
     pub fn clone_without_findings(&self) -> Self {
         let Self { check, checked, records, unnamed, done, .. } = *self;
         Self { check, checked, records, findings: Vec::new(), unnamed, done }

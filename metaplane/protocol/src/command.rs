@@ -211,14 +211,14 @@ pub enum Command {
     Fenced(Vec<SealedInode>),
     /// Deletes notices (by their keys in the queue) that every primary acknowledged.
     NoticesDone(Vec<u64>),
-    /// Begins deletes: logs the nonce and marks the key as in flight. A look-up doesn't need this
+    /// Begins deletes: logs the nonce and marks the key as in flight. A lookup doesn't need this
     /// command: it reports with `KeyDone` under the nonce in its `Resolve`. Reply
     /// [`CommandReply::Keys`]: the keys whose delete may be sent.
     KeyBegin(Vec<(String, u128)>),
     /// Begins the final checks (R32) of keys whose lost requests have expired. Works like
     /// `KeyBegin`.
     LookBegin(Vec<(String, u128)>),
-    /// Results of deletes and look-ups, each with its nonce.
+    /// Results of deletes and lookups, each with its nonce.
     KeyDone(Vec<(u128, AttemptResult)>),
     /// Results of LIST and HEAD (§10).
     Ingest {
@@ -268,7 +268,7 @@ pub enum Command {
     ForgetHour(u64),
     /// Replaces the user table, unless the present one has the same or a higher version.
     SetRoster {
-        /// The new roster.
+        /// The new user table.
         roster: Box<Roster>,
         /// The version that the new table was derived from. The command is refused if that isn't
         /// the present version. `None`: the table is a copy.

@@ -165,7 +165,7 @@ pub struct FlushOutcome {
     pub generation: Generation,
     /// Nonce of the request.
     pub nonce: u128,
-    /// The result; if it was in doubt, after a look-up (I3).
+    /// The result; if it was in doubt, after a lookup (I3).
     pub result: AttemptResult,
 }
 
@@ -188,14 +188,14 @@ pub enum AttemptResult {
     Missing,
     /// The object of an earlier request, which was given up, is at the key: it landed late (R33).
     LeftOver(LeftOver),
-    /// Still in doubt after the look-up: the key stays unsettled, and is looked up again later.
+    /// Still in doubt after the lookup: the key stays unsettled, and is looked up again later.
     Ambiguous,
     /// A delete happened (or the key was already absent).
     Deleted,
 }
 
 impl AttemptResult {
-    /// The result of an outcome that needs no look-up.
+    /// The result of an outcome that needs no lookup.
     pub fn from_outcome(outcome: &StoreOutcome, length: u64) -> Option<Self> {
         match outcome {
             StoreOutcome::Stored { etag, .. } => Some(Self::Stored { etag: etag.clone(), length }),
@@ -498,7 +498,7 @@ pub enum KeyWorkKind {
     /// The final check: requests that were given up have expired, so check whether one of them took
     /// effect. Report `LeftOver` if one did, `Failed` if the lookup failed, else `Deleted`. Begins
     /// with `LookBegin`.
-    Look,
+    FinalCheck,
     /// A request's outcome is unknown (leader died, reply lost): look it up (HEAD, nonce) and
     /// report.
     Resolve {

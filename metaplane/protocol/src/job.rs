@@ -4,7 +4,7 @@ use crate::attr::{Attr, Time};
 use ebb_dataplane_protocol::{InodeId, PgCount, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The reserved name in the root. Look-ups find it, and listings don't show it.
+/// The reserved name in the root. Lookups find it, and listings don't show it.
 pub const RESERVED: &[u8] = b".ebb";
 /// The name below [`RESERVED`] of the directory with all live jobs.
 pub const JOBS: &[u8] = b"jobs";

@@ -4,6 +4,17 @@
 //! the reply's body is an encoded [`Response`]. Client mutations ([`op::Op`]) carry
 //! `(session, sequence)` and take effect exactly once (I7). [`command::Command`] is what goes into
 //! the Raft log: an operation, or a result of the leader's own work (flush, S3, sessions, nodes).
+//!
+//! A create, for example, is an `Op::Create` (`op`) in a `Request::Mutate`. `shards` says which
+//! metadata shard gets it. There `rights` says what a token needs for it, according to the users
+//! and volumes of `roster`, and `touches` lists the names that it concerns. The leader wraps it in
+//! a `command` for the log. The reply has the file's `attr`, or an `error`, and `lease` lets the
+//! client cache it. Later the leader stores the file in S3, with the plans and results of `flush`.
+//! In a delegated directory, the same create is one change of a `batch`.
+//!
+//! Reads are in `query`, the calls of data nodes in `node`, and those of operators in `admin`, with
+//! their data in `bill`, `check`, `dump` and `history`. `job`, `lock`, `object` and `xattr` each
+//! have the types of one feature, and `placement` decides which cores should have a group.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -43,7 +43,7 @@ pub struct Etag {
 
 impl Etag {
     /// A synthetic etag, for bytes whose MD5 is unknown: FNV-1a of the seeds.
-    fn made_up(seeds: &[&[u8]]) -> Self {
+    fn synthetic(seeds: &[&[u8]]) -> Self {
         let step = |hash: u128, byte: &u8| {
             (hash ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)
         };
@@ -55,7 +55,7 @@ impl Etag {
     /// The etag of an inode after a change of its bytes.
     #[must_use]
     pub fn next(self, inode: InodeId, at: Time) -> Self {
-        Self::made_up(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
+        Self::synthetic(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
     }
 
     /// The etag of an object in the bucket. One of an unusual form is replaced by its hash.
@@ -64,7 +64,7 @@ impl Etag {
         let parsed = u128::from_str_radix(hash, 16).ok().zip(parts.parse().ok());
         let parsed = parsed.map(|(hash, parts)| Self { hash: hash.to_be_bytes(), parts });
         let same = parsed.filter(|etag| etag.to_string() == text);
-        same.unwrap_or_else(|| Self::made_up(&[text.as_bytes()]))
+        same.unwrap_or_else(|| Self::synthetic(&[text.as_bytes()]))
     }
 
     /// Whether clients take it for the MD5 of the bytes.

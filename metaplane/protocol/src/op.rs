@@ -119,7 +119,7 @@ pub enum Op {
         flags: u32,
     },
     /// Ends handles that have nothing to commit, at most [`RELEASES_MAX`]. Unknown handles are
-    /// ignored: they have ended before. No caller waits for a release, so many share a log entry.
+    /// ignored: they have ended before. No caller waits for a release, this many share a log entry.
     /// Reply [`OpReply::Done`].
     Release {
         /// The handles.
@@ -232,7 +232,7 @@ pub enum Op {
     Extend {
         /// The file.
         inode: InodeId,
-        /// Its least size, in bytes.
+        /// Its minimum size, in bytes.
         size: u64,
     },
     /// Like [`Op::Mkdir`], for a directory that gets no marker (docs/PROTOCOL-GATEWAY.md, R127).

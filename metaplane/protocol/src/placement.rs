@@ -179,9 +179,9 @@ mod tests {
             let pgs = vec![PgEntry::default(); 64];
             let mut map = ClusterMap { per_pool: 64, pgs, ..ClusterMap::default() };
             for id in 1..30 {
-                let dice = mix(seed << 8 | u64::from(id)) as usize;
-                let changed = if map.nodes.len() > 1 && dice.is_multiple_of(3) {
-                    map.nodes.remove(dice / 3 % map.nodes.len()).id
+                let random = mix(seed << 8 | u64::from(id)) as usize;
+                let changed = if map.nodes.len() > 1 && random.is_multiple_of(3) {
+                    map.nodes.remove(random / 3 % map.nodes.len()).id
                 } else {
                     map.nodes.push(node(id, cores, 100));
                     NodeId(id)
@@ -229,7 +229,7 @@ mod tests {
             assert_eq!(Some(members[0]), primary_of(pg, &refs));
             let without: Vec<_> =
                 refs.iter().copied().filter(|n| n.id != members[0].node).collect();
-            assert_eq!(Some(members[1]), primary_of(pg, &without), "the successor");
+            assert_eq!(Some(members[1]), primary_of(pg, &without), "the next primary");
             members.iter().for_each(|m| *held.entry(m.node).or_default() += 1);
         }
         assert!(held.values().all(|n| (1800..2300).contains(n)), "{held:?}");

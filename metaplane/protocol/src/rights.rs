@@ -32,7 +32,7 @@ pub struct Allowed {
 pub struct Rights {
     /// The user's number.
     pub user: UserId,
-    /// The version of the roster.
+    /// The version of the user table.
     pub roster: u64,
     /// What the token may do in the whole tree. Only an admin has this.
     pub everywhere: Option<Right>,
@@ -162,7 +162,7 @@ pub struct Holder {
     pub principal: u128,
     /// [`Claims::until`].
     pub until: u64,
-    /// The version of the roster that allowed the session.
+    /// The version of the user table that allowed the session.
     pub roster: u64,
 }
 

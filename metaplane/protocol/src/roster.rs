@@ -1,7 +1,7 @@
-//! The roster: all users and volumes of a cluster, and the changes that operators make (R113,
+//! The user table: all users and volumes of a cluster, and the changes that operators make (R113,
 //! R119).
 //!
-//! The first metadata shard decides each change. The other shards copy the whole roster, and so
+//! The first metadata shard decides each change. The other shards copy the whole user table, and so
 //! does the bucket.
 
 use crate::job::RESERVED;
@@ -12,7 +12,8 @@ use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Limit of the encoded roster, which is one log entry. About 3,000 users with a volume each fit.
+/// Limit of the encoded user table, which is one log entry. About 3,000 users with a volume each
+/// fit.
 pub const ROSTER_BYTES_MAX: usize = 512 << 10;
 /// Maximum length of a volume's path, in bytes. It leaves half of an S3 key for the names below.
 const PATH_BYTES_MAX: usize = 512;
@@ -85,7 +86,7 @@ pub struct Login {
     pub subject: String,
 }
 
-/// A user. The roster keeps a revoked one, who may still own volumes.
+/// A user. The user table keeps a revoked one, who may still own volumes.
 #[derive(
     Clone,
     Debug,
@@ -104,7 +105,7 @@ pub struct User {
     pub name: String,
     /// Only tokens of this epoch are valid. The epoch is a version of the user table.
     pub epoch: u64,
-    /// The version of the roster that last took a right away. Older sessions end (R118).
+    /// The version of the user table that last took a right away. Older sessions end (R118).
     pub lost_at: u64,
     /// May do all that the cluster key allows a client.
     pub is_admin: bool,
@@ -180,7 +181,7 @@ pub struct Roster {
     pub volumes: Vec<Volume>,
 }
 
-/// A change of the roster. Each may be repeated.
+/// A change of the user table. Each may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Change {
     /// Adds a user, or changes one. A revoked user may get tokens again.
@@ -258,7 +259,7 @@ impl Roster {
         Ok(&self.volumes[self.volume_index(path)?])
     }
 
-    /// The roster after a change at `now_ms`. It has the same version if nothing changes.
+    /// The user table after a change at `now_ms`. It has the same version if nothing changes.
     pub fn changed(&self, change: &Change, now_ms: u64) -> FsResult<Self> {
         let mut next = self.clone();
         let version = now_ms.max(self.version.saturating_add(1));

@@ -191,7 +191,7 @@ pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCall {
     /// To the first shard: the state that the others copy. The reply is delayed for a while if
-    /// neither the map nor the roster is newer than these versions. Reply `Followed`.
+    /// neither the map nor the user table is newer than these versions. Reply `Followed`.
     Follow(MapVersion, u64),
     /// How much of each volume is used in the shard. Reply `Uses`.
     Uses,
@@ -324,7 +324,7 @@ impl Fact {
 pub struct Followed {
     /// The cluster map, if it is newer.
     pub map: Option<ClusterMap>,
-    /// The roster, if it is newer.
+    /// The user table, if it is newer.
     pub roster: Option<Roster>,
     /// Incarnation of the cluster.
     pub incarnation: Incarnation,
@@ -349,7 +349,7 @@ pub struct ShardCounts {
     pub dirty_inodes: u64,
     /// Since when the oldest dirty inode is dirty.
     pub dirty_oldest: Option<Time>,
-    /// Pending deletes and look-ups.
+    /// Pending deletes and lookups.
     pub pending_keys: u64,
     /// Files whose data was lost with an abandoned node.
     pub lost_files: u64,

@@ -1,5 +1,5 @@
 //! The names, inodes and handles that each operation touches, in one place. Checks of names,
-//! look-ups in S3, recalls and caches all use this table, so a new operation is covered everywhere.
+//! lookups in S3, recalls and caches all use this table, so a new operation is covered everywhere.
 
 use crate::job::RESERVED;
 use crate::op::{Op, RENAME_EXCHANGE, Replace, Source};

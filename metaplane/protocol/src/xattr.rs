@@ -107,7 +107,7 @@ pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
 /// the change. `back` ends that for a directory further down.
 pub const DURABILITY: &[u8] = b"user.ebb.durability";
 
-fn is_through_of_text(value: &[u8]) -> Option<bool> {
+fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
     match value {
         b"through" => Some(true),
         b"back" => Some(false),
@@ -118,7 +118,7 @@ fn is_through_of_text(value: &[u8]) -> Option<bool> {
 /// Whether a directory's attributes set [`DURABILITY`] to `through`. `None`: they don't set it.
 pub fn is_through_of(xattrs: &Xattrs) -> Option<bool> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == DURABILITY)?;
-    is_through_of_text(value)
+    is_write_through_of_text(value)
 }
 
 /// Condition for setting an attribute.
@@ -179,7 +179,7 @@ pub fn change(
     if name == LISTING_IS_ENOUGH && value.is_some_and(|v| bool_of_text(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.listing_is_enough is true or false".into()));
     }
-    if name == DURABILITY && value.is_some_and(|v| is_through_of_text(v).is_none()) {
+    if name == DURABILITY && value.is_some_and(|v| is_write_through_of_text(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.durability is through or back".into()));
     }
     let Some(value) = value else {

@@ -203,7 +203,7 @@ impl Flusher {
             self.log_time_left(&work, doubts).await?;
             work.retain(|w| !failures.is_waiting(&w.key, Instant::now()));
             self.delete_keys(&work).await?;
-            self.look_again(&work).await?;
+            self.run_final_checks(&work).await?;
             self.resolve_keys(work, doubts).await?;
             failing.extend(keys.into_iter().filter(|key| failures.get(key).is_some()));
         }
@@ -310,10 +310,10 @@ impl Flusher {
     }
 
     /// Makes the final checks (R32) of keys whose lost requests have expired.
-    async fn look_again(&self, work: &[KeyWork]) -> FsResult<()> {
+    async fn run_final_checks(&self, work: &[KeyWork]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
-            .filter(|w| w.kind == KeyWorkKind::Look)
+            .filter(|w| w.kind == KeyWorkKind::FinalCheck)
             .map(|w| (w.key.clone(), random()))
             .collect();
         if due.is_empty() {
@@ -355,7 +355,7 @@ impl Flusher {
         } else {
             // The server has no conditional DELETE, so check the etag first. Another program may
             // still write in between.
-            match self.look_delete(&w.key, Some(&expected)).await {
+            match self.look_up_delete(&w.key, Some(&expected)).await {
                 Ok(AttemptResult::Failed(_)) => {}
                 Ok(settled) => return Deleted::certainly(settled),
                 Err(FsError::S3Refused(why)) => {
@@ -375,8 +375,8 @@ impl Flusher {
         let result = match e.kind {
             ErrorKind::Ambiguous if !fenced => AttemptResult::Ambiguous,
             ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::Ambiguous => {
-                let looked = self.look_delete(&w.key, Some(&expected)).await;
-                looked.unwrap_or(AttemptResult::Ambiguous)
+                let found = self.look_up_delete(&w.key, Some(&expected)).await;
+                found.unwrap_or(AttemptResult::Ambiguous)
             }
             _ => return Deleted::not(&e),
         };
@@ -384,7 +384,7 @@ impl Flusher {
     }
 
     /// Looks up the outcome of a delete. `Failed`: the object is still there, unchanged.
-    async fn look_delete(&self, key: &str, expected: Option<&Etag>) -> FsResult<AttemptResult> {
+    async fn look_up_delete(&self, key: &str, expected: Option<&Etag>) -> FsResult<AttemptResult> {
         let found = self.objects.head_known(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let Some(info) = found else { return Ok(AttemptResult::Deleted) };
         if expected.is_none_or(|e| *e == info.etag) {
@@ -501,9 +501,9 @@ impl Flusher {
     /// How long after it was sent a request without a fence may take effect.
     fn lands_within(&self, way: Option<Way>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
-        let is_brief =
+        let is_short_lived =
             self.objects.conditions().brief_requests && matches!(way, None | Some(Way::Copy));
-        if is_brief { usual.min(BRIEF_LIFE + LANDING) } else { usual }
+        if is_short_lived { usual.min(BRIEF_LIFE + LANDING) } else { usual }
     }
 
     async fn resolve(&self, w: &KeyWork) -> FsResult<AttemptResult> {
@@ -515,7 +515,7 @@ impl Flusher {
                 PutCondition::IfMatch(etag) => Some(Etag::new(etag)),
                 _ => None,
             };
-            return self.look_delete(&w.key, expected.as_ref()).await;
+            return self.look_up_delete(&w.key, expected.as_ref()).await;
         }
         let look =
             Look { key: &w.key, nonces, length: *length, condition: &w.condition, definite: false };

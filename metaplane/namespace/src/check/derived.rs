@@ -42,8 +42,8 @@ impl Reader<'_> {
         if n.has_xattrs() && !matches!(self.xattr_record(n.id), Ok(Some(_))) {
             missing.push((Rule::Xattrs, "its extended attributes are missing".to_owned()));
         }
-        if n.has_body() && self.view_of(n).is_err() {
-            missing.push((Rule::Body, "its bytes are missing".to_owned()));
+        if n.has_inline_data() && self.layout_of(n).is_err() {
+            missing.push((Rule::InlineData, "its bytes are missing".to_owned()));
         }
         Ok(missing)
     }
@@ -143,17 +143,17 @@ impl Reader<'_> {
                     return wrong(Rule::Handle, format!("inode {inode} has no such handle {id}"));
                 }
             }
-            BORROWER => {
+            OPEN_LEASE_SESSION => {
                 let session = SessionId(u64_at(k, 1)?);
                 if self.session(session)?.is_none() {
-                    let what = format!("files are lent to session {session}, which doesn't exist");
+                    let what = format!("open leases of session {session}, which doesn't exist");
                     return wrong(Rule::Session, what);
                 }
             }
             LINGERING => {
                 let inode = InodeId(u64_at(k, 1)?);
                 if self.find_inode(inode)?.is_none_or(|n| !n.is_file() || n.nlink > 0) {
-                    let what = format!("inode {inode} is kept for loans, but has a name");
+                    let what = format!("inode {inode} is kept for open leases, but has a name");
                     return wrong(Rule::Handle, what);
                 }
             }
@@ -188,10 +188,13 @@ impl Reader<'_> {
                     return wrong(Rule::Xattrs, what);
                 }
             }
-            BODY => {
+            INLINE_DATA => {
                 let id = InodeId(u64_at(k, 1)?);
-                if !self.find_inode(id)?.is_some_and(|n| n.has_body()) {
-                    return wrong(Rule::Body, format!("a body of inode {id}, which has none"));
+                if !self.find_inode(id)?.is_some_and(|n| n.has_inline_data()) {
+                    return wrong(
+                        Rule::InlineData,
+                        format!("inline data of inode {id}, which has none"),
+                    );
                 }
             }
             ATTEMPT => {

@@ -88,7 +88,7 @@ impl Reader<'_> {
 
     /// Whether a clean inode agrees with its object (I3). `moving`: some objects of a renamed
     /// directory may not be marked yet.
-    pub(crate) fn is_clean_rightly(&self, n: &Inode, moving: bool) -> FsResult<bool> {
+    pub(crate) fn is_validly_clean(&self, n: &Inode, moving: bool) -> FsResult<bool> {
         if n.phase != Phase::Clean || !n.has_key() || n.lost {
             return Ok(true);
         }
@@ -150,7 +150,7 @@ impl Check {
         self.count(Counter::DirtyInodes, i64::from(dirty));
         self.count(Counter::UsedBytes, if n.is_file() { n.size as i64 } else { 0 });
         self.count(Counter::LostFiles, i64::from(n.lost));
-        n.kept_body().counts().into_iter().for_each(|(counter, by)| self.count(counter, by));
+        n.inline_charge().counts().into_iter().for_each(|(counter, by)| self.count(counter, by));
         self.stamp(r, &n, found)?;
         let name = shown(&n.name);
         let derive = Repair::Derive(id);
@@ -218,7 +218,7 @@ impl Check {
             );
             found(finding(Rule::Clean, what, None));
         }
-        if !r.is_clean_rightly(&n, self.moves)? {
+        if !r.is_validly_clean(&n, self.moves)? {
             let what = format!("inode {id} {name} is clean, but S3 doesn't have it under its path");
             found(finding(Rule::Clean, what, Repair::Dirty(id)));
         }
@@ -226,10 +226,10 @@ impl Check {
             let what = format!("inode {id} {name} is being flushed without an attempt");
             found(finding(Rule::Flush, what, Repair::Flush(id)));
         }
-        let told = self.cut.as_ref().is_none_or(|told| told.contains(&id));
+        let told = self.truncate_notices.as_ref().is_none_or(|told| told.contains(&id));
         if !n.view.cuts.is_empty() && !told {
             let what = format!("inode {id} {name} was truncated, but has no notice");
-            found(finding(Rule::Cut, what, derive));
+            found(finding(Rule::Truncate, what, derive));
         }
         Ok(())
     }
@@ -237,7 +237,8 @@ impl Check {
     pub(super) fn entry(
         &mut self,
         r: Reader<'_>,
-        (k, v): (&[u8], &[u8]),
+        k: &[u8],
+        v: &[u8],
         found: Found<'_>,
     ) -> FsResult<()> {
         self.checked.names += 1;

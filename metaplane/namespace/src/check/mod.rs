@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const PAGE: usize = 1_000;
 /// Maximum number of inodes with a truncate notice that a check remembers. With more, the rule
 /// about pending truncates isn't checked.
-const CUTS_REMEMBERED_MAX: usize = 1 << 20;
+const TRUNCATES_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
 const TABLES: [u8; 47] = [
@@ -45,12 +45,12 @@ const TABLES: [u8; 47] = [
     HANDLE,
     SESSION_HANDLE,
     OPEN,
-    BORROWER,
+    OPEN_LEASE_SESSION,
     LINGERING,
     SESSION_LOCK,
     LOCK,
     XATTR,
-    BODY,
+    INLINE_DATA,
     OWNER,
     KEY,
     ATTEMPT,
@@ -90,7 +90,7 @@ pub struct Check {
     /// The highest number in use for each counter of new numbers.
     numbers: BTreeMap<u8, u64>,
     /// Inodes that have a notice of a pending truncate; `None`: too many to remember.
-    cut: Option<BTreeSet<InodeId>>,
+    truncate_notices: Option<BTreeSet<InodeId>>,
     moves: bool,
     /// The right sums of each volume.
     used: BTreeMap<VolumeId, crate::quota::Usage>,
@@ -111,7 +111,7 @@ fn shown(name: &[u8]) -> String {
 impl Check {
     /// Begins a check.
     pub fn new() -> Self {
-        Self { cut: Some(BTreeSet::new()), ..Self::default() }
+        Self { truncate_notices: Some(BTreeSet::new()), ..Self::default() }
     }
 
     /// Counts of what was read so far.
@@ -136,7 +136,7 @@ impl Check {
         let page = r.scan_prefix(&[table], from.as_deref(), PAGE);
         for (k, v) in &page {
             self.checked.records += 1;
-            if let Err(e) = self.record(r, (k, v), found) {
+            if let Err(e) = self.record(r, k, v, found) {
                 let what = format!("table {}, key {}: {e}", char::from(table), shown(&k[1..]));
                 found(finding(Rule::Readable, what, None));
             }
@@ -171,13 +171,13 @@ impl Check {
         }
     }
 
-    fn record(&mut self, r: Reader<'_>, (k, v): (&[u8], &[u8]), found: Found<'_>) -> FsResult<()> {
+    fn record(&mut self, r: Reader<'_>, k: &[u8], v: &[u8], found: Found<'_>) -> FsResult<()> {
         match k[0] {
             INODE => self.inode(r, k, found),
-            ENTRY => self.entry(r, (k, v), found),
+            ENTRY => self.entry(r, k, v, found),
             LINK | JOIN | DIRTY | HELD | OWNER | CLIENT | REPLY | SESSION_HANDLE | OPEN
-            | ATTEMPT | WINDOW | TOMBSTONE_AGE | NODE_BOOT | SESSION_LOCK | LOCK | XATTR | BODY
-            | BORROWER | LINGERING | JOB => {
+            | ATTEMPT | WINDOW | TOMBSTONE_AGE | NODE_BOOT | SESSION_LOCK | LOCK | XATTR
+            | INLINE_DATA | OPEN_LEASE_SESSION | LINGERING | JOB => {
                 if k[0] == JOB {
                     self.given(Counter::NextJob, u64_at(k, 1)?);
                 }
@@ -187,12 +187,12 @@ impl Check {
                 Ok(())
             }
             ACCOUNT => self.account(r, k, found),
-            SESSION => self.session(r, (k, v), found),
-            HANDLE => self.handle(r, (k, v), found),
-            KEY => self.key(r, (k, v), found),
-            TOMBSTONE => self.tombstone(r, (k, v), found),
-            NOTICE => self.notice((k, v)),
-            MOVE => self.walk((k, v)),
+            SESSION => self.session(r, k, v, found),
+            HANDLE => self.handle(r, k, v, found),
+            KEY => self.key(r, k, found),
+            TOMBSTONE => self.tombstone(r, k, v, found),
+            NOTICE => self.notice(k, v),
+            MOVE => self.walk(k, v),
             _ => Ok(()),
         }
     }

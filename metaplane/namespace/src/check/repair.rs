@@ -33,16 +33,16 @@ impl Repairer<'_, '_> {
     fn repair(&mut self, repair: &Repair) -> FsResult<()> {
         match repair {
             Repair::Derive(id) => self.derive(*id),
-            Repair::Name(dir, name) => self.mend_name(*dir, name),
-            Repair::Orphan(id) => self.mend_orphan(*id),
-            Repair::Handle(id) => self.mend_handle(*id),
-            Repair::Session(id) => self.mend_session(*id),
-            Repair::Dirty(id) => self.mend_clean(*id),
-            Repair::Flush(id) => self.mend_flush(*id),
-            Repair::Key(s3_key) => self.mend_key(s3_key),
-            Repair::Record(k) => self.mend_record(k),
-            Repair::Tombstone(s3_key) => self.mend_tombstone(s3_key),
-            Repair::Volumes => self.ctx.mend_volumes(),
+            Repair::Name(dir, name) => self.repair_name(*dir, name),
+            Repair::Orphan(id) => self.repair_orphan(*id),
+            Repair::Handle(id) => self.repair_handle(*id),
+            Repair::Session(id) => self.repair_session(*id),
+            Repair::Dirty(id) => self.repair_clean(*id),
+            Repair::Flush(id) => self.repair_flush(*id),
+            Repair::Key(s3_key) => self.repair_key(s3_key),
+            Repair::Record(k) => self.repair_record(k),
+            Repair::Tombstone(s3_key) => self.repair_tombstone(s3_key),
+            Repair::Volumes => self.ctx.repair_volumes(),
             Repair::Usage { repairs, .. }
                 if self.ctx.read().counter(Counter::Repairs)? != *repairs =>
             {
@@ -79,8 +79,8 @@ impl Repairer<'_, '_> {
             self.ctx.miss_xattrs(n)?;
             return self.derive(id);
         }
-        if n.has_body() && self.ctx.read().view_of(&n).is_err() {
-            return self.ctx.miss_body(n);
+        if n.has_inline_data() && self.ctx.read().layout_of(&n).is_err() {
+            return self.ctx.mark_inline_data_lost(n);
         }
         let own = self.ctx.read().should_own(&n)?;
         if let Some(b) = n.view.backing.as_ref().filter(|_| own) {
@@ -98,9 +98,9 @@ impl Repairer<'_, '_> {
         }
         if let Some(file) = n.link_of() {
             self.put_if_other(&key(LINK, &[&be(file.0), &be(id.0)]), &[]);
-            return self.mend_links(file);
+            return self.repair_links(file);
         }
-        self.mend_links(id)?;
+        self.repair_links(id)?;
         let mut at = id;
         while n.is_dir() {
             let below = self.ctx.read().below(at)?;
@@ -133,7 +133,7 @@ impl Repairer<'_, '_> {
     }
 
     /// Sets a file's link count to the number of its names.
-    fn mend_links(&mut self, file: InodeId) -> FsResult<()> {
+    fn repair_links(&mut self, file: InodeId) -> FsResult<()> {
         let Some(mut n) = self.ctx.read().find_inode(file)? else { return Ok(()) };
         if !n.is_dir() && n.link_of().is_none() && n.nlink > 0 {
             let links = self.ctx.read().names_of(&n)?;
@@ -151,7 +151,7 @@ impl Repairer<'_, '_> {
         }
     }
 
-    fn mend_name(&mut self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+    fn repair_name(&mut self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         let Some(id) = self.ctx.read().holder(dir, name)? else { return Ok(()) };
         if self.ctx.read().wrong_name(dir, name, id)?.is_none() {
             return Ok(());
@@ -184,7 +184,7 @@ impl Repairer<'_, '_> {
         self.derive(dir)
     }
 
-    fn mend_orphan(&mut self, id: InodeId) -> FsResult<()> {
+    fn repair_orphan(&mut self, id: InodeId) -> FsResult<()> {
         let Some(n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         if n.nlink == 0 {
             let stays = self.ctx.read().may_stay_unnamed(&n);
@@ -242,21 +242,21 @@ impl Repairer<'_, '_> {
         self.derive(old)
     }
 
-    fn mend_handle(&mut self, id: HandleId) -> FsResult<()> {
+    fn repair_handle(&mut self, id: HandleId) -> FsResult<()> {
         let Some(bytes) = self.ctx.kv.get(&key(HANDLE, &[&be(id.0)])) else { return Ok(()) };
         let h: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
         let lives = self.ctx.read().session_exists(h.session)?;
         if !lives || self.ctx.read().find_inode(h.inode)?.is_none() {
             self.ctx.close_handle(id, &h)?;
-            return self.mend_session(h.session);
+            return self.repair_session(h.session);
         }
         self.put_if_other(&key(OPEN, &[&be(h.inode.0), &be(id.0)]), &be(h.session.0));
         let of_session = key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
         self.put_if_other(&of_session, &[u8::from(h.write)]);
-        self.mend_session(h.session)
+        self.repair_session(h.session)
     }
 
-    fn mend_session(&mut self, id: SessionId) -> FsResult<()> {
+    fn repair_session(&mut self, id: SessionId) -> FsResult<()> {
         let (replies, handles) = self.ctx.read().session_counts(id);
         let Some(s) = self.ctx.read().session(id)? else { return Ok(()) };
         let place = key(CLIENT, &[&s.client.to_be_bytes()]);
@@ -278,10 +278,10 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    fn mend_clean(&mut self, id: InodeId) -> FsResult<()> {
+    fn repair_clean(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         let moving = self.ctx.read().pending_moves()? > 0;
-        if self.ctx.read().is_clean_rightly(&n, moving)? {
+        if self.ctx.read().is_validly_clean(&n, moving)? {
             return Ok(());
         }
         let now = self.ctx.now;
@@ -289,13 +289,13 @@ impl Repairer<'_, '_> {
         self.ctx.save(n)
     }
 
-    fn mend_flush(&mut self, id: InodeId) -> FsResult<()> {
+    fn repair_flush(&mut self, id: InodeId) -> FsResult<()> {
         let Some(n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         let Phase::Flushing(f) = n.phase.clone() else { return Ok(()) };
         if self.ctx.read().has_attempt(&n)? { Ok(()) } else { self.ctx.give_up(n, f) }
     }
 
-    fn mend_key(&mut self, s3_key: &str) -> FsResult<()> {
+    fn repair_key(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.ctx.read().key_state(s3_key)? else { return Ok(()) };
         let Some(nonce) = state.attempt.as_ref().map(|a| a.nonce) else {
             return self.ctx.reconsider(s3_key);
@@ -314,7 +314,7 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    fn mend_record(&mut self, k: &[u8]) -> FsResult<()> {
+    fn repair_record(&mut self, k: &[u8]) -> FsResult<()> {
         let Some(v) = self.ctx.kv.get(k).filter(|_| k.len() > 1) else { return Ok(()) };
         if self.ctx.read().stale(k, &v)?.is_none() {
             return Ok(());
@@ -324,16 +324,16 @@ impl Repairer<'_, '_> {
             SESSION_LOCK => {
                 return self.ctx.drop_locks(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
             }
-            LOCK => return self.ctx.mend_locks(InodeId(u64_at(k, 1)?)),
-            XATTR => return self.ctx.mend_xattrs(InodeId(u64_at(k, 1)?)),
+            LOCK => return self.ctx.repair_locks(InodeId(u64_at(k, 1)?)),
+            XATTR => return self.ctx.repair_xattrs(InodeId(u64_at(k, 1)?)),
             _ => {}
         }
         self.ctx.kv.delete(k);
         match k[0] {
-            LINK => self.mend_links(InodeId(u64_at(k, 1)?)),
+            LINK => self.repair_links(InodeId(u64_at(k, 1)?)),
             // The inode may need another record in the queue.
             DIRTY => self.derive(InodeId(u64_at(k, 9)?)),
-            SESSION_HANDLE | REPLY => self.mend_session(SessionId(u64_at(k, 1)?)),
+            SESSION_HANDLE | REPLY => self.repair_session(SessionId(u64_at(k, 1)?)),
             OWNER => {
                 match self
                     .ctx
@@ -353,7 +353,7 @@ impl Repairer<'_, '_> {
         }
     }
 
-    fn mend_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
+    fn repair_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(sequence) = self.ctx.read().tombstone(s3_key)? else { return Ok(()) };
         let age = key(TOMBSTONE_AGE, &[&be(sequence), s3_key.as_bytes()]);
         if self.ctx.kv.get(&age).is_none() {
@@ -372,8 +372,7 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    /// Corrects a counter by a difference. That is still right, because commands since the check
-    /// have changed the wrong count and the right count equally.
+    /// Changes since the check have altered the wrong and the right count equally.
     fn mend_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
         let Some(counter) = Counter::of(number).filter(|c| super::COUNTED.contains(c)) else {
             return Ok(());

@@ -46,7 +46,8 @@ impl Check {
     pub(super) fn session(
         &mut self,
         r: Reader<'_>,
-        (k, v): (&[u8], &[u8]),
+        k: &[u8],
+        v: &[u8],
         found: Found<'_>,
     ) -> FsResult<()> {
         self.counted(k);
@@ -70,7 +71,8 @@ impl Check {
     pub(super) fn handle(
         &mut self,
         r: Reader<'_>,
-        (k, v): (&[u8], &[u8]),
+        k: &[u8],
+        v: &[u8],
         found: Found<'_>,
     ) -> FsResult<()> {
         let id = HandleId(u64_at(k, 1)?);
@@ -90,12 +92,7 @@ impl Check {
         Ok(())
     }
 
-    pub(super) fn key(
-        &mut self,
-        r: Reader<'_>,
-        (k, _): (&[u8], &[u8]),
-        found: Found<'_>,
-    ) -> FsResult<()> {
+    pub(super) fn key(&mut self, r: Reader<'_>, k: &[u8], found: Found<'_>) -> FsResult<()> {
         let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
         let Some(state) = r.key_state(s3_key)? else { return Err(corrupt("key state")) };
         self.count(Counter::PendingKeys, i64::from(state.is_pending()));
@@ -116,7 +113,8 @@ impl Check {
     pub(super) fn tombstone(
         &mut self,
         r: Reader<'_>,
-        (k, v): (&[u8], &[u8]),
+        k: &[u8],
+        v: &[u8],
         found: Found<'_>,
     ) -> FsResult<()> {
         self.counted(k);
@@ -129,20 +127,21 @@ impl Check {
         Ok(())
     }
 
-    pub(super) fn notice(&mut self, (k, v): (&[u8], &[u8])) -> FsResult<()> {
+    pub(super) fn notice(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
         self.counted(k);
         self.given(Counter::NextNotice, u64_at(k, 1)?);
         let notice: Notice = codec::decode(v).map_err(|_| corrupt("notice"))?;
-        if let (Notice::ApplyView { inode, .. }, Some(told)) = (&notice, &mut self.cut) {
+        if let (Notice::ApplyView { inode, .. }, Some(told)) = (&notice, &mut self.truncate_notices)
+        {
             told.insert(*inode);
-            if told.len() > super::CUTS_REMEMBERED_MAX {
-                self.cut = None;
+            if told.len() > super::TRUNCATES_REMEMBERED_MAX {
+                self.truncate_notices = None;
             }
         }
         Ok(())
     }
 
-    pub(super) fn walk(&mut self, (k, v): (&[u8], &[u8])) -> FsResult<()> {
+    pub(super) fn walk(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
         self.counted(k);
         self.given(Counter::NextMove, u64_at(k, 1)?);
         let _: Move = codec::decode(v).map_err(|_| corrupt("move"))?;

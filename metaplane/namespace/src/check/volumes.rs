@@ -30,7 +30,7 @@ impl Reader<'_> {
     }
 }
 
-/// Checks all records that follow from the roster.
+/// Checks all records that follow from the user table.
 pub(super) fn roster(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
     let (roster, due) = (r.roster()?, r.accounts_due()?);
     let paths = r.scan_prefix(&[VOLUME_PATH], None, usize::MAX);
@@ -43,7 +43,7 @@ pub(super) fn roster(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
         && r.account_ids()?.iter().all(|id| id.is_job() || due.contains_key(id))
         && due.iter().all(has_limits);
     if !is_right {
-        let what = "the records of volumes differ from the roster and the jobs";
+        let what = "the records of volumes differ from the user table and the jobs";
         found(finding(Rule::Volume, what, Repair::Volumes));
     }
     Ok(())
@@ -71,7 +71,7 @@ impl Check {
         if let Some(account) = r.account(volume)?.filter(|account| account.used != right) {
             let text = |Usage { names, bytes, nameless_bytes, nameless_files, body_bytes }| {
                 format!(
-                    "{names} names and {bytes} bytes ({nameless_bytes} in {nameless_files} files without a name, {body_bytes} in bodies)"
+                    "{names} names and {bytes} bytes ({nameless_bytes} in {nameless_files} unlinked files, {body_bytes} inline)"
                 )
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));
@@ -83,7 +83,7 @@ impl Check {
 }
 
 impl Ctx<'_> {
-    pub(super) fn mend_volumes(&mut self) -> FsResult<()> {
+    pub(super) fn repair_volumes(&mut self) -> FsResult<()> {
         self.follow_roster()?;
         let due = self.read().accounts_due()?;
         // The account of an ended job is left to the next usage scan, which closes it.

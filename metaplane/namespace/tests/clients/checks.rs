@@ -4,7 +4,7 @@ use super::*;
 
 impl Sim {
     /// The model with the queued changes of some clients.
-    pub(super) fn view(&self, counts: impl Fn(usize) -> bool) -> Tree {
+    pub(super) fn visible_tree(&self, counts: impl Fn(usize) -> bool) -> Tree {
         let mut tree = self.model.clone();
         let clients = (0..self.clients.len()).filter(|c| counts(*c));
         clients.flat_map(|c| &self.clients[c].queued).for_each(|change| tree.apply_queued(change));
@@ -47,7 +47,7 @@ impl Sim {
 
     /// Checks the result of a request, before the model has its change.
     pub(super) fn check_result(&self, c: usize, call: &Call, result: FsResult<()>) {
-        let (subject, tree) = (call.subject(), self.view(|_| true));
+        let (subject, tree) = (call.subject(), self.visible_tree(|_| true));
         let is_open = |client: &Client| client.files.contains_key(&subject);
         let is_excused = match (&result, call) {
             (Err(FsError::ShuttingDown), _) => self.is_shutting_down,
@@ -81,7 +81,7 @@ impl Sim {
         {
             return target;
         }
-        let view = self.w.read().grant_view(attr.inode).expect("a file has a view").view;
+        let view = self.w.read().grant_view(attr.inode).expect("a file has a layout").view;
         let object =
             |base: Backing| self.w.bucket.objects.get(&base.key).expect("an object is gone");
         let mut bytes = view.backing.map_or(view.body.0, |base| object(base).body.clone());

@@ -53,7 +53,7 @@ pub(super) struct Client {
     pub(super) is_killed: bool,
     /// Another tool has changed one of its directories, so its own answers may be old.
     pub(super) is_misled: bool,
-    /// Its batches that have added to a full table of bodies, and to a full volume.
+    /// Its batches that have added to a full table of inline data, and to a full volume.
     pub(super) overruns: [u32; 2],
     skew_ns: i64,
     dir: InodeId,
@@ -173,7 +173,7 @@ impl Sim {
         let stage = match std::mem::take(&mut program.stage) {
             Stage::New => {
                 program.follows = client.queued.back().map_or(0, |change| change.batch);
-                let wish = match &call {
+                let delegation_batch = match &call {
                     // A change may count several times, so that delegations are frequent.
                     Call::Make(at, ..) | Call::Remove(at, _) => {
                         (0..p.pow(4)).find_map(|_| core.before_change(at.0, now))
@@ -183,7 +183,7 @@ impl Sim {
                     Call::Sync if self.broken != Some(Break::Sync) => Some(core.queue.begun()),
                     _ => None,
                 };
-                after = wish.unwrap_or(0);
+                after = delegation_batch.unwrap_or(0);
                 Stage::Deciding
             }
             Stage::Deciding if matches!(call, Call::Sync) => {
@@ -233,7 +233,7 @@ impl Sim {
         if matches!(stage, Stage::New) {
             self.clients[c].programs[p].calls.pop_front();
             if let Call::List(dir, true) = call {
-                let tree = self.view(|other| other == c);
+                let tree = self.visible_tree(|other| other == c);
                 let calls = &mut self.clients[c].programs[p].calls;
                 for (name, inode) in tree.get(dir).iter().flat_map(|dir| &dir.names).rev() {
                     calls.push_front(Call::Remove((dir, name.clone()), tree.is_dir(*inode)));
@@ -289,7 +289,11 @@ impl Sim {
         self.in_job.extend(attr.in_job.then_some(attr.inode));
         self.note("queued changes", (c, change.batch, attr.inode, call));
         if !self.clients[c].is_misled && !self.has_ended(subject) {
-            assert_eq!(Ok(()), self.view(|_| true).result(call), "a client is wrong: {call:?}");
+            assert_eq!(
+                Ok(()),
+                self.visible_tree(|_| true).result(call),
+                "a client is wrong: {call:?}"
+            );
         }
         self.clients[c].queued.push_back(change);
         decided
@@ -315,7 +319,7 @@ impl Sim {
         }
         if !self.clients[c].is_misled && !self.has_ended(call.subject()) {
             self.note("local answers", (c, call));
-            self.check_answer(&self.view(|_| true), call, answer, "a client");
+            self.check_answer(&self.visible_tree(|_| true), call, answer, "a client");
         }
         Some(())
     }
@@ -334,7 +338,7 @@ impl Sim {
     /// A client mostly stays in one directory, so that it gets delegations.
     /// `is_plain`: few of the calls need a request.
     fn choose_calls(&mut self, c: usize, is_plain: bool) -> Vec<Call> {
-        let (tree, bytes) = (self.view(|other| other == c), self.bytes());
+        let (tree, bytes) = (self.visible_tree(|other| other == c), self.bytes());
         if !is_plain
             && self.rng.random_bool(0.25)
             && let Some((at, inode)) = self.busy_name()

@@ -18,7 +18,8 @@ impl Sim {
         }
         for ticket in std::mem::take(&mut w.begun) {
             let mut plan = w.seal(&ticket);
-            if let (Some(Break::BodyStays), FlushPlan::Store(plan)) = (self.broken, &mut plan) {
+            if let (Some(Break::InlineDataStays), FlushPlan::Store(plan)) = (self.broken, &mut plan)
+            {
                 plan.view.body = Body::default();
             }
             w.take_plan(ticket.inode, plan);
@@ -136,7 +137,7 @@ impl Sim {
 
     /// Names the inodes, numbers and directories of others, beside a directory of its own.
     fn hostile_batch(&mut self) {
-        let ((session, own), tree) = (self.outsider, self.view(|_| true));
+        let ((session, own), tree) = (self.outsider, self.visible_tree(|_| true));
         let number = self.w.batch(session, Vec::new(), &[own]).numbers.first().unwrap_or(0);
         let mut changes = Vec::new();
         for ((theirs, name), inode) in tree.names().choose_multiple(&mut self.rng, 4) {

@@ -6,9 +6,9 @@ use ebb_metaplane_protocol::command::{CommandReply, LogEntry, OpOutcome};
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_namespace::{Machine, why};
 
-/// The key of the counter of all bodies, and its limit.
-const BODY_BYTES: [u8; 2] = [b'M', 46];
-const BODY_BYTES_MAX: u64 = 256 << 20;
+/// The key of the counter of all inline data, and its limit.
+const INLINE_BYTES_KEY: [u8; 2] = [b'M', 46];
+const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 /// Batches in a client's queue.
 const BATCHES_MAX: u32 = 3;
 
@@ -19,7 +19,7 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
             let (name, mode, uid, gid) = (name.into(), MODE, 0, 0);
             match (kind, body) {
                 (FileKind::Directory, _) => Op::Mkdir { parent, name, mode, uid, gid },
-                (FileKind::Symlink, to) => crate::common::symlink(parent, name, to?, (uid, gid)),
+                (FileKind::Symlink, to) => crate::common::symlink(parent, name, to?, uid, gid),
                 (_, None) => {
                     Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
                 }
@@ -71,9 +71,9 @@ impl Sim {
         holders.is_empty()
     }
 
-    /// The bytes of all bodies, and the names in the volume.
+    /// The bytes of all inline data, and the names in the volume.
     pub(super) fn used(&self) -> [u64; 2] {
-        let counter = self.w.kv.0.get(&BODY_BYTES[..]).and_then(|bytes| bytes.first_chunk());
+        let counter = self.w.kv.0.get(&INLINE_BYTES_KEY[..]).and_then(|bytes| bytes.first_chunk());
         let names = self.w.read().volume_uses().expect("readable")[0].names;
         [counter.map_or(0, |bytes| u64::from_le_bytes(*bytes)), names]
     }
@@ -83,14 +83,19 @@ impl Sim {
         self.w.change(&limit).expect("set");
     }
 
-    /// Applies a batch. Meanwhile the counter has further bodies: real ones would take too long.
+    /// Applies a batch. Meanwhile the counter has further inline data: real files would take too
+    /// long.
     fn apply_batch(&mut self, session: SessionId, mut batch: Batch) -> CommandReply {
-        let is_limited = self.broken != Some(Break::BodyLimit);
-        let further = if is_limited { BODY_BYTES_MAX.saturating_sub(self.limits[0]) } else { 0 };
+        let is_limited = self.broken != Some(Break::InlineLimit);
+        let further =
+            if is_limited { INLINE_TABLE_BYTES_MAX.saturating_sub(self.limits[0]) } else { 0 };
         if self.broken == Some(Break::Quota) {
             self.set_quota(u64::MAX);
         }
-        self.w.kv.0.insert(BODY_BYTES.into(), (self.used()[0] + further).to_le_bytes().into());
+        self.w
+            .kv
+            .0
+            .insert(INLINE_BYTES_KEY.into(), (self.used()[0] + further).to_le_bytes().into());
         let is_free =
             |dir| self.withheld.get(&dir).max(self.withheld.get(&ALL)) < Some(&self.w.now);
         let chosen = self.w.read().choose_delegations(session, &batch.wanted, is_free);
@@ -101,7 +106,10 @@ impl Sim {
         let commands = vec![Command::Client { session, sequence, answered_below: Sequence(0), op }];
         let mut replies =
             Machine::apply(&mut self.w.kv, &LogEntry { now: Time(self.w.now), commands });
-        self.w.kv.0.insert(BODY_BYTES.into(), (self.used()[0] - further).to_le_bytes().into());
+        self.w
+            .kv
+            .0
+            .insert(INLINE_BYTES_KEY.into(), (self.used()[0] - further).to_le_bytes().into());
         if self.broken == Some(Break::Quota) {
             self.set_quota(self.limits[1]);
         }
@@ -156,7 +164,7 @@ impl Sim {
         client
             .owed
             .retain(|dir, _| is_held(*dir) && !returned.iter().any(|r| [*dir, ALL].contains(r)));
-        for (n, name) in ["the limit of bodies", "a quota"].into_iter().enumerate() {
+        for (n, name) in ["the limit of inline data", "a quota"].into_iter().enumerate() {
             let overruns = client.overruns[n] + u32::from(after[n] > before[n]);
             client.overruns[n] =
                 if before[n].min(after[n]) < self.limits[n] { 0 } else { overruns };
@@ -213,7 +221,7 @@ impl Sim {
         }
         self.note("queries", (c, call));
         // The client's queue has only changes that began later.
-        self.check_answer(&self.view(|other| other != c), call, answer, "the leader");
+        self.check_answer(&self.visible_tree(|other| other != c), call, answer, "the leader");
         Some(())
     }
 

@@ -50,14 +50,14 @@ enum Break {
     Times,
     /// A client counts on beyond its range of numbers.
     Numbers,
-    /// A body may follow a write by request.
+    /// Inline data may follow a write by request.
     FirstContent,
-    /// The body is gone before the flush has stored it.
-    BodyStays,
+    /// The inline data is gone before the flush has stored it.
+    InlineDataStays,
     /// An fsync doesn't wait for the queue.
     Sync,
-    /// Batches don't see that the table of bodies is full.
-    BodyLimit,
+    /// Batches don't see that the table of inline data is full.
+    InlineLimit,
     /// Batches don't see the quota.
     Quota,
 }
@@ -158,7 +158,7 @@ impl Sim {
         self.rng.random_range('a'..='z').to_string().repeat(length)
     }
 
-    /// Only the longest count for the limit of bodies.
+    /// Only the longest count for the limit of inline data.
     fn bytes(&mut self) -> Vec<u8> {
         let choice = if self.limits[0] == u64::MAX { self.rng.random_range(0..5) } else { 4 };
         vec![self.rng.random_range(1..=255); [0, 2, 5, 9, 2_050][choice]]
@@ -232,9 +232,9 @@ fn each_rule_that_is_taken_out_is_noticed() {
         Times,
         Numbers,
         FirstContent,
-        BodyStays,
+        InlineDataStays,
         Sync,
-        BodyLimit,
+        InlineLimit,
         Quota,
     ];
     for rule in rules {

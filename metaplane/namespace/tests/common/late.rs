@@ -114,10 +114,10 @@ impl World {
             assert!(dirty, "a late request changed the confirmed object at {key}");
         }
     }
-    /// Looks at keys whose lost requests have lapsed (R32).
-    pub fn look_again(&mut self) {
+    /// Makes the final checks of keys whose lost requests have expired (R32).
+    pub fn run_final_checks(&mut self) {
         let work = self.read().key_work(None, 10_000, false, Time(self.now)).expect("readable");
-        for w in work.into_iter().filter(|w| w.kind == KeyWorkKind::Look) {
+        for w in work.into_iter().filter(|w| w.kind == KeyWorkKind::FinalCheck) {
             let nonce = self.nonce();
             let begin = Command::LookBegin(vec![(w.key.clone(), nonce)]);
             let CommandReply::Keys(go_on) = self.apply(begin) else { panic!("it answers keys") };

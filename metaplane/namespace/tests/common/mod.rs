@@ -39,7 +39,7 @@ const SOURCE_CHANGED: &str = "source changed";
 const BASE_GONE: &str = "base gone";
 
 /// Content of an upload.
-enum Body {
+enum ObjectBytes {
     Bytes(Vec<u8>),
     NotSealed,
     BaseGone,
@@ -281,7 +281,7 @@ impl World {
     }
     /// Writes under the present grant, without asking for a new one. `Err`: the node refused.
     pub fn write_once(&mut self, f: &mut OpenFile, at: u64, bytes: &[u8]) -> Result<(), ()> {
-        // R26: the present primary of the group refuses grants from before its lead.
+        // R26: the present primary of the group refuses grants from before its primary term.
         let group = PgId::of(f.inode, RunIndex(0), 64);
         let since = self.read().map().map_err(drop)?.pgs[usize::from(group.0)].since_map_version;
         if f.grant.least_map_version < since {
@@ -291,7 +291,7 @@ impl World {
         let end = at + bytes.len() as u64;
         f.ends.push((f.grant.generation, end));
         // A write under a grant from before a truncate counts as before it, as long as this node
-        // hasn't journaled the cut: the truncate is answered only after every primary has.
+        // hasn't journaled the truncate, which is answered only after every primary has.
         let cuts = self.read().grant_view(f.inode).map_or(Vec::new(), |g| g.view.cuts);
         let end = cuts
             .iter()
@@ -417,7 +417,7 @@ impl World {
             FlushPlan::Store(plan) => self.flights.push(Flight::Put { plan, object: None }),
         }
     }
-    fn body(&self, plan: &StorePlan) -> Body {
+    fn object_bytes(&self, plan: &StorePlan) -> ObjectBytes {
         let size = plan.attr.size as usize;
         let mut body = vec![0u8; size];
         let mut covered = vec![false; size];
@@ -425,7 +425,7 @@ impl World {
         let pins = match self.node.get(&plan.inode).and_then(|h| h.pins.get(&plan.generation.0)) {
             Some(p) => p,
             None if size == 0 => &empty,
-            None => return Body::NotSealed,
+            None => return ObjectBytes::NotSealed,
         };
         for (g, start, bytes) in pins {
             if *g <= plan.view.clean_generation.0 {
@@ -446,7 +446,7 @@ impl World {
             let valid = (b.valid_bytes() as usize).min(size);
             if covered[..valid].iter().any(|c| !c) {
                 let Some(o) = self.bucket.objects.get(&b.key).filter(|o| o.etag == b.etag) else {
-                    return Body::BaseGone;
+                    return ObjectBytes::BaseGone;
                 };
                 for at in 0..valid {
                     if !covered[at] {
@@ -455,7 +455,7 @@ impl World {
                 }
             }
         }
-        Body::Bytes(body)
+        ObjectBytes::Bytes(body)
     }
     fn object(&self, plan: &StorePlan) -> Result<Object, AttemptResult> {
         let body = match (plan.attr.kind, &plan.view.backing) {
@@ -467,12 +467,12 @@ impl World {
                     None => return Err(AttemptResult::Failed(SOURCE_CHANGED.into())),
                 }
             }
-            (FileKind::File, _) if plan.is_on_nodes() => match self.body(plan) {
-                Body::Bytes(b) => b,
-                Body::NotSealed => return Err(AttemptResult::Failed("not sealed".into())),
-                Body::BaseGone => return Err(AttemptResult::Failed(BASE_GONE.into())),
+            (FileKind::File, _) if plan.is_on_nodes() => match self.object_bytes(plan) {
+                ObjectBytes::Bytes(b) => b,
+                ObjectBytes::NotSealed => return Err(AttemptResult::Failed("not sealed".into())),
+                ObjectBytes::BaseGone => return Err(AttemptResult::Failed(BASE_GONE.into())),
             },
-            _ => plan.target.clone().expect("it has a body"),
+            _ => plan.target.clone().expect("the plan has its bytes"),
         };
         Ok(Object {
             etag: if plan.in_parts { "-1".to_owned() } else { String::new() },
@@ -485,8 +485,8 @@ impl World {
             link: plan.link.map(|v| (bucket::tag_of(v), plan.key.clone())),
         })
     }
-    /// Result of a look-up (HEAD) for an attempt.
-    pub fn look(
+    /// Result of a lookup (HEAD) for an attempt.
+    pub fn look_up_outcome(
         &self,
         key: &str,
         nonce: u128,
@@ -536,7 +536,7 @@ impl World {
         if fate == Fate::Refused {
             return AttemptResult::Failed("503".into());
         }
-        self.look(key, nonce, condition, store)
+        self.look_up_outcome(key, nonce, condition, store)
     }
     pub fn report(&mut self, flight: &Flight, result: AttemptResult) {
         let command = match flight {
@@ -594,7 +594,7 @@ impl World {
         for w in self.read().key_work(None, 10_000, false, Time(self.now)).expect("readable") {
             if let KeyWorkKind::Resolve { nonces, inode, .. } = &w.kind {
                 let nonce = *nonces.last().expect("a nonce");
-                let result = self.look(&w.key, nonce, &w.condition, inode.is_some());
+                let result = self.look_up_outcome(&w.key, nonce, &w.condition, inode.is_some());
                 self.done(Command::KeyDone(vec![(nonce, result)]));
             }
         }
@@ -665,7 +665,7 @@ impl World {
         panic!("the notices don't end");
     }
 
-    /// Reports that no session has a nameless file on loan.
+    /// Reports that no session has an open lease on an unlinked file.
     pub fn reap(&mut self) {
         let lingering = self.read().lingering(None, 10_000).expect("readable");
         if !lingering.is_empty() {
@@ -686,7 +686,7 @@ impl World {
                 self.flight_done(0, Fate::Fine, false);
             }
             self.look_up_keys();
-            self.look_again();
+            self.run_final_checks();
             self.deliver_all();
             while self.read().pending_moves().expect("readable") > 0 {
                 self.done(Command::MoveStep(7));
@@ -787,6 +787,6 @@ pub fn is_again<T>(r: &FsResult<T>) -> bool {
     matches!(r, Err(FsError::Again { .. }))
 }
 
-pub fn symlink(parent: InodeId, name: Vec<u8>, content: Vec<u8>, (uid, gid): (u32, u32)) -> Op {
+pub fn symlink(parent: InodeId, name: Vec<u8>, content: Vec<u8>, uid: u32, gid: u32) -> Op {
     Op::Mknod { parent, name, kind: FileKind::Symlink, content, mode: 0o777, uid, gid }
 }

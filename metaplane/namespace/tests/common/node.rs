@@ -1,4 +1,4 @@
-//! A data node without a journal, which never loses anything: floors, cuts, pins.
+//! A data node without a journal, which never loses anything: minimum generations, truncates, pins.
 
 use ebb_dataplane_protocol::*;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ pub type Extents = Vec<(u64, u64, Vec<u8>)>;
 /// The node's data of a file.
 #[derive(Clone, Debug, Default)]
 pub struct Held {
-    pub floor: u64,
+    pub min_generation: u64,
     pub view: FileView,
     pub extents: Extents,
     pub pins: BTreeMap<u64, Extents>,
@@ -32,7 +32,7 @@ impl Held {
         self.view = view.clone();
     }
     pub fn write(&mut self, grant: &Grant, start: u64, bytes: &[u8]) -> Result<(), ()> {
-        if grant.view.version < self.view.version || grant.generation.0 < self.floor {
+        if grant.view.version < self.view.version || grant.generation.0 < self.min_generation {
             return Err(());
         }
         assert!(start + bytes.len() as u64 <= grant.alloc_limit);
@@ -41,7 +41,7 @@ impl Held {
         Ok(())
     }
     pub fn seal(&mut self, g: u64) -> (bool, u64) {
-        self.floor = self.floor.max(g + 1);
+        self.min_generation = self.min_generation.max(g + 1);
         let pinned: Extents = self.extents.iter().filter(|e| e.0 <= g).cloned().collect();
         let high = pinned.iter().map(|e| e.1 + e.2.len() as u64).max().unwrap_or(0);
         let has = !pinned.is_empty();

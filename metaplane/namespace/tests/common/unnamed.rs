@@ -28,7 +28,7 @@ pub fn making(number: u64, dir: InodeId, name: &str, body: Option<&[u8]>) -> Cha
 }
 
 impl World {
-    /// Makes a file with a body.
+    /// Makes a file with inline data.
     pub fn put(
         &mut self,
         s: SessionId,
@@ -66,7 +66,8 @@ impl World {
     pub fn make(
         &mut self,
         s: SessionId,
-        (dir, name): (InodeId, &str),
+        dir: InodeId,
+        name: &str,
         body: Option<&[u8]>,
     ) -> Option<InodeId> {
         let change = making(self.batch(s, Vec::new(), &[]).numbers.first()?, dir, name, body);
@@ -74,8 +75,8 @@ impl World {
         self.expected.insert(inode, body.unwrap_or_default().to_vec());
         Some(inode)
     }
-    /// Whether a file that was made without a body gets this one.
-    pub fn fill(&mut self, s: SessionId, (dir, inode): (InodeId, InodeId), bytes: &[u8]) -> bool {
+    /// Whether a file that was made without inline data gets these bytes.
+    pub fn fill(&mut self, s: SessionId, dir: InodeId, inode: InodeId, bytes: &[u8]) -> bool {
         let stat = Stat { mode: 0o600, ctime: Time(self.now), ..Stat::default() };
         let act = Act::Set { lineage: Lineage(1), stat, body: Some(Body(bytes.to_vec())) };
         let is_taken = self.queue(s, Change { dir, inode, act });

@@ -58,7 +58,7 @@ fn a_stranger_at_one_name_of_a_file_takes_nothing_from_the_others() {
         r.links = 0.05;
         r.steps(300);
         finish(&mut r);
-        adopt_strangers(&mut r);
+        adopt_foreign_objects(&mut r);
         r.w.check_bucket();
     }
 }
@@ -93,7 +93,7 @@ fn finish(r: &mut Run) {
 }
 
 /// Files from conflicts have the content that another program wrote.
-fn adopt_strangers(r: &mut Run) {
+fn adopt_foreign_objects(r: &mut Run) {
     for (id, key) in r.w.tree() {
         if !key.ends_with('/') && !r.w.expected.contains_key(&id) {
             let body = r.w.bucket.objects[&key].body.clone();
@@ -116,10 +116,10 @@ fn at_rest_the_bucket_is_the_tree() {
         r.w.check_bucket();
     }
     assert!(!is_long_form() || published > 200, "only {published} files got their names later");
-    assert!(!is_long_form() || filled > 100, "only {filled} bodies followed their files");
+    assert!(!is_long_form() || filled > 100, "only {filled} files got their inline data later");
     assert!(
         !is_long_form() || clean > 1_000,
-        "only {clean} checks of the data that a stand-in would serve"
+        "only {clean} checks of the data that a replacement would serve"
     );
 }
 
@@ -154,7 +154,7 @@ fn nothing_of_a_job_is_flushed_or_stays_behind() {
             1
         });
         finish(&mut r);
-        adopt_strangers(&mut r);
+        adopt_foreign_objects(&mut r);
         r.w.check_bucket();
         let held = |pg| r.w.read().held_in(PgId(pg), u64::MAX, None, 9).expect("readable");
         assert!((0..64).all(|pg| held(pg).is_empty()), "seed {seed}: S3 has everything");
@@ -242,7 +242,7 @@ fn strangers_objects_and_ours_both_survive() {
         println!("seed {seed}");
         let mut r = run(seed, true, 300);
         finish(&mut r);
-        adopt_strangers(&mut r);
+        adopt_foreign_objects(&mut r);
         r.w.check_bucket();
     }
 }

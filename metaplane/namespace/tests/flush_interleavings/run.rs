@@ -21,9 +21,9 @@ pub(crate) struct Run {
     pub(crate) open: Vec<OpenFile>,
     /// Files without a name.
     pub(crate) unnamed: Vec<OpenFile>,
-    /// Files that a batch has made without a body, with their sessions and directories.
+    /// Files that a batch has made without inline data, with their sessions and directories.
     pub(crate) empty: Vec<(SessionId, (InodeId, InodeId))>,
-    /// Bodies that followed in a later batch.
+    /// Files whose inline data followed in a later batch.
     pub(crate) filled: usize,
     pub(crate) published: usize,
     pub(crate) foreign: bool,
@@ -42,10 +42,10 @@ pub(crate) struct Run {
     pub(crate) lost: Vec<InodeId>,
     pub(crate) given_up: usize,
     /// Whether files may be open without a handle (R59).
-    pub(crate) lends: bool,
-    /// Whether files are put with their bodies (R142).
+    pub(crate) has_open_leases: bool,
+    /// Whether files are put with inline data (R142).
     pub(crate) puts: bool,
-    /// Checks of files in groups that could have got a stand-in.
+    /// Checks of files in groups that could have got a replacement.
     pub(crate) clean: usize,
 }
 
@@ -67,8 +67,8 @@ impl Run {
     pub(crate) fn new(seed: u64, foreign: bool) -> Self {
         let mut w = World::new();
         let sessions = vec![w.session(), w.session()];
-        let lends = seed.is_multiple_of(3);
-        if lends {
+        let has_open_leases = seed.is_multiple_of(3);
+        if has_open_leases {
             w.done(Command::Borrow(sessions[0]));
         }
         Self {
@@ -90,7 +90,7 @@ impl Run {
             node: None,
             lost: Vec::new(),
             given_up: 0,
-            lends,
+            has_open_leases,
             puts: seed % 5 < 2,
             clean: 0,
         }
@@ -132,7 +132,8 @@ impl Run {
         let s = self.session();
         let names = ["a", "b"];
         let name = *names.choose(&mut self.rng).expect("names");
-        let body: &[u8] = [&b""[..], b"", b"one", b"two"].choose(&mut self.rng).expect("bodies");
+        let content: &[u8] =
+            [&b""[..], b"", b"one", b"two"].choose(&mut self.rng).expect("contents");
         match self.rng.random_range(0..8) {
             0..=2 => {
                 let _ = self.w.unlink(s, InodeId::ROOT, name);
@@ -162,8 +163,8 @@ impl Run {
                     if self.w.attr(f.inode).size > 0 {
                         let _ = self.w.truncate(s, f.inode, 0);
                     }
-                    if !body.is_empty() {
-                        let _ = self.w.write(&mut f, 0, body);
+                    if !content.is_empty() {
+                        let _ = self.w.write(&mut f, 0, content);
                     }
                     self.w.close(f).expect("a release never fails");
                 }
@@ -172,7 +173,7 @@ impl Run {
         self.forget_gone();
     }
 
-    /// Puts a file with its body. Half of them are opened for writing at once.
+    /// Puts a file with inline data. Half of them are opened for writing at once.
     pub(crate) fn put_step(&mut self) {
         let (s, mut bytes) = (self.session(), self.bytes());
         let (d, n) = if self.few { (InodeId::ROOT, "a") } else { (self.dir(), self.name()) };
@@ -353,17 +354,19 @@ impl Run {
         }
     }
 
-    /// Makes a file by a batch, or sends a body, whatever has happened to its file since.
+    /// Makes a file by a batch, or sends a file's inline data, whatever has happened to the file
+    /// since.
     fn batch_step(&mut self, s: SessionId, d: InodeId, n: &str) {
         let bytes = self.bytes();
-        if let Some((s, file)) = self.empty.pop().filter(|(s, _)| self.sessions.contains(s)) {
-            self.filled += usize::from(self.w.fill(s, file, &bytes));
+        if let Some((s, (dir, file))) = self.empty.pop().filter(|(s, _)| self.sessions.contains(s))
+        {
+            self.filled += usize::from(self.w.fill(s, dir, file, &bytes));
             return self.w.give_back(s, ALL);
         }
         self.w.delegate(s, d);
         let before = self.w.read().delegated_to_another(d, SessionId(0)).expect("readable");
         let body = self.rng.random_bool(0.3).then_some(&bytes[..]);
-        let Some(inode) = self.w.make(s, (d, n), body) else { return };
+        let Some(inode) = self.w.make(s, d, n, body) else { return };
         assert_eq!(before, Some(s), "another session has the delegation");
         // Under that name, or under a conflict name if the name existed.
         let path = self.w.read().path_of(inode).expect("it has a name");
@@ -376,7 +379,7 @@ impl Run {
         }
     }
 
-    /// Until then a file that may get a body is not flushed, and other sessions don't open it.
+    /// Until then a file that may get inline data is not flushed, and other sessions don't open it.
     pub(crate) fn end_delegations(&mut self) {
         self.sessions.iter().for_each(|s| self.w.give_back(*s, ALL));
     }
@@ -430,7 +433,7 @@ impl Run {
             10 => self.w.begin_deletes(3),
             11 => {
                 self.w.look_up_keys();
-                self.w.look_again();
+                self.w.run_final_checks();
             }
             12 => self.w.done(Command::MoveStep(2)),
             13 if self.rng.random_bool(0.2) => self.w.crash_leader(),
@@ -454,7 +457,7 @@ impl Run {
         let dead = std::mem::replace(&mut self.sessions[i], SessionId(0));
         self.w.done(Command::EndSessions(vec![dead]));
         self.sessions[i] = self.w.session();
-        if self.lends {
+        if self.has_open_leases {
             self.w.done(Command::Borrow(self.sessions[i]));
         }
         let (mut gone, live) = std::mem::take(&mut self.open)
@@ -479,7 +482,7 @@ impl Run {
 
     pub(crate) fn steps(&mut self, steps: usize) {
         for step in 0..steps {
-            if self.lends && step % 11 == 0 {
+            if self.has_open_leases && step % 11 == 0 {
                 self.w.reap();
             }
             if self.links > 0.0 && self.rng.random_bool(self.links) {
@@ -496,19 +499,19 @@ impl Run {
                 0..45 if !self.few => self.client_step(),
                 0..45 => self.leader_step(),
                 45..98 => self.leader_step(),
-                98 if self.foreign => self.stranger(),
+                98 if self.foreign => self.write_from_outside(),
                 _ if !self.foreign && self.rng.random_bool(0.5) => self.session_dies(),
                 _ => {}
             }
             if !self.foreign {
-                self.check_stand_ins();
+                self.check_replacements();
             }
         }
     }
 
-    /// R24: if a group may get a stand-in, S3 has every acknowledged byte of the group. The table
-    /// that decides this must agree with the inodes.
-    pub(crate) fn check_stand_ins(&mut self) {
+    /// R24: if a group may get a replacement, S3 has every acknowledged byte of the group. The
+    /// table that decides this must agree with the inodes.
+    pub(crate) fn check_replacements(&mut self) {
         let r = self.w.read();
         for (inode, want) in &self.w.expected {
             let Ok(grant) = r.grant_view(*inode) else { continue };
@@ -530,7 +533,7 @@ impl Run {
                 }
             };
             seen.resize(want.len(), 0);
-            assert!(seen == *want, "{inode}: a stand-in would serve {seen:?}, not {want:?}");
+            assert!(seen == *want, "{inode}: a replacement would serve {seen:?}, not {want:?}");
         }
     }
 
@@ -559,8 +562,8 @@ impl Run {
                 let FileView { backing: base, body, .. } =
                     w.read().grant_view(*id).expect("there").view;
                 let told = w.read().given_up(*id).expect("readable").expect("there");
-                let in_body = Some(body.0.len() as u64).filter(|bytes| *bytes > 0);
-                assert_eq!(told.stored, base.as_ref().map(|b| b.length).or(in_body));
+                let inline_bytes = Some(body.0.len() as u64).filter(|bytes| *bytes > 0);
+                assert_eq!(told.stored, base.as_ref().map(|b| b.length).or(inline_bytes));
                 given_up.insert(*id, (base, body.0));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
@@ -632,7 +635,7 @@ impl Run {
     }
 
     /// Another program replaces or deletes the object of a clean file, which may be open.
-    pub(crate) fn stranger(&mut self) {
+    pub(crate) fn write_from_outside(&mut self) {
         let files: Vec<_> = self
             .w
             .tree()

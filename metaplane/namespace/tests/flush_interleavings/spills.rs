@@ -33,7 +33,7 @@ fn lose(r: &mut Run, file: InodeId, path: &str) -> bool {
     was_spilled
 }
 
-/// After each step, [`Run::check_stand_ins`] compares the objects of clean files with all bytes
+/// After each step, [`Run::check_replacements`] compares the objects of clean files with all bytes
 /// that were acknowledged.
 #[test]
 fn a_spilled_file_is_complete_or_lost_and_its_object_goes_with_its_job() {

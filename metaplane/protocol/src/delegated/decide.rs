@@ -71,7 +71,7 @@ impl New<'_> {
     }
 
     fn attr(&self, inode: InodeId, dir: &Attr, at: Time) -> Attr {
-        let (mode, gid) = made_in((dir.mode, dir.gid), self.kind, (self.mode & 0o7777, self.gid));
+        let (mode, gid) = made_in(dir.mode, dir.gid, self.kind, self.mode & 0o7777, self.gid);
         Attr {
             inode,
             kind: self.kind,
@@ -150,7 +150,9 @@ impl<O: Observer> Delegated<O> {
         let (time, has_room) = (self.time(now), self.has_room());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut Held| {
-            name.len() < held.room && held.open.len() < OPEN_MAX && !held.names.contains_key(name)
+            name.len() < held.key_headroom
+                && held.open.len() < OPEN_MAX
+                && !held.names.contains_key(name)
         };
         let is_valid = has_room && is_name(name) && new.is_valid();
         let Some(held) = self.held.get_mut(&dir).filter(|held| is_valid && fits(held)) else {
@@ -177,7 +179,7 @@ impl<O: Observer> Delegated<O> {
         }
         held.open.extend(awaits_body.then(|| (inode, name.to_vec())));
         if is_dir {
-            let below = Held::new(attr.clone(), held.room - name.len() - 1, now.instant);
+            let below = Held::new(attr.clone(), held.key_headroom - name.len() - 1, now.instant);
             self.held.insert(inode, below);
         }
         self.names += 1;
@@ -288,7 +290,7 @@ impl<O: Observer> Delegated<O> {
         let (attr, time) = (node.map(|node| &node.attr).filter(may_go).cloned(), self.time(now));
         let (Some(attr), Some(held)) = (attr, self.held.get_mut(&dir)) else { return Decided::Ask };
         held.names.remove(name);
-        held.doomed += usize::from(is_dir);
+        held.expected_removals += usize::from(is_dir);
         let at = held.touch(time, -i32::from(is_dir));
         self.names -= 1;
         self.nodes.remove(&attr.inode);

@@ -80,7 +80,7 @@ struct Held {
     /// Files that were made here and are open, perhaps without a handle in the log.
     open: BTreeMap<InodeId, Name>,
     /// How many bytes a key below the directory may add to the directory's prefix.
-    room: usize,
+    key_headroom: usize,
     listed: Instant,
     /// When the client last asked for its listing.
     asked: Instant,
@@ -90,9 +90,9 @@ struct Held {
     looked_up: Instant,
     used: Instant,
     /// Until then the kernel may use its cached names and attributes of the directory.
-    lent_until: Instant,
+    kernel_cached_until: Instant,
     /// The number of subdirectories that the program is expected to remove next.
-    doomed: usize,
+    expected_removals: usize,
     /// The directory accepts no more changes, and is about to be returned.
     is_closing: bool,
 }
@@ -219,8 +219,7 @@ impl<O: Observer> Delegated<O> {
     }
 
     fn push_in(&mut self, shard: u8, change: Change) {
-        self.queue
-            .push((self.session, shard), change, |batch, new| self.observer.queued(batch, new));
+        self.queue.push(self.session, shard, change, |batch, new| self.observer.queued(batch, new));
     }
 
     /// The attributes of an inode. `None`: they are not known here.
@@ -297,7 +296,7 @@ impl<O: Observer> Delegated<O> {
     pub fn lend(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self.nodes.get(&inode).map(|node| node.dir).filter(|_| !self.holds(inode));
         let held = self.held.get_mut(&parent.unwrap_or(inode)).filter(|held| !held.is_closing);
-        held.map(|held| held.lent_until = now + LENT).is_some()
+        held.map(|held| held.kernel_cached_until = now + LENT).is_some()
     }
 
     /// Announces a change that is sent as a request. Returns the request's number, for
@@ -325,7 +324,7 @@ impl<O: Observer> Delegated<O> {
         }
         let (inode, is_rename) = (touches.inode, touches.is_rename());
         let request = Request { places, inode, is_rename, has_ended: false };
-        self.leave_to_leader(&request);
+        self.forget_touched(&request);
         self.last_request += 1;
         self.requests.insert(self.last_request, request);
         (self.last_request, open)
@@ -340,7 +339,7 @@ impl<O: Observer> Delegated<O> {
     }
 
     /// Forgets the names and attributes that a request may change.
-    fn leave_to_leader(&mut self, request: &Request) {
+    fn forget_touched(&mut self, request: &Request) {
         for (dir, name) in &request.places {
             let Some(held) = self.held.get_mut(dir) else { continue };
             held.is_exact = false;

@@ -28,7 +28,7 @@ impl Queue {
     }
 
     /// Returns the batch to which `bytes` more bytes are added. Begins a new batch if necessary.
-    fn open(&mut self, (session, shard): (SessionId, u8), bytes: usize) -> &mut Batch {
+    fn open(&mut self, session: SessionId, shard: u8, bytes: usize) -> &mut Batch {
         let fits = self.waiting.back().is_some_and(|batch| {
             (batch.session, batch.shard) == (session, shard)
                 && batch.wanted.dirs.is_empty()
@@ -47,18 +47,19 @@ impl Queue {
     /// Adds a change. Before that, calls `note` with the batch and the change.
     pub(super) fn push(
         &mut self,
-        of: (SessionId, u8),
+        session: SessionId,
+        shard: u8,
         change: Change,
         note: impl FnOnce(&Batch, &Change),
     ) {
-        let batch = self.open(of, change.bytes());
+        let batch = self.open(session, shard, change.bytes());
         note(batch, &change);
         batch.push(change);
     }
 
     /// Adds a request for delegations to the last batch.
-    pub(super) fn want(&mut self, of: (SessionId, u8), wanted: Wanted) {
-        self.open(of, 0).wanted = wanted;
+    pub(super) fn want(&mut self, session: SessionId, shard: u8, wanted: Wanted) {
+        self.open(session, shard, 0).wanted = wanted;
     }
 
     /// The next batch. `None`: nothing waits, or the last batch hasn't ended.

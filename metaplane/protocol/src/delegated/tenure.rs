@@ -27,20 +27,20 @@ const NAMES_PER_CHANGE: u32 = 64;
 const STREAKS_MAX: usize = 4_096;
 
 impl Held {
-    pub(super) fn new(attr: Attr, room: usize, now: Instant) -> Self {
+    pub(super) fn new(attr: Attr, key_headroom: usize, now: Instant) -> Self {
         Self {
             attr,
             is_exact: true,
             names: BTreeMap::new(),
             open: BTreeMap::new(),
-            room,
+            key_headroom,
             listed: now,
             asked: now,
             compared: now,
             looked_up: now,
             used: now,
-            lent_until: now,
-            doomed: 0,
+            kernel_cached_until: now,
+            expected_removals: 0,
             is_closing: false,
         }
     }
@@ -116,7 +116,7 @@ impl<O: Observer> Delegated<O> {
         let (mut dirs, mut at) = (vec![first], first);
         while let Some(parent) = self.nodes.get(&at).and_then(|node| self.held.get(&node.dir)) {
             let later = parent.names.values().flatten().skip_while(|inode| **inode != at).skip(1);
-            let most = parent.doomed.min(WANTED_MAX - dirs.len());
+            let most = parent.expected_removals.min(WANTED_MAX - dirs.len());
             dirs.extend(later.take(LISTED_MAX as usize).filter(is_wanted).take(most));
             at = parent.attr.inode;
         }
@@ -139,7 +139,7 @@ impl<O: Observer> Delegated<O> {
         if is_busy || !self.has_room() || !self.enter(shard) {
             return None;
         }
-        self.queue.want((self.session, shard), wanted);
+        self.queue.want(self.session, shard, wanted);
         self.wanting = Some(self.queue.begun());
         self.wanting
     }
@@ -147,7 +147,7 @@ impl<O: Observer> Delegated<O> {
     /// Ends the batch that was taken from the queue and first sent at `sent`. If the batch got no
     /// reply, all delegations end.
     pub fn ended(&mut self, batch: &Batch, reply: Option<Batched>, sent: Instant, now: Instant) {
-        self.excuse_wait(now);
+        self.discount_wait(now);
         self.queue.end();
         let has_asked = self.wanting.take_if(|number| *number == batch.number).is_some();
         match reply {
@@ -173,17 +173,24 @@ impl<O: Observer> Delegated<O> {
         }
         if has_asked {
             let mut requests = std::mem::take(&mut self.requests);
-            requests.values().for_each(|request| self.leave_to_leader(request));
+            requests.values().for_each(|request| self.forget_touched(request));
             requests.retain(|_, request| !request.has_ended);
             self.requests = requests;
         }
     }
 
-    fn install(&mut self, Listing { attr, entries }: Listing, is_doomed: bool, now: Instant) {
+    fn install(
+        &mut self,
+        Listing { attr, entries }: Listing,
+        expects_removals: bool,
+        now: Instant,
+    ) {
         let (dir, mut held) = (attr.inode, Held::new(attr, KEY_ROOM, now));
-        held.doomed = if is_doomed { WANTED_MAX } else { 0 };
-        if let Some(Held { open, lent_until, is_closing, doomed, .. }) = self.take_held(dir) {
-            held = Held { open, lent_until, is_closing, doomed, ..held };
+        held.expected_removals = if expects_removals { WANTED_MAX } else { 0 };
+        if let Some(Held { open, kernel_cached_until, is_closing, expected_removals, .. }) =
+            self.take_held(dir)
+        {
+            held = Held { open, kernel_cached_until, is_closing, expected_removals, ..held };
         }
         for entry in entries {
             let (attr, known) = (entry.attr, entry.known);
@@ -254,7 +261,7 @@ impl<O: Observer> Delegated<O> {
 
     /// If the client is waiting, subtracts the time since the last call from the directories' idle
     /// times.
-    fn excuse_wait(&mut self, now: Instant) {
+    fn discount_wait(&mut self, now: Instant) {
         let Some((worked, accounted)) = &mut self.worked else { return };
         let end = now.min(*worked + WAIT_MAX);
         let waited = end.saturating_duration_since(std::mem::replace(accounted, now));
@@ -282,14 +289,16 @@ impl<O: Observer> Delegated<O> {
     /// wait until these have handles ([`Self::needs_no_handle`]). The result lists each such file
     /// after its directory.
     pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
-        self.excuse_wait(now);
+        self.discount_wait(now);
         self.end_streaks(now);
         let (mut open, mut due) = (Vec::new(), Vec::new());
         for (dir, held) in &mut self.held {
             held.is_closing |= self.wanting.is_none() && now >= held.used + IDLE;
             if held.is_closing {
                 open.extend(held.open.keys().map(|file| (*dir, *file)));
-                due.extend((held.open.is_empty() && now >= held.lent_until).then_some(*dir));
+                due.extend(
+                    (held.open.is_empty() && now >= held.kernel_cached_until).then_some(*dir),
+                );
             }
         }
         self.is_return_due = self.wanting.is_some() && !due.is_empty();

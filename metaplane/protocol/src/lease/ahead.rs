@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 /// A pause of this length ends a streak.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Minimum length of a streak of opens for which files are prefetched.
-const RUN_MIN: u32 = 2;
+const OPEN_STREAK_MIN: u32 = 2;
 /// Minimum length of a streak of lookups. It is higher, because resolving any path takes a few
 /// lookups.
-const LOOK_UPS_MIN: u32 = 8;
+const LOOKUP_STREAK_MIN: u32 = 8;
 /// Maximum number of entries that one open examines.
 const STEPS_MAX: usize = 512;
 
@@ -47,30 +47,32 @@ impl Run {
 }
 
 impl Cache {
-    /// Counts a look-up that has needed a request. Must come before its reply is stored.
+    /// Counts a lookup that has needed a request. Must come before its reply is stored.
     pub fn looked_up(&mut self, (dir, name): (InodeId, &[u8]), exists: bool, now: Instant) {
         let names = self.dirs.get(&dir).map(|dir| &dir.names);
         let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
         let next = next.and_then(|(_, (entry, _))| self.kind_of(entry));
         let is_last = next.is_none_or(|(inode, _)| self.good_attr(inode, now).is_none());
-        self.look_ups.count(exists && is_last, now);
+        self.lookup_streak.count(exists && is_last, now);
     }
 
-    /// How many entries to fetch with a look-up.
+    /// How many entries to fetch with a lookup.
     pub fn entries_ahead(&self, now: Instant) -> u32 {
-        Some(self.look_ups.length_at(now)).filter(|run| *run >= LOOK_UPS_MIN).unwrap_or(0)
+        Some(self.lookup_streak.length_at(now))
+            .filter(|length| *length >= LOOKUP_STREAK_MIN)
+            .unwrap_or(0)
     }
 
     /// Counts an open for reading. Must come before [`Self::borrow`].
     pub fn opens(&mut self, inode: InodeId, now: Instant) {
         let is_recent = |at: Instant| now.saturating_duration_since(at) < PAUSE_MAX;
-        let opened = |file| self.loans.offers.get(file).map(|offer| offer.opened);
+        let opened = |file| self.open_leases.cached.get(file).map(|cached| cached.opened);
         let follows = match opened(inode) {
             Some(None) => true,
             Some(Some(at)) if is_recent(at) => return,
             _ => self.file_before(inode).and_then(opened).flatten().is_some_and(is_recent),
         };
-        self.run.count(follows, now);
+        self.open_streak.count(follows, now);
     }
 
     /// An inode's directory and name, if that directory was listed.
@@ -95,10 +97,10 @@ impl Cache {
     /// What to prefetch with a file: the next files without a cached open lease, and the next
     /// directories without a cached listing. `age_max` is as in [`Self::borrow`].
     pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Ahead {
-        if self.run.length < RUN_MIN {
+        if self.open_streak.length < OPEN_STREAK_MIN {
             return Ahead::default();
         }
-        let files = (2 * self.run.length).min(AHEAD_MAX);
+        let files = (2 * self.open_streak.length).min(AHEAD_MAX);
         let (mut next, mut at) = (Vec::new(), self.listed_place(inode));
         for _ in 0..STEPS_MAX {
             let Some((dir, after)) = at.filter(|_| next.len() < files as usize) else { break };
@@ -110,7 +112,7 @@ impl Cache {
             };
             at = Some((dir, name));
             match self.kind_of(entry) {
-                Some((file, FileKind::File)) if !self.is_offered(file, now, age_max) => {
+                Some((file, FileKind::File)) if !self.has_cached_lease(file, now, age_max) => {
                     next.push(file);
                 }
                 Some((below, FileKind::Directory)) if self.is_listed(below, now) => {

@@ -90,7 +90,7 @@ impl Program {
                 }
             }
             assert!(self.cache.store_lent(ticket, lease, &lent(file)));
-            self.cache.borrow_fetched(lent(file), self.now).expect("it is offered");
+            self.cache.borrow_fetched(lent(file), self.now).expect("its open lease is cached");
         }
         self.cache.end_loan(file);
     }
@@ -147,7 +147,7 @@ fn few_files_are_fetched_for_a_program_that_picks_files_or_stops() {
         let mut files = program.files(TOP);
         files[..200].iter().for_each(|file| program.read(*file));
         let in_vain = files[200..].iter().filter(|file| program.fetched.contains(file)).count();
-        assert!(in_vain <= AHEAD_MAX as usize, "seed {seed}: {in_vain} after a run");
+        assert!(in_vain <= AHEAD_MAX as usize, "seed {seed}: {in_vain} after a streak");
 
         program.now += Duration::from_secs(2);
         program.fetched.clear();
@@ -205,7 +205,7 @@ fn offers_are_bounded_and_each_loan_is_returned() {
     for file in 0..files {
         p.read(InodeId(1_000_000 + file));
         returned += p.cache.watch(0).returned.len() as u64;
-        assert!(file - returned <= files / 2, "{file} loans, {returned} returned");
+        assert!(file - returned <= files / 2, "{file} open leases, {returned} returned");
     }
     for _ in 0..10 {
         p.now += Duration::from_secs(30);

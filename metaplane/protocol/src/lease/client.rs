@@ -87,9 +87,9 @@ impl Ticket {
 /// Statistics of a cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Look-ups that the cache answered.
+    /// Lookups that the cache answered.
     pub hits: u64,
-    /// Look-ups that needed a request.
+    /// Lookups that needed a request.
     pub misses: u64,
     /// Inodes recalled by the leader.
     pub recalls: u64,
@@ -104,9 +104,9 @@ pub struct Cache {
     grantors: BTreeMap<u8, Grantor>,
     pub(super) attrs: HashMap<InodeId, Known>,
     pub(super) dirs: HashMap<InodeId, Dir>,
-    pub(super) loans: Loans,
-    pub(super) run: Run,
-    pub(super) look_ups: Run,
+    pub(super) open_leases: Loans,
+    pub(super) open_streak: Run,
+    pub(super) lookup_streak: Run,
     names: usize,
     /// Number of shards that share the root, if they reported its attributes together.
     root_is_of: u8,
@@ -121,7 +121,7 @@ pub struct Cache {
     /// such an inode.
     changing: HashMap<InodeId, u32>,
     /// Replies to requests whose ticket has a lower clock aren't cached.
-    floor: u64,
+    min_ticket_clock: u64,
     counts: Counts,
     /// All [`Watch`] calls get higher numbers than this.
     calls_above: u64,
@@ -140,7 +140,7 @@ impl Cache {
         of.call = of.call.max(self.calls_above) + 1;
         let (epoch, call, forgotten) = (of.epoch, of.call, of.forgotten);
         let mut watch = Watch { epoch, call, forgotten, ..Watch::default() };
-        self.loans.add_returns(shard, &mut watch);
+        self.open_leases.add_returns(shard, &mut watch);
         watch
     }
 
@@ -192,13 +192,13 @@ impl Cache {
     }
 
     fn clear(&mut self) {
-        self.loans.offers.clear().into_iter().for_each(|inode| self.end_loan(inode));
+        self.open_leases.cached.clear().into_iter().for_each(|inode| self.end_loan(inode));
         self.attrs.clear();
         self.dirs.clear();
         self.names = 0;
         (self.is_full, self.root_is_of) = (false, 0);
         self.clock += 1;
-        self.floor = self.clock;
+        self.min_ticket_clock = self.clock;
         self.dropped.clear();
         self.unused.clear();
         self.counts.resets += 1;
@@ -224,7 +224,7 @@ impl Cache {
         Some((&known.attr, until?.min(known.asked + age_max)))
     }
 
-    /// Like [`Self::attr`], but not counted as a look-up.
+    /// Like [`Self::attr`], but not counted as a lookup.
     pub fn good_attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
         self.attr_until(inode).filter(|(_, until)| now < *until).map(|(attr, _)| attr)
     }
@@ -288,13 +288,13 @@ impl Cache {
     pub(super) fn may_keep(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         lease.epoch != 0
             && self.grantors.get(&shard_of(lease.epoch)).is_some_and(|of| of.epoch == lease.epoch)
-            && ticket.clock >= self.floor
+            && ticket.clock >= self.min_ticket_clock
             && self.dropped.get(&inode).is_none_or(|at| *at <= ticket.clock)
             && !self.changing.contains_key(&inode)
     }
 
     /// Like [`Self::may_keep`], and notes the lease of a reply that isn't cached.
-    fn takes(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+    fn accepts(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         let may_keep = self.may_keep(ticket, lease, inode);
         let is_of_epoch = lease.epoch == self.epoch(shard_of(lease.epoch));
         if !may_keep && is_of_epoch && self.dropped.contains_key(&inode) {
@@ -312,7 +312,7 @@ impl Cache {
 
     /// Caches attributes from a reply.
     pub fn store(&mut self, ticket: Ticket, lease: Lease, attr: &Attr) {
-        if !self.takes(ticket, lease, attr.inode) {
+        if !self.accepts(ticket, lease, attr.inode) {
             return;
         }
         if self.attrs.len() >= ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
@@ -357,7 +357,7 @@ impl Cache {
         if let Some(attr) = attr {
             self.store(ticket, lease, attr);
         }
-        if !self.takes(ticket, lease, dir) {
+        if !self.accepts(ticket, lease, dir) {
             return;
         }
         if self.names >= NAMES_MAX {
@@ -390,7 +390,7 @@ impl Cache {
         for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
             self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
         }
-        if self.takes(ticket, lease, dir) {
+        if self.accepts(ticket, lease, dir) {
             // An empty directory counts as a name, so that their number is bounded, too.
             let cached = self.dirs.entry(dir).or_default();
             self.names += usize::from(!std::mem::replace(&mut cached.was_listed, true));
@@ -446,7 +446,7 @@ impl Cache {
         if self.dropped.len() >= DROPPED_MAX {
             self.dropped.clear();
             self.unused.clear();
-            self.floor = self.clock;
+            self.min_ticket_clock = self.clock;
         }
         self.dropped.insert(inode, self.clock);
     }

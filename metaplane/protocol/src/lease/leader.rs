@@ -39,14 +39,13 @@ struct Change {
     inodes: HashSet<InodeId>,
     /// Inodes that the commands and queries waiting for this change have read. A command that
     /// changes one of them has to wait, too.
-    looked: HashSet<InodeId>,
+    read: HashSet<InodeId>,
     /// Number of unconfirmed recalls.
     recalls: usize,
 }
 
-/// The inodes that a command needn't recall from its own session. The client has already dropped
-/// what the command changes, and caches nothing of these inodes until the reply
-/// (`Cache::begin_change`).
+/// The inodes that a command needn't recall from its own session. The client has removed what the
+/// command changes, and caches nothing of them until its reply ([`super::Cache::begin_change`]).
 #[derive(Clone, Copy, Debug)]
 pub struct Kept<'a> {
     /// The session.
@@ -261,7 +260,7 @@ impl Leases {
     /// inodes that the same or an earlier command has changed.
     pub fn set_apart(&mut self, dir: InodeId) {
         if self.apart.replace(dir) != Some(dir) {
-            self.changes.values_mut().for_each(|change| _ = change.looked.remove(&dir));
+            self.changes.values_mut().for_each(|change| _ = change.read.remove(&dir));
         }
     }
 
@@ -278,10 +277,10 @@ impl Leases {
         let (mut waits, apart) = (Vec::new(), self.apart);
         for (id, change) in &mut self.changes {
             let after = read.iter().chain(written).any(|i| change.inodes.contains(i))
-                || written.iter().any(|i| change.looked.contains(i));
+                || written.iter().any(|i| change.read.contains(i));
             if after {
                 change.inodes.extend(without(apart, written));
-                change.looked.extend(without(apart, read));
+                change.read.extend(without(apart, read));
                 waits.push(*id);
             }
         }
@@ -338,8 +337,8 @@ impl Leases {
         left_out: Option<InodeId>,
     ) -> Option<u64> {
         let number = (recalls > 0).then(|| self.number())?;
-        let [inodes, looked] = [written, read].map(|inodes| without(left_out, inodes).collect());
-        self.changes.insert(number, Change { inodes, looked, recalls });
+        let [inodes, read] = [written, read].map(|inodes| without(left_out, inodes).collect());
+        self.changes.insert(number, Change { inodes, read, recalls });
         Some(number)
     }
 
@@ -354,7 +353,7 @@ impl Leases {
         let mut waits = Vec::new();
         for (id, change) in &mut self.changes {
             if inodes.iter().any(|i| change.inodes.contains(i)) {
-                change.looked.extend(without(self.apart, inodes));
+                change.read.extend(without(self.apart, inodes));
                 waits.push(*id);
             }
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 const LENT_MAX: usize = 2_000_000;
 
 #[derive(Default)]
-struct Borrower {
+struct SessionLeases {
     files: HashSet<InodeId>,
     /// All open leases of the session have this number or a higher one.
     settled: u64,
@@ -28,7 +28,7 @@ struct Borrower {
 pub struct Lent {
     term: u64,
     files: HashMap<InodeId, Vec<(SessionId, u64)>>,
-    sessions: HashMap<SessionId, Borrower>,
+    sessions: HashMap<SessionId, SessionLeases>,
     count: usize,
     /// Sessions that may have open leases from an earlier leader; `None`: not known yet.
     unsettled: Option<HashSet<SessionId>>,
@@ -63,9 +63,9 @@ impl Lent {
         if has >= LENT_PER_SESSION_MAX || self.count >= LENT_MAX {
             return false;
         }
-        let borrower = self.sessions.entry(session).or_default();
+        let leases = self.sessions.entry(session).or_default();
         let holders = self.files.entry(inode).or_default();
-        if borrower.files.insert(inode) {
+        if leases.files.insert(inode) {
             self.count += 1;
             holders.push((session, number));
         } else if let Some(holder) = holders.iter_mut().find(|h| h.0 == session) {
@@ -96,25 +96,25 @@ impl Lent {
         if let Some(unsettled) = &mut self.unsettled {
             unsettled.remove(&session);
         }
-        let Some(borrower) = self.sessions.get_mut(&session) else { return };
+        let Some(leases) = self.sessions.get_mut(&session) else { return };
         // Every call reports this, mostly with the same number.
-        if std::mem::replace(&mut borrower.settled, since) == since {
+        if std::mem::replace(&mut leases.settled, since) == since {
             return;
         }
         let old = |inode: &&InodeId| {
             let holders = self.files.get(inode).into_iter().flatten();
             holders.into_iter().any(|h| h.0 == session && h.1 < since)
         };
-        for inode in borrower.files.iter().filter(old).copied().collect::<Vec<_>>() {
+        for inode in leases.files.iter().filter(old).copied().collect::<Vec<_>>() {
             self.remove(session, inode);
         }
     }
 
     fn remove(&mut self, session: SessionId, inode: InodeId) {
-        if let Some(borrower) = self.sessions.get_mut(&session) {
-            self.count -= usize::from(borrower.files.remove(&inode));
-            borrower.wanted.remove(&inode);
-            if borrower.files.is_empty() {
+        if let Some(leases) = self.sessions.get_mut(&session) {
+            self.count -= usize::from(leases.files.remove(&inode));
+            leases.wanted.remove(&inode);
+            if leases.files.is_empty() {
                 self.sessions.remove(&session);
             }
         }
@@ -156,9 +156,9 @@ impl Lent {
             return self.unsettled.as_ref().is_some_and(HashSet::is_empty);
         };
         for &(session, number) in holders {
-            let Some(borrower) = self.sessions.get_mut(&session) else { continue };
-            if borrower.wanted.get(&inode).is_none_or(|w| w.0 != number) {
-                borrower.wanted.insert(inode, (number, false));
+            let Some(leases) = self.sessions.get_mut(&session) else { continue };
+            if leases.wanted.get(&inode).is_none_or(|w| w.0 != number) {
+                leases.wanted.insert(inode, (number, false));
                 wake(session);
             }
         }
@@ -168,8 +168,8 @@ impl Lent {
     /// The recalled files of a session, each with the number of its open lease. The session returns
     /// each file, or opens it with a handle.
     pub fn wanted(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
-        let Some(borrower) = self.sessions.get_mut(&session) else { return Vec::new() };
-        let first = borrower.wanted.iter_mut().take(RECALLS_MAX);
+        let Some(leases) = self.sessions.get_mut(&session) else { return Vec::new() };
+        let first = leases.wanted.iter_mut().take(RECALLS_MAX);
         first
             .map(|(inode, (number, told))| {
                 *told = true;

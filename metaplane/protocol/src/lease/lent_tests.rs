@@ -22,22 +22,22 @@ const AGE_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Break {
     Nothing,
-    /// A client uses a loan of an earlier leader, or from before a recall.
+    /// A client uses an open lease of an earlier leader, or from before a recall.
     UsedUnasked,
-    /// A new leader doesn't ask for loans of earlier ones.
+    /// A new leader doesn't ask for open leases of earlier leaders.
     EarlierForgotten,
-    /// Loans end with the lease.
+    /// Open leases end with the lease on the cache.
     EndsWithLease,
-    /// A late return ends later loans, too.
+    /// A late return ends later open leases, too.
     NoNumbers,
     /// A client's report about one epoch is applied to another.
     SettledEarly,
-    /// A file without a name is lent.
-    LentWithoutName,
+    /// An unlinked file gets an open lease.
+    LeasedWhenUnlinked,
     /// A reply is used though the file was returned after its request.
     UsedAfterReturn,
-    /// An offer doesn't keep its loan.
-    OfferIsNoUse,
+    /// A cached open lease doesn't count as a use.
+    CachedLeaseIsNoUse,
     /// A client returns a file before it has a handle.
     HandleComesLater,
     /// Files are deleted while clients have them open.
@@ -47,7 +47,7 @@ enum Break {
 #[derive(Clone)]
 enum Message {
     /// The first file is that of the open.
-    Lend {
+    Fetch {
         files: Vec<InodeId>,
         ask: (u64, Ticket),
     },
@@ -78,9 +78,9 @@ enum Message {
 
 #[derive(Clone, Copy)]
 enum Hold {
-    Loan(Lease),
+    Leased(Lease),
     Asked,
-    /// Has a loan, and asks for a handle in its place.
+    /// Has an open lease, and asks for a handle in its place.
     Taking(Lease),
     Handle,
 }
@@ -98,7 +98,7 @@ struct Client {
 #[derive(Default)]
 struct File {
     named: bool,
-    /// A leader has found that no client has it on loan.
+    /// A leader has found that no client has an open lease on it.
     reaped: bool,
     handles: BTreeMap<usize, usize>,
 }
@@ -108,7 +108,7 @@ struct Sim {
     without: Break,
     now: Instant,
     leases: Leases,
-    lent: Lent,
+    open_leases: Lent,
     term: u64,
     serves_from: Instant,
     files: BTreeMap<InodeId, File>,
@@ -118,7 +118,7 @@ struct Sim {
     /// Commands on their way into the log.
     reaps: Vec<(Instant, InodeId)>,
     /// How often a file was used without a handle, got a handle later, was deleted, and was
-    /// opened under an offer.
+    /// opened under a cached open lease.
     counts: [u64; 4],
 }
 
@@ -134,7 +134,7 @@ impl Sim {
             without,
             now,
             leases: Leases::default(),
-            lent: Lent::default(),
+            open_leases: Lent::default(),
             term: 0,
             serves_from: now,
             files: BTreeMap::new(),
@@ -145,7 +145,7 @@ impl Sim {
             counts: [0; 4],
         };
         for client in &mut sim.clients {
-            client.cache.loans.uses_replies_from_before_a_return =
+            client.cache.open_leases.uses_replies_from_before_a_return =
                 without == Break::UsedAfterReturn;
         }
         sim.lead();
@@ -158,7 +158,7 @@ impl Sim {
 
     fn send(&mut self, client: usize, message: Message) {
         let most = if self.rng.random_ratio(1, 10) { 3_000 } else { 30 };
-        let may_repeat = matches!(message, Message::Lend { .. } | Message::Watch { .. });
+        let may_repeat = matches!(message, Message::Fetch { .. } | Message::Watch { .. });
         for _ in 0..if may_repeat && self.rng.random_ratio(1, 10) { 2 } else { 1 } {
             let at = self.now + self.ms(most);
             self.net.push((at, client, message.clone()));
@@ -168,7 +168,7 @@ impl Sim {
     fn lead(&mut self) {
         self.term += 1;
         self.leases.lead(0, self.term);
-        self.lent.lead(self.term);
+        self.open_leases.lead(self.term);
         self.serves_from = self.now + LEASE;
     }
 
@@ -199,7 +199,7 @@ impl Sim {
             }
             61 if self.rng.random_ratio(1, 8) => self.lead(),
             62..75 => self.reap(),
-            // Offers get old, or make room for others.
+            // Cached open leases get old, or make room for others.
             75..85 => {
                 if let Some(file) = self.any_file() {
                     self.clients[client].cache.withdraw(file);
@@ -227,26 +227,26 @@ impl Sim {
         if self.without == Break::EndsWithLease {
             for c in 0..CLIENTS {
                 if self.leases.grant(session(c), &[], self.now).is_none() {
-                    self.lent.forget(session(c));
+                    self.open_leases.forget(session(c));
                 }
             }
         }
         Ok(())
     }
 
-    /// The leader looks for files that may be deleted.
+    /// The leader scans for files that may be deleted.
     fn reap(&mut self) {
         if self.now < self.serves_from {
             return;
         }
-        if self.lent.is_new() {
+        if self.open_leases.is_new() {
             let all = (0..CLIENTS).map(session);
             let none = self.without == Break::EarlierForgotten;
-            self.lent.earlier(self.term, all.filter(|_| !none));
+            self.open_leases.earlier(self.term, all.filter(|_| !none));
         }
         let unnamed = self.files.iter().filter(|f| !f.1.named && !f.1.reaped).map(|f| *f.0);
         for file in unnamed.collect::<Vec<_>>() {
-            if self.lent.may_go(file, |_| ()) || self.without == Break::NobodyAsked {
+            if self.open_leases.may_go(file, |_| ()) || self.without == Break::NobodyAsked {
                 let at = self.now + self.ms(100);
                 self.reaps.push((at, file));
             }
@@ -265,7 +265,7 @@ impl Sim {
         let gone = self.files.iter().filter(|f| goes(f.1)).map(|f| *f.0);
         for file in gone.collect::<Vec<_>>() {
             for (no, client) in self.clients.iter().enumerate() {
-                let uses = |hold: &Hold| matches!(hold, Hold::Loan(_) | Hold::Taking(_));
+                let uses = |hold: &Hold| matches!(hold, Hold::Leased(_) | Hold::Taking(_));
                 if client.open.values().any(|(f, hold)| *f == file && uses(hold)) {
                     return Err(format!("client {no} has file {file} open, which was deleted"));
                 }
@@ -285,14 +285,14 @@ impl Sim {
         let c = &mut self.clients[client];
         let Some(&file) = files.first().filter(|_| c.cache.epoch(0) != 0) else { return };
         self.last += 1;
-        if let Some(borrowed) = c.cache.borrow(file, self.now, AGE_MAX) {
-            c.open.insert(self.last, (file, Hold::Loan(borrowed.lease)));
+        if let Some(opened) = c.cache.borrow(file, self.now, AGE_MAX) {
+            c.open.insert(self.last, (file, Hold::Leased(opened.lease)));
             self.counts[3] += 1;
             return;
         }
         let ask = (self.last, c.cache.asks(self.now));
         c.open.insert(self.last, (file, Hold::Asked));
-        self.send(client, Message::Lend { files, ask });
+        self.send(client, Message::Fetch { files, ask });
     }
 
     fn close(&mut self, client: usize) {
@@ -300,7 +300,7 @@ impl Sim {
         let Some(local) = locals.choose(&mut self.rng) else { return };
         let c = &mut self.clients[client];
         match c.open.remove(local) {
-            Some((file, Hold::Loan(_) | Hold::Taking(_))) => c.cache.end_loan(file),
+            Some((file, Hold::Leased(_) | Hold::Taking(_))) => c.cache.end_loan(file),
             Some((file, Hold::Handle)) => self.release(client, file),
             // A client that gives up an open doesn't wait for the reply.
             Some((_, Hold::Asked)) | None => {}
@@ -328,7 +328,7 @@ impl Sim {
         let mut out = Vec::new();
         let epoch = c.cache.epoch(0);
         for (local, (file, hold)) in &mut c.open {
-            if let Hold::Loan(lease) = *hold
+            if let Hold::Leased(lease) = *hold
                 && (lease.epoch != epoch || c.wanted.contains(file))
             {
                 *hold = Hold::Taking(lease);
@@ -338,7 +338,8 @@ impl Sim {
                 }
             }
         }
-        let old = |hold: &Hold| matches!(hold, Hold::Loan(l) | Hold::Taking(l) if l.epoch != epoch);
+        let old =
+            |hold: &Hold| matches!(hold, Hold::Leased(l) | Hold::Taking(l) if l.epoch != epoch);
         if epoch != 0 && !c.open.values().any(|(_, hold)| old(hold)) {
             c.cache.settled(epoch);
         }
@@ -354,14 +355,14 @@ impl Sim {
         let (now, without) = (self.now, self.without);
         let serves = now >= self.serves_from;
         match message {
-            Message::Lend { mut files, ask } => {
+            Message::Fetch { mut files, ask } => {
                 let own = files[0];
-                let may = |f: &File| f.named || without == Break::LentWithoutName;
+                let may = |f: &File| f.named || without == Break::LeasedWhenUnlinked;
                 files.retain(|file| self.files.get(file).is_some_and(may));
                 let may = serves && files.first() == Some(&own);
                 let lease = may.then(|| self.leases.grant(session(client), &files, now)).flatten();
                 files.retain(|f| {
-                    lease.is_some_and(|l| self.lent.lend(session(client), *f, l.number))
+                    lease.is_some_and(|l| self.open_leases.lend(session(client), *f, l.number))
                 });
                 self.send(client, Message::Lent { files, ask, lease });
             }
@@ -379,11 +380,11 @@ impl Sim {
                         continue;
                     }
                     if file == own && !c.open.contains_key(&local) {
-                        c.cache.borrow_fetched(lent(file), now).expect("it is offered");
-                        c.open.insert(local, (file, Hold::Loan(lease)));
+                        c.cache.borrow_fetched(lent(file), now).expect("its open lease is cached");
+                        c.open.insert(local, (file, Hold::Leased(lease)));
                         self.counts[0] += 1;
                     }
-                    if without == Break::OfferIsNoUse {
+                    if without == Break::CachedLeaseIsNoUse {
                         c.cache.end_loan(file);
                     }
                 }
@@ -395,14 +396,14 @@ impl Sim {
                 if without == Break::NoNumbers {
                     watch.returned.iter_mut().for_each(|r| r.1 = u64::MAX);
                 }
-                self.lent.returned(session(client), &watch.returned);
+                self.open_leases.returned(session(client), &watch.returned);
                 let mut answer = self.leases.watch(session(client), &watch, now);
                 if watch.settled != 0 && watch.settled == answer.epoch
                     || without == Break::SettledEarly
                 {
-                    self.lent.settled(session(client), answer.epoch);
+                    self.open_leases.settled(session(client), answer.epoch);
                 }
-                answer.wanted = self.lent.wanted(session(client));
+                answer.wanted = self.open_leases.wanted(session(client));
                 self.send(client, Message::Watched { watch, sent, answer });
             }
             Message::Watched { watch, sent, answer } => {
@@ -483,7 +484,7 @@ fn no_file_is_deleted_while_a_client_has_it_open() {
         let found = run(seed, Break::Nothing).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         counts.iter_mut().zip(found).for_each(|(c, f)| *c += f);
     }
-    println!("seeds {seeds:?}; lent, handles late, gone, offered: {counts:?}");
+    println!("seeds {seeds:?}; leased, handles late, gone, cached: {counts:?}");
     assert!(counts.iter().all(|c| *c > (seeds.end - seeds.start) * 10), "{counts:?}");
 }
 
@@ -495,9 +496,9 @@ fn each_rule_of_it_is_needed() {
         Break::EndsWithLease,
         Break::NoNumbers,
         Break::SettledEarly,
-        Break::LentWithoutName,
+        Break::LeasedWhenUnlinked,
         Break::UsedAfterReturn,
-        Break::OfferIsNoUse,
+        Break::CachedLeaseIsNoUse,
         Break::HandleComesLater,
         Break::NobodyAsked,
     ] {

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 /// it. A session may have twice as many open leases in all.
 const OFFERS_MAX: usize = 32_768;
 /// Maximum age of a cached open lease.
-const OFFER_AGE_MAX: Duration = Duration::from_secs(60);
+const CACHED_LEASE_AGE_MAX: Duration = Duration::from_secs(60);
 
-pub(super) struct Offer {
+pub(super) struct CachedOpenLease {
     grant: SignedGrant,
     lease: Lease,
     /// When the leader last compared the file with its object.
@@ -44,7 +44,7 @@ pub(super) struct Loans {
     /// metadata shards have granted one, only one shard gets the return; the other has to recall
     /// its lease.
     files: HashMap<InodeId, (usize, u64)>,
-    pub(super) offers: Recent<Offer>,
+    pub(super) cached: Recent<CachedOpenLease>,
     /// Returns that are not reported yet. The list is bounded: the leader has noted each of these
     /// open leases, and grants no more while it has many.
     returned: Vec<(InodeId, u64)>,
@@ -57,21 +57,21 @@ pub(super) struct Loans {
 impl Cache {
     /// Begins a use of the open lease with this number.
     pub fn begin_loan(&mut self, inode: InodeId, number: u64) {
-        let (uses, latest) = self.loans.files.entry(inode).or_default();
+        let (uses, latest) = self.open_leases.files.entry(inode).or_default();
         (*uses, *latest) = (*uses + 1, number.max(*latest));
     }
 
     /// Ends a use: the file was closed, or has a handle in the log.
     pub fn end_loan(&mut self, inode: InodeId) {
-        let Some((uses, number)) = self.loans.files.get_mut(&inode) else { return };
+        let Some((uses, number)) = self.open_leases.files.get_mut(&inode) else { return };
         *uses -= 1;
         if *uses > 0 {
             return;
         }
-        self.loans.returned.push((inode, *number));
-        self.loans.files.remove(&inode);
+        self.open_leases.returned.push((inode, *number));
+        self.open_leases.files.remove(&inode);
         #[cfg(test)]
-        if self.loans.uses_replies_from_before_a_return {
+        if self.open_leases.uses_replies_from_before_a_return {
             return;
         }
         // The return also ends open leases with lower numbers, whose replies may still be in
@@ -96,8 +96,18 @@ impl Cache {
         }
         self.store(ticket, lease, &file.attr);
         self.expire(ticket.at());
-        let offer = Offer { grant: file.grant.clone(), lease, compared: ticket.at(), opened: None };
-        if self.loans.offers.insert(inode, offer, 1 + file.grant.bytes.len() / 1_024).is_some() {
+        let cached = CachedOpenLease {
+            grant: file.grant.clone(),
+            lease,
+            compared: ticket.at(),
+            opened: None,
+        };
+        if self
+            .open_leases
+            .cached
+            .insert(inode, cached, 1 + file.grant.bytes.len() / 1_024)
+            .is_some()
+        {
             self.end_loan(inode);
         }
         true
@@ -105,40 +115,40 @@ impl Cache {
 
     /// Whether a file has a cached open lease that an open may use. The file must have been
     /// compared with its object within `age_max`.
-    pub(super) fn is_offered(&self, inode: InodeId, now: Instant, age_max: Duration) -> bool {
-        let is_good = |(offer, attr): (&Offer, &Attr)| {
+    pub(super) fn has_cached_lease(&self, inode: InodeId, now: Instant, age_max: Duration) -> bool {
+        let is_good = |(cached, attr): (&CachedOpenLease, &Attr)| {
             // Other tools can't change the file of a job.
-            attr.in_job || now.saturating_duration_since(offer.compared) < age_max
+            attr.in_job || now.saturating_duration_since(cached.compared) < age_max
         };
-        self.loans.offers.get(inode).zip(self.good_attr(inode, now)).is_some_and(is_good)
+        self.open_leases.cached.get(inode).zip(self.good_attr(inode, now)).is_some_and(is_good)
     }
 
     /// Opens a file under its cached open lease. `None`: the open needs a request.
     pub fn borrow(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<Borrowed> {
-        if !self.is_offered(inode, now, age_max) {
+        if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }
         let attr = self.good_attr(inode, now)?.clone();
-        let grant = self.loans.offers.get(inode)?.grant.clone();
+        let grant = self.open_leases.cached.get(inode)?.grant.clone();
         self.borrow_fetched(LentFile { attr, grant }, now)
     }
 
     /// Counts as an open and a close of a file under its cached open lease. Returns the file's
     /// attributes.
     pub fn glance(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<&Attr> {
-        if !self.is_offered(inode, now, age_max) {
+        if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }
         self.opens(inode, now);
-        self.loans.offers.get_mut(inode)?.opened = Some(now);
+        self.open_leases.cached.get_mut(inode)?.opened = Some(now);
         self.good_attr(inode, now)
     }
 
     /// Opens a file right after [`Self::store_lent`] has cached it, however long the request took.
     pub fn borrow_fetched(&mut self, file: LentFile, now: Instant) -> Option<Borrowed> {
-        let offer = self.loans.offers.get_mut(file.attr.inode)?;
-        offer.opened = Some(now);
-        let lease = offer.lease;
+        let cached = self.open_leases.cached.get_mut(file.attr.inode)?;
+        cached.opened = Some(now);
+        let lease = cached.lease;
         self.begin_loan(file.attr.inode, lease.number);
         Some(Borrowed { file, lease, ticket: self.asks(now) })
     }
@@ -147,22 +157,22 @@ impl Cache {
     pub(super) fn compared(&mut self, entries: &[DirEntry], at: Instant) {
         // The object of a file with several names may be in another directory.
         for attr in entries.iter().map(|entry| &entry.attr).filter(|attr| attr.nlink == 1) {
-            if let Some(offer) = self.loans.offers.get_mut(attr.inode) {
-                offer.compared = offer.compared.max(at);
+            if let Some(cached) = self.open_leases.cached.get_mut(attr.inode) {
+                cached.compared = cached.compared.max(at);
             }
         }
     }
 
     /// Drops the cached open lease of a file.
     pub fn withdraw(&mut self, inode: InodeId) {
-        if self.loans.offers.remove(inode).is_some() {
+        if self.open_leases.cached.remove(inode).is_some() {
             self.end_loan(inode);
         }
     }
 
     /// Drops cached open leases that are too old, or beyond the limit.
     pub fn expire(&mut self, now: Instant) {
-        let dropped = self.loans.offers.trim(now, OFFERS_MAX, OFFER_AGE_MAX);
+        let dropped = self.open_leases.cached.trim(now, OFFERS_MAX, CACHED_LEASE_AGE_MAX);
         dropped.into_iter().for_each(|inode| self.end_loan(inode));
     }
 
@@ -179,17 +189,17 @@ impl Cache {
 
     /// Notes that all open leases in use from the metadata shard of `epoch` belong to that epoch.
     pub fn settled(&mut self, epoch: u64) {
-        self.loans.settled.insert(shard_of(epoch), epoch);
+        self.open_leases.settled.insert(shard_of(epoch), epoch);
     }
 
     /// Whether [`Self::settled`] has noted this epoch.
     pub fn is_settled(&self, epoch: u64) -> bool {
-        self.loans.settled.get(&shard_of(epoch)) == Some(&epoch)
+        self.open_leases.settled.get(&shard_of(epoch)) == Some(&epoch)
     }
 
     /// Puts the returns of a call that got no reply back, so that the next call reports them.
     pub fn not_sent(&mut self, watch: &Watch) {
-        self.loans.returned.extend_from_slice(&watch.returned);
+        self.open_leases.returned.extend_from_slice(&watch.returned);
     }
 }
 

@@ -54,7 +54,7 @@ enum Break {
     /// A command doesn't wait for a pending change of what it has read.
     ReadsDoNotWait,
     /// The leader doesn't note what waiting commands and queries have read.
-    LooksNotNoted,
+    ReadsNotNoted,
     /// A repeated command is answered although the first one still waits.
     RetriesDoNotWait,
     /// The client counts a lease from the reply's arrival.
@@ -102,7 +102,7 @@ type Version = (usize, u64);
 /// A query or command of a client: it reads some items, and may change others.
 #[derive(Default)]
 struct Asked {
-    looks: Vec<usize>,
+    reads: Vec<usize>,
     changes: Vec<usize>,
     called: u64,
     returned: Option<u64>,
@@ -242,9 +242,9 @@ impl Sim {
         all
     }
 
-    fn begin(&mut self, looks: Vec<usize>, changes: Vec<usize>) -> usize {
+    fn begin(&mut self, reads: Vec<usize>, changes: Vec<usize>) -> usize {
         let called = self.tick();
-        self.asked.push(Asked { looks, changes, called, ..Asked::default() });
+        self.asked.push(Asked { reads, changes, called, ..Asked::default() });
         self.asked.len() - 1
     }
 
@@ -254,10 +254,10 @@ impl Sim {
     }
 
     fn ask(&mut self, client: usize) {
-        let looks = self.some(3);
-        let asked = self.begin(looks.clone(), vec![]);
+        let reads = self.some(3);
+        let asked = self.begin(reads.clone(), vec![]);
         let now = self.now;
-        let known = looks.iter().map(|&i| {
+        let known = reads.iter().map(|&i| {
             let (cache, inode) = (&mut self.clients[client], id(inode_of(i)));
             let attr = match name_of(i) {
                 None => cache.attr(inode, now)?,
@@ -270,8 +270,8 @@ impl Sim {
             self.asked[asked].saw = saw;
             return self.end(asked);
         }
-        let shard = self.place[inode_of(looks[0])];
-        if looks.iter().any(|i| self.place[inode_of(*i)] != shard) {
+        let shard = self.place[inode_of(reads[0])];
+        if reads.iter().any(|i| self.place[inode_of(*i)] != shard) {
             // No shard can answer for both.
             return;
         }
@@ -281,7 +281,7 @@ impl Sim {
 
     fn change(&mut self, client: usize) {
         let shard = self.rng.random_range(0..SHARDS);
-        let (looks, mut changes) = (self.some_of(shard, 2), self.some_of(shard, 2));
+        let (reads, mut changes) = (self.some_of(shard, 2), self.some_of(shard, 2));
         if changes.is_empty() {
             return;
         }
@@ -310,7 +310,7 @@ impl Sim {
         changes.sort_unstable();
         changes.dedup();
         let ticket = cache.asks(self.now);
-        let asked = self.begin(looks, changes);
+        let asked = self.begin(reads, changes);
         self.asked[asked].in_flight = Some((client, inodes));
         let op = Message::Op { id: asked, ticket, dropped, kept };
         if self.rng.random_range(0..5) == 0 {
@@ -387,7 +387,7 @@ impl Sim {
         };
         // The shard that carried out a command remembers its reply.
         asked.done_at.or_else(|| {
-            let items = asked.looks.iter().chain(&asked.changes);
+            let items = asked.reads.iter().chain(&asked.changes);
             let mut places = items.map(|i| self.place[inode_of(*i)]);
             let first = places.next()?;
             places.all(|place| place == first).then_some(first)
@@ -398,7 +398,7 @@ impl Sim {
         let (Message::Query { id, .. } | Message::Op { id, .. }) = message else { return false };
         let asked = &self.asked[*id];
         asked.done_at.is_none()
-            && asked.looks.iter().chain(&asked.changes).any(|i| self.moving[inode_of(*i)].is_some())
+            && asked.reads.iter().chain(&asked.changes).any(|i| self.moving[inode_of(*i)].is_some())
     }
 
     /// The leader gets a message.
@@ -411,14 +411,14 @@ impl Sim {
         }
         match message {
             Message::Query { id: asked, ticket } => {
-                let looks = self.asked[asked].looks.clone();
-                let lease = self.grant(shard, client, &looks);
+                let reads = self.asked[asked].reads.clone();
+                let lease = self.grant(shard, client, &reads);
                 let waits = match self.without {
                     Break::QueriesDoNotWait => vec![],
-                    Break::LooksNotNoted => self.leases[shard].changes_of(&ids(&looks)),
-                    _ => self.leases[shard].looked(&ids(&looks)),
+                    Break::ReadsNotNoted => self.leases[shard].changes_of(&ids(&reads)),
+                    _ => self.leases[shard].looked(&ids(&reads)),
                 };
-                let told = Message::Told { id: asked, ticket, saw: self.see(&looks), lease };
+                let told = Message::Told { id: asked, ticket, saw: self.see(&reads), lease };
                 self.waiting.push((shard, waits, client, told));
             }
             Message::Op { id: asked, ticket, mut dropped, mut kept } => {
@@ -430,13 +430,13 @@ impl Sim {
                     dropped.iter_mut().for_each(|d| d.1 = d.1 & u64::MAX >> 8 | ours);
                 }
                 self.leases[shard].dropped(session(client), &dropped);
-                let mut keeper = client;
+                let mut exempt = client;
                 if self.without == Break::KeptThoughOthersChange {
                     // For any session, and for any change.
-                    keeper = self.rng.random_range(0..CLIENTS);
+                    exempt = self.rng.random_range(0..CLIENTS);
                     kept = vec![Kept::ALL];
                 }
-                let kept = Kept { session: session(keeper), dirs: &kept };
+                let kept = Kept { session: session(exempt), dirs: &kept };
                 let mut waits = self.apply(shard, asked, kept);
                 if self.without == Break::OpsDoNotWait {
                     waits.clear();
@@ -464,7 +464,7 @@ impl Sim {
 
     /// Carries out a command, once. Returns the changes that its reply has to wait for.
     fn apply(&mut self, shard: usize, asked: usize, kept: Kept<'_>) -> Vec<u64> {
-        let Asked { looks, changes, applied, .. } = &self.asked[asked];
+        let Asked { reads, changes, applied, .. } = &self.asked[asked];
         let reply = reply_of(asked);
         if *applied {
             let looked = match self.without {
@@ -473,11 +473,11 @@ impl Sim {
             };
             return self.leases[shard].applied(&looked, &[], None, self.now);
         }
-        let (looks, changes) = (looks.clone(), changes.clone());
-        let saw = self.see(&looks);
+        let (reads, changes) = (reads.clone(), changes.clone());
+        let saw = self.see(&reads);
         let looked = match self.without {
             Break::ReadsDoNotWait => vec![],
-            _ => ids(&looks),
+            _ => ids(&reads),
         };
         let mut changed = ids(&changes);
         changed.push(reply);
@@ -735,7 +735,7 @@ fn every_part_of_the_rules_is_needed() {
         Break::OpsDoNotWait,
         Break::QueriesDoNotWait,
         Break::ReadsDoNotWait,
-        Break::LooksNotNoted,
+        Break::ReadsNotNoted,
         Break::RetriesDoNotWait,
         Break::FromArrival,
         Break::NoHold,
