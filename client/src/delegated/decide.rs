@@ -1,5 +1,5 @@
-//! The changes that the holder of a delegation makes by itself. It refuses none: whatever might
-//! fail is left to a request.
+//! The changes that the holder of a delegation makes without a request. The holder never refuses a
+//! change: if the change might fail, the caller sends it to the leader as a request.
 
 use super::{Delegated, Held, KNOWN_MAX, Node, Now, Observer};
 use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
@@ -9,13 +9,14 @@ use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::query::KnownPart;
 use std::time::Instant;
 
-/// Limit of delegated directories.
+/// Maximum number of delegated directories.
 const HELD_MAX: usize = 8_192;
-/// Limit of the names in them.
+/// Maximum number of names in all delegated directories.
 const NAMES_MAX: usize = 1_000_000;
-/// With the attributes of more inodes, those of closed files are dropped.
+/// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
+/// are dropped.
 const NODES_MAX: usize = 65_536;
-/// Limit of open files without a handle in one directory.
+/// Maximum number of open files without a handle in one directory.
 const OPEN_MAX: usize = 64;
 /// Longer targets of symbolic links need a request.
 const TARGET_BYTES_MAX: usize = 1_024;
@@ -70,7 +71,7 @@ impl New<'_> {
     }
 
     fn attr(&self, inode: InodeId, dir: &Attr, at: Time) -> Attr {
-        let (mode, gid) = made_in((dir.mode, dir.gid), self.kind, (self.mode & 0o7777, self.gid));
+        let (mode, gid) = made_in(dir.mode, dir.gid, self.kind, self.mode & 0o7777, self.gid);
         Attr {
             inode,
             kind: self.kind,
@@ -119,7 +120,7 @@ impl<O: Observer> Delegated<O> {
         self.held.len() < HELD_MAX && self.names < NAMES_MAX
     }
 
-    /// Why no change can be made in a directory now.
+    /// Why no change can be queued in a directory now. `None`: a change can be queued.
     fn obstacle(&self, dir: InodeId) -> Option<Decided> {
         match (self.held.get(&dir), self.wanting) {
             (None | Some(Held { is_closing: true, .. }), _) => Some(Decided::Ask),
@@ -149,7 +150,9 @@ impl<O: Observer> Delegated<O> {
         let (time, has_room) = (self.time(now), self.has_room());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut Held| {
-            name.len() < held.room && held.open.len() < OPEN_MAX && !held.names.contains_key(name)
+            name.len() < held.key_headroom
+                && held.open.len() < OPEN_MAX
+                && !held.names.contains_key(name)
         };
         let is_valid = has_room && is_name(name) && new.is_valid();
         let Some(held) = self.held.get_mut(&dir).filter(|held| is_valid && fits(held)) else {
@@ -168,14 +171,15 @@ impl<O: Observer> Delegated<O> {
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
         let awaits_body = kind == FileKind::File && new.body.is_none();
         held.names.insert(name.to_vec(), Some(inode));
-        // The leader compares each directory in which a batch makes a name. The batch doesn't wait
-        // for S3, so this only continues comparisons that a request has begun.
+        // The leader compares a directory with the bucket whenever a batch creates a name in it.
+        // But a batch doesn't wait for S3. So a create only extends a recent comparison, which a
+        // request has started.
         if now.instant < held.compared.max(held.looked_up) + KNOWN_MAX {
             held.compared = held.compared.max(now.instant);
         }
         held.open.extend(awaits_body.then(|| (inode, name.to_vec())));
         if is_dir {
-            let below = Held::new(attr.clone(), held.room - name.len() - 1, now.instant);
+            let below = Held::new(attr.clone(), held.key_headroom - name.len() - 1, now.instant);
             self.held.insert(inode, below);
         }
         self.names += 1;
@@ -213,13 +217,13 @@ impl<O: Observer> Delegated<O> {
         self.restat(inode, stat, || None, now)
     }
 
-    /// Whether a file was made without a body, and can still get one.
+    /// Whether a file was created without inline data, and can still get it.
     pub fn awaits_body(&self, file: InodeId) -> bool {
         self.nodes.get(&file).is_some_and(|node| node.awaits_body)
     }
 
-    /// Gives such a file its attributes, and its body of at most [`Body::BYTES_MAX`]. If `body`
-    /// returns `None`, the file goes on waiting for one.
+    /// Gives a file that [`Self::awaits_body`] its attributes, and its inline data of at most
+    /// [`Body::BYTES_MAX`]. If `body` returns `None`, the file goes on waiting.
     pub fn fill(
         &mut self,
         file: InodeId,
@@ -286,7 +290,7 @@ impl<O: Observer> Delegated<O> {
         let (attr, time) = (node.map(|node| &node.attr).filter(may_go).cloned(), self.time(now));
         let (Some(attr), Some(held)) = (attr, self.held.get_mut(&dir)) else { return Decided::Ask };
         held.names.remove(name);
-        held.doomed += usize::from(is_dir);
+        held.expected_removals += usize::from(is_dir);
         let at = held.touch(time, -i32::from(is_dir));
         self.names -= 1;
         self.nodes.remove(&attr.inode);

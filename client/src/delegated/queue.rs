@@ -4,14 +4,14 @@ use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::batch::{Batch, CHANGES_MAX, Change, Wanted};
 use std::collections::VecDeque;
 
-/// With so many batches, the one in flight included, no new change is made.
+/// When the queue has this many batches, including the one in flight, new changes wait.
 const BATCHES_MAX: usize = 3;
 
-/// See the head of this file.
+/// The queue of batches.
 #[derive(Debug)]
 pub struct Queue {
     waiting: VecDeque<Batch>,
-    /// Of the last waiting batch, before its changes were joined.
+    /// Size of the last waiting batch, counted as if no changes had been merged.
     bytes: usize,
     bytes_max: usize,
     /// The numbers of the last batch that was begun, taken and ended.
@@ -27,8 +27,8 @@ impl Queue {
         Self { waiting, bytes: 0, bytes_max, begun: last, taken: last, ended: last }
     }
 
-    /// The batch that gets so many more bytes.
-    fn open(&mut self, (session, shard): (SessionId, u8), bytes: usize) -> &mut Batch {
+    /// Returns the batch to which `bytes` more bytes are added. Begins a new batch if necessary.
+    fn open(&mut self, session: SessionId, shard: u8, bytes: usize) -> &mut Batch {
         let fits = self.waiting.back().is_some_and(|batch| {
             (batch.session, batch.shard) == (session, shard)
                 && batch.wanted.dirs.is_empty()
@@ -44,21 +44,22 @@ impl Queue {
         self.waiting.back_mut().expect("a batch waits")
     }
 
-    /// Adds a change. `note` first gets it, with its batch.
+    /// Adds a change. Before that, calls `note` with the batch and the change.
     pub(super) fn push(
         &mut self,
-        of: (SessionId, u8),
+        session: SessionId,
+        shard: u8,
         change: Change,
         note: impl FnOnce(&Batch, &Change),
     ) {
-        let batch = self.open(of, change.bytes());
+        let batch = self.open(session, shard, change.bytes());
         note(batch, &change);
         batch.push(change);
     }
 
-    /// Has the last batch ask for delegations.
-    pub(super) fn want(&mut self, of: (SessionId, u8), wanted: Wanted) {
-        self.open(of, 0).wanted = wanted;
+    /// Adds a request for delegations to the last batch.
+    pub(super) fn want(&mut self, session: SessionId, shard: u8, wanted: Wanted) {
+        self.open(session, shard, 0).wanted = wanted;
     }
 
     /// The next batch. `None`: nothing waits, or the last batch hasn't ended.

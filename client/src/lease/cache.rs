@@ -1,4 +1,4 @@
-//! The client's part: a cache of attributes, names, listings and lent files.
+//! The client's cache of attributes, names, listings and open leases.
 
 use super::ahead::Run;
 use super::open_leases::Loans;
@@ -17,11 +17,11 @@ const NAMES_MAX: usize = 100_000;
 /// How long attributes are used without a request. The leader compares with the bucket only inodes
 /// that clients asked for within the last minute, so clients have to ask for those in use.
 const ASKED_MAX: Duration = Duration::from_secs(30);
-/// The same for a dirty file. It may get an object at any moment, which the leader compares only
-/// from the next request on.
+/// How long the attributes of a dirty file are used without a request. The file may get an object
+/// at any moment, and the leader compares that object only after the next request.
 const DIRTY_ASKED_MAX: Duration = Duration::from_secs(4);
-/// How long the absence of a name is cached, and so a listing. The bucket may have got the name
-/// meanwhile, and the leader looks there only for a request.
+/// How long the absence of a name is cached, and therefore also a complete listing. The name may
+/// appear in the bucket meanwhile, and the leader checks the bucket only when it gets a request.
 const ABSENT_MAX: Duration = Duration::from_millis(1_000);
 /// Maximum number of inodes for which the time of their last removal is known.
 const DROPPED_MAX: usize = 65_536;
@@ -34,13 +34,14 @@ pub(super) enum Entry {
 /// A directory in the cache.
 #[derive(Default)]
 pub(super) struct Dir {
-    /// Each with the metadata shard that reported it: the root has names of all shards.
+    /// The cached names, each with the metadata shard that reported it: the root has names of all
+    /// shards.
     pub(super) names: BTreeMap<Name, (Entry, u8)>,
     /// Number of the latest lease.
     number: u64,
     /// Some of the names came with a page.
     pub(super) was_listed: bool,
-    /// When these were all names, also in the bucket.
+    /// When `names` was last known to be complete, also compared with the bucket.
     complete: Option<Instant>,
 }
 
@@ -54,7 +55,8 @@ pub(super) struct Known {
     pub(super) place: Option<(InodeId, Name)>,
 }
 
-/// State for one metadata shard. Each has its own leader, and so its own lease.
+/// The state of the lease from one metadata shard. Each shard has its own leader, and so its own
+/// lease.
 #[derive(Default)]
 struct Grantor {
     epoch: u64,
@@ -66,7 +68,8 @@ struct Grantor {
     until: Option<Instant>,
 }
 
-/// The time of a request. Its reply may be outdated when it arrives.
+/// Records when a request was sent, so that the cache can tell whether the reply is outdated when
+/// it arrives.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct Ticket {
@@ -84,9 +87,9 @@ impl Ticket {
 /// Statistics of a cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Look-ups that the cache answered.
+    /// Lookups that the cache answered.
     pub hits: u64,
-    /// Look-ups that needed a request.
+    /// Lookups that needed a request.
     pub misses: u64,
     /// Inodes recalled by the leader.
     pub recalls: u64,
@@ -94,16 +97,16 @@ pub struct Counts {
     pub resets: u64,
 }
 
-/// The client's part.
+/// Metadata that a client may use without a request while its lease lasts.
 #[derive(Default)]
 pub struct Cache {
     /// By metadata shard.
     grantors: BTreeMap<u8, Grantor>,
     pub(super) attrs: HashMap<InodeId, Known>,
     pub(super) dirs: HashMap<InodeId, Dir>,
-    pub(super) loans: Loans,
-    pub(super) run: Run,
-    pub(super) look_ups: Run,
+    pub(super) open_leases: Loans,
+    pub(super) open_streak: Run,
+    pub(super) lookup_streak: Run,
     names: usize,
     /// Number of shards that share the root, if they reported its attributes together.
     root_is_of: u8,
@@ -111,16 +114,16 @@ pub struct Cache {
     /// Counts removals from the cache.
     clock: u64,
     dropped: HashMap<InodeId, u64>,
-    /// For some of these inodes: the latest lease whose reply came too late to be cached. The
-    /// leader has noted it, and forgets it only if this client names it (R84).
+    /// For some inodes in `dropped`: the latest lease whose reply came too late to be cached. The
+    /// leader has noted that lease, and forgets it only if this client names it (R84).
     unused: HashMap<InodeId, u64>,
     /// The number of this client's operations in flight that change an inode. Nothing is cached of
     /// such an inode.
     changing: HashMap<InodeId, u32>,
-    /// Replies to requests from before this time aren't cached.
-    floor: u64,
+    /// Replies to requests whose ticket has a lower clock aren't cached.
+    min_ticket_clock: u64,
     counts: Counts,
-    /// Numbers of calls are above this one.
+    /// All [`Watch`] calls get higher numbers than this.
     calls_above: u64,
 }
 
@@ -137,7 +140,7 @@ impl Cache {
         of.call = of.call.max(self.calls_above) + 1;
         let (epoch, call, forgotten) = (of.epoch, of.call, of.forgotten);
         let mut watch = Watch { epoch, call, forgotten, ..Watch::default() };
-        self.loans.add_returns(shard, &mut watch);
+        self.open_leases.add_returns(shard, &mut watch);
         watch
     }
 
@@ -189,13 +192,13 @@ impl Cache {
     }
 
     fn clear(&mut self) {
-        self.loans.offers.clear().into_iter().for_each(|inode| self.end_loan(inode));
+        self.open_leases.cached.clear().into_iter().for_each(|inode| self.end_loan(inode));
         self.attrs.clear();
         self.dirs.clear();
         self.names = 0;
         (self.is_full, self.root_is_of) = (false, 0);
         self.clock += 1;
-        self.floor = self.clock;
+        self.min_ticket_clock = self.clock;
         self.dropped.clear();
         self.unused.clear();
         self.counts.resets += 1;
@@ -221,7 +224,7 @@ impl Cache {
         Some((&known.attr, until?.min(known.asked + age_max)))
     }
 
-    /// Like [`Self::attr`], but not counted as a look-up.
+    /// Like [`Self::attr`], but not counted as a lookup.
     pub fn good_attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
         self.attr_until(inode).filter(|(_, until)| now < *until).map(|(attr, _)| attr)
     }
@@ -285,13 +288,13 @@ impl Cache {
     pub(super) fn may_keep(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         lease.epoch != 0
             && self.grantors.get(&shard_of(lease.epoch)).is_some_and(|of| of.epoch == lease.epoch)
-            && ticket.clock >= self.floor
+            && ticket.clock >= self.min_ticket_clock
             && self.dropped.get(&inode).is_none_or(|at| *at <= ticket.clock)
             && !self.changing.contains_key(&inode)
     }
 
     /// Like [`Self::may_keep`], and notes the lease of a reply that isn't cached.
-    fn takes(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+    fn accepts(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         let may_keep = self.may_keep(ticket, lease, inode);
         let is_of_epoch = lease.epoch == self.epoch(shard_of(lease.epoch));
         if !may_keep && is_of_epoch && self.dropped.contains_key(&inode) {
@@ -301,21 +304,23 @@ impl Cache {
         may_keep
     }
 
-    /// The epoch of a shard's new loans; 0: no loans.
+    /// The cache's epoch in a metadata shard, which new open leases belong to. 0: the client has no
+    /// lease there.
     pub fn epoch(&self, shard: u8) -> u64 {
         self.grantors.get(&shard).map_or(0, |of| of.epoch)
     }
 
     /// Caches attributes from a reply.
     pub fn store(&mut self, ticket: Ticket, lease: Lease, attr: &Attr) {
-        if !self.takes(ticket, lease, attr.inode) {
+        if !self.accepts(ticket, lease, attr.inode) {
             return;
         }
         if self.attrs.len() >= ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
             self.is_full = true;
             return;
         }
-        // Between two shards, the one asked last has the inode: the other one has recalled it.
+        // If two shards have reported the inode, the later report is right: the other shard has
+        // recalled the inode.
         let is_newer =
             |known: u64| shard_of(known) != shard_of(lease.number) || known < lease.number;
         if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.number)) {
@@ -352,7 +357,7 @@ impl Cache {
         if let Some(attr) = attr {
             self.store(ticket, lease, attr);
         }
-        if !self.takes(ticket, lease, dir) {
+        if !self.accepts(ticket, lease, dir) {
             return;
         }
         if self.names >= NAMES_MAX {
@@ -385,7 +390,7 @@ impl Cache {
         for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
             self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
         }
-        if self.takes(ticket, lease, dir) {
+        if self.accepts(ticket, lease, dir) {
             // An empty directory counts as a name, so that their number is bounded, too.
             let cached = self.dirs.entry(dir).or_default();
             self.names += usize::from(!std::mem::replace(&mut cached.was_listed, true));
@@ -441,7 +446,7 @@ impl Cache {
         if self.dropped.len() >= DROPPED_MAX {
             self.dropped.clear();
             self.unused.clear();
-            self.floor = self.clock;
+            self.min_ticket_clock = self.clock;
         }
         self.dropped.insert(inode, self.clock);
     }

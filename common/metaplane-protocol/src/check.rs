@@ -69,8 +69,8 @@ pub enum Rule {
     Garbage,
     /// A remembered delete is in both of its tables.
     Tombstone,
-    /// A cut that some primaries don't know yet has its notice.
-    Cut,
+    /// Each pending truncate has a notice that tells the primaries about it.
+    Truncate,
     /// The map has all groups of the cluster, on known nodes.
     Map,
     /// Counters match the state.
@@ -81,8 +81,8 @@ pub enum Rule {
     Volume,
     /// Exactly what is below `.ebb` is marked as belonging to a job. A job has its directory.
     Job,
-    /// The table of bodies has exactly those that the inodes name.
-    Body,
+    /// The table of inline data has a record exactly for the inodes that say they have inline data.
+    InlineData,
 }
 
 /// A broken rule.
@@ -127,19 +127,19 @@ pub enum Repair {
     Count {
         /// The counter's number.
         counter: u8,
-        /// Right minus found.
+        /// The correction: the right value minus the value that was found.
         by: i64,
         /// Number of repairs in that state.
         repairs: u64,
     },
-    /// Writes again what follows from the roster and the jobs, and checks each inode's volume.
+    /// Writes again what follows from the user table and the jobs, and checks each inode's volume.
     Volumes,
     /// Corrects the sums of a volume.
     Usage {
         /// The volume.
         volume: VolumeId,
-        /// Right minus found: names, bytes, bytes without a name, files without one, and bytes of
-        /// bodies.
+        /// The corrections (right value minus found value) of: names, bytes, bytes of unlinked
+        /// files, unlinked files, and bytes of inline data.
         by: [i64; 5],
         /// As in `Count`.
         repairs: u64,
@@ -220,7 +220,7 @@ pub struct CheckProgress {
 }
 
 impl CheckProgress {
-    /// The same without its findings.
+    /// A copy without the findings.
     pub fn clone_without_findings(&self) -> Self {
         let Self { check, checked, records, unnamed, done, .. } = *self;
         Self { check, checked, records, findings: Vec::new(), unnamed, done }

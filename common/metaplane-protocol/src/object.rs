@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// The extended attribute with a file's [`Headers`]. Mounts don't list it.
 pub const HEADERS: &[u8] = b"trusted.ebb.s3";
-/// Header with the etag for which [`OF_BYTES`] hold.
+/// Header with the etag for which the headers in [`OF_BYTES`] are valid.
 const OF: &str = "ebb-of";
 /// Header with the checksum that a client sent.
 pub const CHECKSUM: &str = "ebb-sum";
@@ -36,14 +36,14 @@ pub const KEPT: [&str; 6] = [
 pub struct Etag {
     /// Without parts, the MD5 of the bytes.
     pub hash: [u8; 16],
-    /// Number of parts of the upload; 0: none. An etag that is made up has 1, so that no client
-    /// takes it for an MD5.
+    /// Number of parts of the upload; 0: none. A synthetic etag has 1, so that no client takes it
+    /// for an MD5.
     pub parts: u16,
 }
 
 impl Etag {
-    /// An etag for bytes whose MD5 is unknown: FNV-1a of the seeds.
-    fn made_up(seeds: &[&[u8]]) -> Self {
+    /// A synthetic etag, for bytes whose MD5 is unknown: FNV-1a of the seeds.
+    fn synthetic(seeds: &[&[u8]]) -> Self {
         let step = |hash: u128, byte: &u8| {
             (hash ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)
         };
@@ -55,7 +55,7 @@ impl Etag {
     /// The etag of an inode after a change of its bytes.
     #[must_use]
     pub fn next(self, inode: InodeId, at: Time) -> Self {
-        Self::made_up(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
+        Self::synthetic(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
     }
 
     /// The etag of an object in the bucket. One of an unusual form is replaced by its hash.
@@ -64,7 +64,7 @@ impl Etag {
         let parsed = u128::from_str_radix(hash, 16).ok().zip(parts.parse().ok());
         let parsed = parsed.map(|(hash, parts)| Self { hash: hash.to_be_bytes(), parts });
         let same = parsed.filter(|etag| etag.to_string() == text);
-        same.unwrap_or_else(|| Self::made_up(&[text.as_bytes()]))
+        same.unwrap_or_else(|| Self::synthetic(&[text.as_bytes()]))
     }
 
     /// Whether clients take it for the MD5 of the bytes.

@@ -1,7 +1,7 @@
-//! The roster: all users and volumes of a cluster, and the changes that operators make (R113,
+//! The user table: all users and volumes of a cluster, and the changes that operators make (R113,
 //! R119).
 //!
-//! The first metadata shard decides each change. The other shards copy the whole roster, and so
+//! The first metadata shard decides each change. The other shards copy the whole user table, and so
 //! does the bucket.
 
 use crate::job::RESERVED;
@@ -12,9 +12,10 @@ use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Limit of the encoded roster, which is one log entry. About 3,000 users with a volume each fit.
+/// Limit of the encoded user table, which is one log entry. About 3,000 users with a volume each
+/// fit.
 pub const ROSTER_BYTES_MAX: usize = 512 << 10;
-/// Limit of a volume's path, in bytes. It leaves half of a key of S3 for what is below.
+/// Maximum length of a volume's path, in bytes. It leaves half of an S3 key for the names below.
 const PATH_BYTES_MAX: usize = 512;
 
 /// Limits of a volume; `u64::MAX`: none.
@@ -85,7 +86,7 @@ pub struct Login {
     pub subject: String,
 }
 
-/// A user. The roster keeps a revoked one, who may still own volumes.
+/// A user. The user table keeps a revoked one, who may still own volumes.
 #[derive(
     Clone,
     Debug,
@@ -102,9 +103,9 @@ pub struct User {
     pub id: UserId,
     /// Its name.
     pub name: String,
-    /// Only tokens of this epoch are valid. It is a version of the roster.
+    /// Only tokens of this epoch are valid. The epoch is a version of the user table.
     pub epoch: u64,
-    /// The version of the roster that last took a right away. Older sessions end (R118).
+    /// The version of the user table that last took a right away. Older sessions end (R118).
     pub lost_at: u64,
     /// May do all that the cluster key allows a client.
     pub is_admin: bool,
@@ -133,9 +134,9 @@ pub struct Volume {
     pub id: VolumeId,
     /// From the root, without a slash at either end.
     pub path: String,
-    /// Who writes, and pays. [`UserId::OPERATOR`]: no user.
+    /// The user who may write there, and who pays. [`UserId::OPERATOR`]: no user.
     pub owner: UserId,
-    /// Other users.
+    /// The rights of other users.
     pub shares: Vec<(UserId, Right)>,
     /// Its quota.
     pub limits: Limits,
@@ -169,18 +170,18 @@ pub fn is_within(path: &str, dir: &str) -> bool {
     serde::Deserialize,
 )]
 pub struct Roster {
-    /// Grows with each change, to at least the time in ms. So a roster that is begun again repeats
-    /// no epoch. 0: there was no change yet.
+    /// Grows with each change, to at least the time in ms. So even a table that is started anew
+    /// repeats no epoch. 0: there was no change yet.
     pub version: u64,
     /// The number of the newest volume.
     pub last_volume: VolumeId,
     /// In the order of their numbers, without a gap.
     pub users: Vec<User>,
-    /// None is below another.
+    /// The volumes. No volume is below another.
     pub volumes: Vec<Volume>,
 }
 
-/// A change of the roster. Each may be repeated.
+/// A change of the user table. Each may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Change {
     /// Adds a user, or changes one. A revoked user may get tokens again.
@@ -207,7 +208,8 @@ pub enum Change {
     },
     /// Makes the volume of this path an ordinary directory. Its files stay.
     RemoveVolume(String),
-    /// The same for a volume whose files the caller deletes. So no session has to end (R118).
+    /// Like `RemoveVolume`, for a volume whose files the caller deletes. So no session has to end
+    /// (R118).
     DeleteVolume(String),
     /// Sets what a user may do in a volume.
     Share {
@@ -257,7 +259,7 @@ impl Roster {
         Ok(&self.volumes[self.volume_index(path)?])
     }
 
-    /// The roster after a change at `now_ms`. It has the same version if nothing changes.
+    /// The user table after a change at `now_ms`. It has the same version if nothing changes.
     pub fn changed(&self, change: &Change, now_ms: u64) -> FsResult<Self> {
         let mut next = self.clone();
         let version = now_ms.max(self.version.saturating_add(1));
@@ -359,7 +361,8 @@ impl Roster {
         Ok(&mut self.users[at])
     }
 
-    /// Checks all that the other functions rely on. A roster from the bucket needs this.
+    /// Checks the invariants that the other methods rely on. A table that was read from the bucket
+    /// needs this check.
     pub fn check(&self) -> FsResult<()> {
         let (mut names, mut logins) = (BTreeSet::new(), BTreeSet::new());
         for (at, user) in self.users.iter().enumerate() {
@@ -417,7 +420,7 @@ pub struct VolumeStatus {
     pub counted: bool,
 }
 
-/// What a metadata shard has of a volume.
+/// How much of a volume is used in one metadata shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct VolumeUse {
     /// The volume.

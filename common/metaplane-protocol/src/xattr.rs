@@ -56,11 +56,13 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
     copies_of_text(if value == b"5/5" { b"5/4" } else { value })
 }
 
-/// Set a quota in earlier versions. It is refused, so that no script relies on it.
+/// In earlier versions this attribute set a quota. It is refused now, so that no script relies on
+/// it.
 const QUOTA: &[u8] = b"trusted.ebb.quota";
 
 /// Whether a token needs an operator's rights to change this attribute (docs/PROTOCOL.md, R120).
-/// [`REPLICAS`] and [`OUTSIDE`] use what all users share: nodes, and requests to S3.
+/// [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on nodes,
+/// and requests to S3.
 pub fn is_for_operators(name: &[u8]) -> bool {
     name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }
@@ -105,7 +107,7 @@ pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
 /// the change. `back` ends that for a directory further down.
 pub const DURABILITY: &[u8] = b"user.ebb.durability";
 
-fn is_through_of_text(value: &[u8]) -> Option<bool> {
+fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
     match value {
         b"through" => Some(true),
         b"back" => Some(false),
@@ -116,7 +118,7 @@ fn is_through_of_text(value: &[u8]) -> Option<bool> {
 /// Whether a directory's attributes set [`DURABILITY`] to `through`. `None`: they don't set it.
 pub fn is_through_of(xattrs: &Xattrs) -> Option<bool> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == DURABILITY)?;
-    is_through_of_text(value)
+    is_write_through_of_text(value)
 }
 
 /// Condition for setting an attribute.
@@ -177,7 +179,7 @@ pub fn change(
     if name == LISTING_IS_ENOUGH && value.is_some_and(|v| bool_of_text(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.listing_is_enough is true or false".into()));
     }
-    if name == DURABILITY && value.is_some_and(|v| is_through_of_text(v).is_none()) {
+    if name == DURABILITY && value.is_some_and(|v| is_write_through_of_text(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.durability is through or back".into()));
     }
     let Some(value) = value else {

@@ -66,8 +66,8 @@ pub mod why {
     pub const ATTRIBUTES: &str = "attributes";
     /// The generation is being sealed.
     pub const SEALING: &str = "sealing";
-    /// Too many truncates that the nodes haven't acknowledged yet.
-    pub const CUTS: &str = "cuts";
+    /// The file has too many pending truncates.
+    pub const CUTS: &str = "pending truncates";
     /// Too many unanswered requests of this session.
     pub const REPLIES: &str = "replies";
     /// The first metadata shard must make the groups of a pool; its number follows.
@@ -83,11 +83,11 @@ pub mod why {
     /// No path shows a key below the directory; the key follows. Check whether it is still in the
     /// bucket, then retry.
     pub const UNSHOWN: &str = "unshown ";
-    /// The files have too many bodies for a move to another metadata shard: flush
+    /// The files have too much inline data for a move to another metadata shard: flush
     /// [`crate::Reader::bodies_below`], then retry.
-    pub const BODIES: &str = "bodies";
-    /// A quota has room only after the last close of files without a name.
-    pub const NAMELESS: &str = "nameless";
+    pub const BODIES: &str = "inline data";
+    /// The quota has space only after the last close of unlinked files.
+    pub const NAMELESS: &str = "unlinked files";
     /// A quota has room only after delegations are returned. The number of its account follows.
     pub const RESERVED: &str = "reserved ";
     /// The lock must wait for another owner's lock.

@@ -2,8 +2,8 @@
 //! them in batches ([`crate::clients::batch`]).
 //!
 //! A delegation is in the log, and depends on no clock. It ends when its session returns it, or
-//! ends. It *covers* the directory, and each other inode that has its only name there. No operation
-//! of another session uses these.
+//! when the session ends. It *covers* the directory, and each other inode whose only name is there.
+//! No operation of another session may use a covered inode.
 
 use crate::Reader;
 use crate::clients::batch::RECALLED_BATCHES_MAX;
@@ -20,7 +20,7 @@ use ebb_metaplane_protocol::batch::{
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::of_inode;
 
-/// Most volumes that a tenure names.
+/// Maximum number of volumes in a session's delegation state.
 const VOLUMES_MAX: usize = 16;
 
 impl Reader<'_> {
@@ -58,7 +58,8 @@ impl Reader<'_> {
         Ok(match n.nlink {
             _ if n.is_dir() => self.holder_besides(n, session)?.map(|_| n.id),
             1 if n.parent != InodeId::ROOT => {
-                // An open file has come there by a request, so the holder leaves it to the leader.
+                // If the session has the file open, a request has moved the file into the
+                // directory. The holder then makes no changes to the file by itself.
                 let holder = self.delegated_to_another(n.parent, session)?;
                 holder.filter(|_| !self.session_has_open(session, n.id)).map(|_| n.parent)
             }
@@ -76,8 +77,8 @@ impl Reader<'_> {
     /// The stamp of a session's delegation of a directory, or of any ([`ALL`]).
     pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
         let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
-        let tenure = self.session(session)?.map(|s| s.tenure);
-        Ok(tenure.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
+        let delegation_state = self.session(session)?.map(|s| s.tenure);
+        Ok(delegation_state.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
     }
 
     /// The sessions that may have delegations in a volume, with their stamps. For
@@ -93,20 +94,21 @@ impl Reader<'_> {
         Ok(all.map(|(id, s)| (id, s.tenure.stamp)).collect())
     }
 
-    /// Refuses for now to remove a directory that is delegated.
+    /// Returns `Again` if the directory is delegated to any session.
     pub(crate) fn check_undelegated(&self, dir: &Inode) -> FsResult<()> {
         self.check_names(dir, SessionId(0))
     }
 
-    /// Checks that a session may remove a directory. The holder's request comes after its queue, so
-    /// the holder hears of entries without a return.
+    /// Checks that a session may remove a directory. If the session is the holder, its request
+    /// comes after its queued batches. So it can get ENOTEMPTY without returning the delegation
+    /// first.
     pub(crate) fn check_removable(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         self.check_names(dir, session)?;
         self.check_empty(dir)?;
         self.check_undelegated(dir)
     }
 
-    /// Refuses for now to use names that are delegated to another session.
+    /// Returns `Again` if the directory is delegated to another session.
     pub(crate) fn check_names(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         match self.holder_besides(dir, session)? {
             Some(_) => Err(crate::again(crate::why::DELEGATED)),
@@ -118,17 +120,19 @@ impl Reader<'_> {
     /// be refused nor wait for S3.
     pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
         Ok(self.refuse_in_shutdown().is_ok()
-            && self.check_room_for_bodies(1, dir).is_ok()
-            && !self.is_tight(dir.volume)
+            && self.check_space_for_inline_data(1, dir).is_ok()
+            && !self.is_nearly_full(dir.volume)
             && !self.is_through(dir.id)?)
     }
 
-    /// Whether a tenure may be extended to a volume: the names that it can make there are reserved,
-    /// or can be.
-    fn may_reserve(&self, tenure: &Tenure, volume: VolumeId) -> FsResult<bool> {
+    /// Whether a session may get delegations in a volume: the names that it could create there are
+    /// reserved in the quota, or can be.
+    fn may_reserve(&self, delegation_state: &Tenure, volume: VolumeId) -> FsResult<bool> {
         let Some(room) = self.reservable_names(quota_account(volume))? else { return Ok(true) };
-        let has_place = tenure.volumes.contains(&volume) || tenure.volumes.len() < VOLUMES_MAX;
-        Ok(has_place && (tenure.reserves_in(volume) || tenure.numbers.count() <= room))
+        let has_place = delegation_state.volumes.contains(&volume)
+            || delegation_state.volumes.len() < VOLUMES_MAX;
+        Ok(has_place
+            && (delegation_state.reserves_in(volume) || delegation_state.numbers.count() <= room))
     }
 
     /// Whether a batch can make inodes in a directory as a request would.
@@ -158,10 +162,11 @@ impl Reader<'_> {
             && self.check_job_is_open(&n).is_ok()
             && self.may_stay_delegated(&n)?
             && self.prefix_of(dir)?.len() <= PREFIX_BYTES_MAX
-            // An rmdir of it, or in it, might fail.
-            && self.check_all_shown(dir).is_ok()
+            // The holder decides an rmdir of or in the directory by itself, so no such rmdir may be
+            // able to fail.
+            && self.check_all_mappable(dir).is_ok()
             && (self.volume_of(&n)? != VolumeId::NONE
-                || self.check_unpinned(&*self.inode(n.parent)?, &n.name).is_ok());
+                || self.check_not_on_volume_path(&*self.inode(n.parent)?, &n.name).is_ok());
         let names = if may_be { self.entries(dir, b"", names_max as usize + 1)? } else { vec![] };
         if !may_be || names.len() > names_max as usize {
             return Ok(None);
@@ -221,51 +226,61 @@ impl Ctx<'_> {
     /// Delegates directories to a session, up to the first that can't be. Returns them.
     pub(crate) fn delegate(
         &mut self,
-        (session, tenure): (SessionId, &mut Tenure),
+        session: SessionId,
+        delegation_state: &mut Tenure,
         wanted: &Wanted,
     ) -> FsResult<Vec<InodeId>> {
         let (mut given, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
         for dir in wanted.dirs.iter().take(WANTED_MAX) {
             let Some((mut n, inodes)) = self.read().delegable(session, *dir, room)? else { break };
-            if !self.read().may_reserve(tenure, n.volume)? {
+            if !self.read().may_reserve(delegation_state, n.volume)? {
                 break;
             }
             room -= inodes.len() as u32;
-            // The reply waits until other clients have forgotten what it covers (R53).
+            // The reply waits until other clients have dropped the covered inodes from their caches
+            // (R53).
             inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
             self.kv.recall(*dir);
-            // Only the delegation in which a file was made can bring its body.
-            let is_new = !n.is_marked(session, tenure);
+            // A file can get its inline data only under the delegation in which it was created.
+            let is_new = !n.is_delegated_to(session, delegation_state);
             for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_body()) {
-                file.set_awaits_body(false);
+                file.set_awaits_inline_data(false);
                 self.save(file)?;
             }
-            let volume = if tenure.volumes.len() < VOLUMES_MAX { n.volume } else { VolumeId::NONE };
-            if !tenure.volumes.contains(&n.volume) && !tenure.volumes.contains(&volume) {
-                self.change_tenure(session, tenure, |tenure| tenure.volumes.push(volume))?;
+            let volume = if delegation_state.volumes.len() < VOLUMES_MAX {
+                n.volume
+            } else {
+                VolumeId::NONE
+            };
+            if !delegation_state.volumes.contains(&n.volume)
+                && !delegation_state.volumes.contains(&volume)
+            {
+                self.change_delegation_state(session, delegation_state, |delegation_state| {
+                    delegation_state.volumes.push(volume)
+                })?;
             }
-            n.set_delegation(Some((session, tenure.stamp)));
+            n.set_delegation(Some((session, delegation_state.stamp)));
             self.save(n)?;
             given.push(*dir);
         }
         Ok(given)
     }
 
-    /// Changes the tenure of a live session, and its reservation with it.
-    pub(crate) fn change_tenure(
+    /// Changes the delegation state of a live session, and updates its reservation to match.
+    pub(crate) fn change_delegation_state(
         &mut self,
         session: SessionId,
-        tenure: &mut Tenure,
+        delegation_state: &mut Tenure,
         change: impl FnOnce(&mut Tenure),
     ) -> FsResult<()> {
-        let before = tenure.reservation(session);
-        change(tenure);
-        self.accounts().reserve(&before, &tenure.reservation(session))
+        let before = delegation_state.reservation(session);
+        change(delegation_state);
+        self.accounts().reserve(&before, &delegation_state.reservation(session))
     }
 
-    /// Notes a name that no client has added. The holder of the directory doesn't know it, so the
-    /// reply to its next batch has a recall.
-    pub(crate) fn brought(&mut self, dir: InodeId) -> FsResult<()> {
+    /// Notes that a directory got a name that no client has added. The holder of the directory
+    /// doesn't know the name, so the reply to its next batch has a recall.
+    pub(crate) fn note_outside_name(&mut self, dir: InodeId) -> FsResult<()> {
         match self.read().delegated_to_another(dir, SessionId(0))? {
             Some(holder) => self.update_session(holder, |s| s.tenure.recall()),
             None => Ok(()),
@@ -274,8 +289,9 @@ impl Ctx<'_> {
 }
 
 impl Tenure {
-    /// What the session may still add in its volumes: a name for each number, and the bodies of the
-    /// batch that gets a recall and of those after it. Only tokens are held to a share of bodies.
+    /// What the session may still add in its volumes: one name for each inode number, and the
+    /// inline data of the batch that gets a recall and of the batches after it. Only sessions of
+    /// tokens are limited to a share of the inline data.
     pub(crate) fn reservation(&self, session: SessionId) -> Reservation {
         let volumes = self.volumes.iter().filter(|volume| **volume != VolumeId::NONE);
         let batches = if session.is_of_token() { RECALLED_BATCHES_MAX + 1 } else { 0 };
@@ -296,9 +312,12 @@ impl Tenure {
 }
 
 impl Inode {
-    /// Whether this is a directory that was last delegated in this tenure of a session.
-    pub(crate) fn is_marked(&self, session: SessionId, tenure: &Tenure) -> bool {
-        self.dir.as_ref().is_some_and(|dir| dir.delegation == Some((session, tenure.stamp)))
+    /// Whether this is a directory that was last delegated to `session`, with the session's present
+    /// stamp.
+    pub(crate) fn is_delegated_to(&self, session: SessionId, delegation_state: &Tenure) -> bool {
+        self.dir
+            .as_ref()
+            .is_some_and(|dir| dir.delegation == Some((session, delegation_state.stamp)))
     }
 
     pub(crate) fn set_delegation(&mut self, delegation: Option<(SessionId, u64)>) {

@@ -46,17 +46,17 @@ impl Reader<'_> {
     }
     /// Whether another session may have the inode open.
     pub(crate) fn is_open_besides(&self, inode: InodeId, session: SessionId) -> bool {
-        const LOOKED_AT_MAX: usize = 64;
-        let some = self.scan_prefix(&key(OPEN, &[&be(inode.0)]), None, LOOKED_AT_MAX);
-        some.len() == LOOKED_AT_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
+        const SCANNED_MAX: usize = 64;
+        let some = self.scan_prefix(&key(OPEN, &[&be(inode.0)]), None, SCANNED_MAX);
+        some.len() == SCANNED_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
     }
     /// Whether this session has the inode open.
     pub(crate) fn session_has_open(&self, session: SessionId, inode: InodeId) -> bool {
         self.any_with_prefix(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0)]))
     }
     /// Whether another session than `session` may have a write grant for the inode: it has an open
-    /// handle, or it has ended and its fence may not be at every primary yet. Then a truncate by
-    /// `session` is answered only when no cut is pending (R14).
+    /// handle, or it has ended and its fence may not have reached every primary yet. If so, a
+    /// truncate by `session` is answered only when it is no longer pending (R14).
     pub fn another_session_writes(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
         let Some(n) = self.find_inode(inode)? else { return Ok(false) };
         Ok(n.may_be_fenced() || self.has_writer(inode, Some(session))?)
@@ -82,7 +82,7 @@ impl Reader<'_> {
             }
         }
     }
-    pub(crate) fn check_handle_room(&self, session: SessionId) -> FsResult<()> {
+    pub(crate) fn check_handle_limit(&self, session: SessionId) -> FsResult<()> {
         match self.session(session)? {
             None => Err(FsError::SessionExpired),
             Some(s) if s.handles >= HANDLES_PER_SESSION_MAX => {

@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
-/// Up to this many sequences are looked up one by one.
+/// Up to this many remembered replies are deleted by single lookups; more need a scan.
 const FORGET_SINGLY_MAX: u64 = 8;
 
 /// Handles that are closed at a time.
@@ -42,7 +42,7 @@ impl Session {
     }
 }
 
-/// A label as operators read it, in a terminal.
+/// Shortens a label and removes its control characters, so that it is safe to show in a terminal.
 fn shown(label: &str) -> String {
     label[..label.floor_char_boundary(LABEL_BYTES_MAX)].replace(char::is_control, "?")
 }
@@ -110,8 +110,9 @@ impl Reader<'_> {
         Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
     }
 
-    /// Those that a data node may serve, unless it has this version. One whose user has lost a
-    /// right is left out at once: its end may take a while (R118).
+    /// The sessions of tokens that data nodes may serve. `None` if the node already has this
+    /// version. A session whose user has lost a right is left out at once, because ending it may
+    /// take a while (R118).
     pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
         let changes = self.counter(Counter::SessionsEnded)? + self.roster_version()?;
         let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
@@ -128,7 +129,7 @@ impl Reader<'_> {
     /// Whether a session has an inode open that is on its way to another metadata shard.
     fn has_moving(&self, handles: &[u8]) -> FsResult<bool> {
         for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
-            if self.check_still(InodeId(u64_at(&k, 9)?)).is_err() {
+            if self.check_not_moving(InodeId(u64_at(&k, 9)?)).is_err() {
                 return Ok(true);
             }
         }
@@ -247,7 +248,8 @@ impl Ctx<'_> {
         {
             Some(reply)
         } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
-            // The oldest request is taken: the client can confirm nothing before it has that reply.
+            // The oldest request is accepted even at the limit: the client can confirm nothing
+            // before it has that reply.
             Some(Err(crate::again(crate::why::REPLIES)))
         } else {
             None
@@ -303,7 +305,8 @@ impl Ctx<'_> {
                 // The leader repeats the command.
                 continue;
             }
-            // A token's session with more handles ends in steps, between which others are served.
+            // A token's session with many handles ends in several commands, so that other clients
+            // are served in between.
             let is_step = s.holder.is_some() && s.handles as usize > END_STEP;
             let mut written = BTreeSet::new();
             loop {
@@ -346,12 +349,12 @@ impl Ctx<'_> {
                 self.kv.delete(&k);
             }
             self.kv.delete(&key(CLIENT, &[&s.client.to_be_bytes()]));
-            self.kv.delete(&key(BORROWER, &[&be(id.0)]));
+            self.kv.delete(&key(OPEN_LEASE_SESSION, &[&be(id.0)]));
             self.kv.delete(&key(SESSION, &[&be(id.0)]));
             self.kv.add(Counter::Sessions, -1)?;
             self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
             self.accounts().reserve(&s.tenure.reservation(id), &Default::default())?;
-            self.keep_tenure(id, s)?;
+            self.keep_delegation_state(id, s)?;
         }
         Ok(())
     }
@@ -360,15 +363,15 @@ impl Ctx<'_> {
     pub(crate) fn fence(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
         if let Phase::Sealing(f) = &mut n.phase {
-            // The running seal does the same.
+            // The running seal ends the generation, too.
             f.fence = true;
             return self.save(n);
         }
-        if n.generation <= n.floor() {
+        if n.generation <= n.last_closed_generation() {
             return Ok(());
         }
         let generation = n.generation;
-        n.sealed_floor = generation;
+        n.sealed_up_to = generation;
         n.generation = generation.next();
         let alloc_limit = n.alloc_limit;
         self.save(n)?;

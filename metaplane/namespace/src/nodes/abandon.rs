@@ -2,10 +2,10 @@
 //!
 //! If the node may have had the only copy of a single byte, the file can't be restored completely,
 //! and no data is made up (I4). So the whole file is given up, with its data on other nodes, and a
-//! new inode gets its name. That is the last object that S3 confirmed, or the body. Otherwise the
-//! file is *lost*: every open fails until the file is removed, or truncated to zero by the open.
-//! Handles of the old inode become stale. Objects in S3 stay as they are. When nothing is left to
-//! lose, the node leaves the map, and its store may not come back.
+//! new inode gets its name. The new inode has the last object that S3 confirmed, or the inline
+//! data. If there is neither, the file is *lost*: every open fails until the file is removed, or
+//! truncated to zero by the open. Handles of the old inode become stale. Objects in S3 stay as they
+//! are. When nothing is left to lose, the node leaves the map, and its store may not come back.
 
 use crate::Reader;
 use crate::nodes::members::Members;
@@ -17,6 +17,7 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     HandleId, InodeId, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
 };
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject, More, Notice};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
@@ -29,7 +30,7 @@ pub struct GivenUp {
     pub named: bool,
     /// Its size, as its writers reported it.
     pub size: u64,
-    /// Size of its last object in S3, or of its body; `None`: it has neither.
+    /// Size of its last object in S3, or of its inline data; `None`: it has neither.
     pub stored: Option<u64>,
 }
 
@@ -43,8 +44,8 @@ fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
     n.view.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
 }
 
-fn goes_back_to_body(n: &Inode) -> bool {
-    n.has_body() && !n.is_in_job()
+fn reverts_to_inline_data(n: &Inode) -> bool {
+    n.has_inline_data() && !n.is_in_job()
 }
 
 impl Reader<'_> {
@@ -56,11 +57,12 @@ impl Reader<'_> {
             size: n.size,
             stored: base_of(&n)
                 .map(|b| b.length)
-                .or(goes_back_to_body(&n).then(|| n.view.valid_bytes())),
+                .or(reverts_to_inline_data(&n).then(|| n.view.valid_bytes())),
         }))
     }
 
-    /// If a store belonged to an abandoned node: whether that was the only member of a group.
+    /// `None` unless the store belonged to an abandoned node. Otherwise says whether that node was
+    /// the only member of any group.
     pub(crate) fn abandoned(&self, store: u128) -> Option<bool> {
         self.0.get(&key(ABANDONED, &[&store.to_be_bytes()])).map(|groups| *groups != be(0))
     }
@@ -109,10 +111,12 @@ impl Ctx<'_> {
             };
         }
         let (parent, name) = (n.parent, n.name.clone());
-        let (owner, size, times) = ((n.mode(), n.uid, n.gid), n.size, (n.atime, n.mtime));
+        let owner = Permissions { mode: n.mode(), uid: n.uid, gid: n.gid };
+        let (size, atime, mtime) = (n.size, n.atime, n.mtime);
         let xattrs = self.read().xattrs(&n)?;
         let base = base_of(&n).cloned();
-        let body = goes_back_to_body(&n).then(|| self.read().view_of(&n).ok()).flatten();
+        let inline_layout =
+            reverts_to_inline_data(&n).then(|| self.read().layout_of(&n).ok()).flatten();
         let alloc_limit = n.reach();
         let linked = n.has_links();
         let elsewhere = self.take_object_elsewhere(id)?;
@@ -128,10 +132,10 @@ impl Ctx<'_> {
             Some(b) => {
                 let attrs = IngestAttrs {
                     kind: FileKind::File,
-                    mode: owner.0,
-                    uid: owner.1,
-                    gid: owner.2,
-                    mtime: times.1,
+                    mode: owner.mode,
+                    uid: owner.uid,
+                    gid: owner.gid,
+                    mtime,
                     more: More::None,
                     // The attributes from when that object was stored: a HEAD returns them.
                     complete: false,
@@ -148,17 +152,17 @@ impl Ctx<'_> {
             }
             None => {
                 let new = self.new_inode_id(parent, FileKind::File)?;
-                let mut n = Inode::new(new, FileKind::File, (parent, &name), owner, self.now);
-                (n.size, n.atime, n.mtime) = (size, times.0, times.1);
-                n.lost = body.is_none();
-                if let Some(view) = body {
-                    self.give_body(&mut n, &view.body);
+                let mut n = Inode::new(new, FileKind::File, parent, &name, owner, self.now);
+                (n.size, n.atime, n.mtime) = (size, atime, mtime);
+                n.lost = inline_layout.is_none();
+                if let Some(view) = inline_layout {
+                    self.set_inline_data(&mut n, &view.body);
                     n.mark_dirty(self.now);
                 }
                 self.put_xattrs(&mut n, &xattrs);
                 self.save(Loaded::created(n))?;
                 self.put_entry(parent, &name, new);
-                self.brought(parent)?;
+                self.note_outside_name(parent)?;
                 new
             }
         };
@@ -169,7 +173,7 @@ impl Ctx<'_> {
             self.relink(id, new)?;
             if !self.read().inode(new)?.lost {
                 // The objects of its further names may have attributes that were given up.
-                self.links_are_old(new, self.now)?;
+                self.mark_links_dirty(new, self.now)?;
             }
         }
         self.touch_dir(parent, 0)

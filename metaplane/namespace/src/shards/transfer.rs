@@ -34,6 +34,7 @@ use ebb_metaplane_protocol::command::{OpOutcome, Prepare};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::shards::{Fact, OutboxMessage, of_key};
+use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -43,10 +44,10 @@ use std::collections::BTreeSet;
 /// Larger moves return EXDEV.
 const INODES_MAX: usize = 10_000;
 const PAYLOAD_BYTES_MAX: usize = 2 << 20;
-/// More bodies than these are flushed before a move.
-const BODIES_BYTES_MAX: u64 = 256 << 10;
+/// If the moving files have more inline data than this, they are flushed first.
+const INLINE_BYTES_MAX: u64 = 256 << 10;
 
-/// Stands for an inode that a dump brought to another shard, as the owner of an object here.
+/// The owner of an object here whose inode was loaded from a dump into another shard.
 pub(crate) const LOADED: InodeId = InodeId(0);
 
 /// A prepared transaction.
@@ -125,8 +126,8 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// The error for a directory with entries. While all of them are on their way to other shards,
-    /// it isn't known whether the directory will be empty.
+    /// The error for removing a directory with entries. If all entries are moving to other shards,
+    /// it is `Again`, because the directory may become empty.
     pub(crate) fn not_empty(&self, dir: InodeId) -> FsResult<FsError> {
         if self.any_with_prefix(&[PREPARED]) {
             let mut after = Vec::new();
@@ -160,11 +161,11 @@ impl Reader<'_> {
         Ok(due)
     }
 
-    /// Files of a subtree, itself included, that have a body.
+    /// Files of a subtree, its root included, that have inline data.
     pub fn bodies_below(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut files = Vec::new();
         for id in self.subtree(&*self.inode(inode)?)? {
-            files.extend(self.find_inode(id)?.filter(|n| n.has_body()).map(|n| n.id));
+            files.extend(self.find_inode(id)?.filter(|n| n.has_inline_data()).map(|n| n.id));
         }
         Ok(files)
     }
@@ -185,8 +186,8 @@ impl Reader<'_> {
         self.0.get(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]))?.first().copied()
     }
 
-    /// Refuses requests for a handle whose file moved to another shard; for now also while the file
-    /// is on its way.
+    /// Refuses a handle whose file has moved to another shard. Returns `Again` while the file is
+    /// moving.
     pub(crate) fn check_handle_here(&self, session: SessionId, handle: HandleId) -> FsResult<()> {
         let shard = self.shard()?;
         if !shard.has_others() {
@@ -194,20 +195,24 @@ impl Reader<'_> {
         }
         match self.handle_gone_to(session, handle) {
             Some(to) => Err(shard.elsewhere(to)),
-            None => self.check_handle_still(session, handle),
+            None => self.check_handle_not_moving(session, handle),
         }
     }
 
-    /// Refuses requests for a handle for now, while its file is on its way to another shard.
-    pub(crate) fn check_handle_still(&self, session: SessionId, handle: HandleId) -> FsResult<()> {
+    /// Returns `Again` while a handle's file is moving to another shard.
+    pub(crate) fn check_handle_not_moving(
+        &self,
+        session: SessionId,
+        handle: HandleId,
+    ) -> FsResult<()> {
         match self.handle(session, handle)? {
-            Some(h) => self.check_still(h.inode),
+            Some(h) => self.check_not_moving(h.inode),
             None => Ok(()),
         }
     }
 
-    /// Refuses requests for an inode for now, while it is on its way to another shard.
-    pub(crate) fn check_still(&self, inode: InodeId) -> FsResult<()> {
+    /// Returns `Again` while an inode is moving to another shard.
+    pub(crate) fn check_not_moving(&self, inode: InodeId) -> FsResult<()> {
         match self.find_inode(inode)? {
             Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),
             _ => Ok(()),
@@ -215,7 +220,7 @@ impl Reader<'_> {
     }
 
     /// The transaction that moved a key's owner away; 0: none.
-    fn left_with(&self, s3_key: &str) -> FsResult<u128> {
+    fn departure_transaction(&self, s3_key: &str) -> FsResult<u128> {
         match self.0.get(&key(OWNER, &[s3_key.as_bytes()])) {
             Some(v) if v.len() > 8 => u128_at(&v, 8),
             _ => Ok(0),
@@ -227,7 +232,7 @@ impl Reader<'_> {
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
     }
 
-    /// The other shards that had an inode. Their leaders may have lent it (R95).
+    /// The other shards that had an inode. Their leaders may have granted open leases on it (R95).
     pub fn earlier_shards(&self, inode: InodeId) -> FsResult<Vec<u8>> {
         if !self.shard()?.has_others() {
             return Ok(Vec::new());
@@ -336,7 +341,7 @@ impl Reader<'_> {
             }
             let (xattrs, locks) = (self.xattrs(&n)?, self.locks(id)?);
             let mut inode = (*n).clone();
-            inode.view = self.view_of(&n)?;
+            inode.view = self.layout_of(&n)?;
             payload.inodes.push(MovedInode { inode, xattrs, handles, locks, origin });
         }
         let payload = codec::encode(&payload);
@@ -352,7 +357,8 @@ impl Ctx<'_> {
     /// Prepares the move of a name to another shard, and locks what moves.
     pub(crate) fn prepare(&mut self, p: &Prepare) -> FsResult<OpOutcome> {
         if let Some(prepared) = self.read().prepared(p.tx)? {
-            // Read, so that this reply waits for the same recalls as the first one (R69).
+            // Reads the inode, so that this reply waits for the same recalls as the first reply
+            // (R69).
             self.read().find_inode(prepared.root)?;
             return Ok(OpOutcome::Done);
         }
@@ -369,10 +375,10 @@ impl Ctx<'_> {
             return Err(FsError::CrossDevice);
         }
         let all = self.read().subtree(&root)?;
-        let mut bodies = 0;
+        let mut inline_bytes = 0;
         for id in &all {
             let n = self.read().inode(*id)?;
-            bodies += u64::from(n.view.body_bytes);
+            inline_bytes += u64::from(n.view.body_bytes);
             if n.link_of().is_some() || n.has_links() {
                 return Err(FsError::CrossDevice);
             }
@@ -384,7 +390,7 @@ impl Ctx<'_> {
             }
             self.read().check_undelegated(&n)?;
         }
-        if bodies > BODIES_BYTES_MAX {
+        if inline_bytes > INLINE_BYTES_MAX {
             return Err(crate::again(crate::why::BODIES));
         }
         // R69: clients must remove the inodes and the name from their caches before the other shard
@@ -431,7 +437,8 @@ impl Ctx<'_> {
         named.iter().try_for_each(|s3_key| self.reconsider(s3_key))
     }
 
-    /// Deletes an inode that moved to another shard. Keeps its new shard, and its object.
+    /// Deletes an inode that has moved to another shard. Remembers that shard, and keeps the
+    /// inode's object.
     fn forget_moved(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
         let Some(n) = self.read().find_inode(id)? else { return Ok(()) };
         for (k, v) in self.read().scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
@@ -484,11 +491,13 @@ impl Ctx<'_> {
     pub(crate) fn commit_rename(
         &mut self,
         session: SessionId,
-        (tx, begun): (u128, u64),
+        tx: u128,
+        begun: u64,
         payload: &[u8],
-        (dir, name): (InodeId, &[u8]),
+        to: Place<'_>,
         flags: u32,
     ) -> FsResult<OpOutcome> {
+        let Place { dir, name } = to;
         if begun < self.read().counter(Counter::OldestTransaction)? {
             return Err(crate::again(crate::why::MOVING));
         }
@@ -531,8 +540,8 @@ impl Ctx<'_> {
         let (is_dir, root) = (first.inode.is_dir(), first.inode.id);
         let new_key = self.read().key_in(&self.read().prefix_of(dir)?, name, is_dir)?;
         for t in payload.inodes {
-            let place = if t.inode.id == root { Some((dir, name)) } else { None };
-            self.settle_down(payload.from, t, place, &payload.sessions)?;
+            let place = if t.inode.id == root { Some(to) } else { None };
+            self.install_moved_inode(payload.from, t, place, &payload.sessions)?;
         }
         self.note_depth(dir, name.len() + below)?;
         self.touch_dir(dir, i32::from(is_dir))?;
@@ -550,18 +559,18 @@ impl Ctx<'_> {
 
     /// Adds an inode from another shard. `place`: its new name; `None`: it keeps its name, in a
     /// directory of the same transaction.
-    fn settle_down(
+    fn install_moved_inode(
         &mut self,
         from: u8,
         t: MovedInode,
-        place: Option<(InodeId, &[u8])>,
+        place: Option<Place<'_>>,
         sessions: &[(SessionId, u128, String, Option<Holder>)],
     ) -> FsResult<()> {
         let (mut n, own) = (t.inode, self.read().shard()?);
         let id = n.id;
         n.set_moving(false);
         n.set_has_xattrs(false);
-        if let Some((dir, name)) = place {
+        if let Some(Place { dir, name }) = place {
             (n.parent, n.name) = (dir, name.to_vec());
             n.touch(self.now);
         }
@@ -571,9 +580,10 @@ impl Ctx<'_> {
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
-        self.put_body(id, &std::mem::take(&mut n.view.body));
+        self.put_inline_data(id, &std::mem::take(&mut n.view.body));
         self.put_entry(n.parent, &n.name, id);
-        // Its data on nodes is older than any cut-off: the sequence counts from 0 (R24).
+        // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
+        // (R24).
         let sequence = std::mem::take(&mut self.sequence);
         let saved = self.save(Loaded::created(n));
         self.sequence = sequence;
@@ -639,7 +649,7 @@ impl Ctx<'_> {
         Ok(object)
     }
 
-    /// Gives that object to another inode, or releases it.
+    /// Gives the object from [`Self::take_object_elsewhere`] to another inode, or releases it.
     pub(crate) fn inherit_object(&mut self, inode: InodeId, object: Remote) -> FsResult<()> {
         let n = self.read().inode(inode)?;
         if n.view.backing.as_ref().is_none_or(|b| b.key != object.key) {
@@ -701,9 +711,9 @@ impl Ctx<'_> {
             // While an inode is on its way, its state here may be outdated: wait for the end of the
             // transaction.
             match &message.fact {
-                Fact::Released { inode, .. } => self.read().check_still(*inode)?,
+                Fact::Released { inode, .. } => self.read().check_not_moving(*inode)?,
                 Fact::Closed(session, handle) => {
-                    self.read().check_handle_still(*session, *handle)?;
+                    self.read().check_handle_not_moving(*session, *handle)?;
                 }
                 Fact::Ended(_) => {}
             }
@@ -717,9 +727,9 @@ impl Ctx<'_> {
             last = message.number;
             match &message.fact {
                 Fact::Ended(inode) => self.kv.delete(&key(GONE, &[&be(inode.0)])),
-                Fact::Closed(session, handle) => self.close_wherever(*session, *handle)?,
+                Fact::Closed(session, handle) => self.close_or_forward(*session, *handle)?,
                 Fact::Released { key: s3_key, inode, tx } => {
-                    if self.read().left_with(s3_key)? != *tx {
+                    if self.read().departure_transaction(s3_key)? != *tx {
                         continue;
                     }
                     let backing =

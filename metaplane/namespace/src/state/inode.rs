@@ -11,7 +11,7 @@ use crate::state::dirtiness::Phase;
 use crate::state::inode_parts::{Charge, Directory, Kept, LastUse};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{codec, *};
-use ebb_metaplane_protocol::attr::made_in;
+use ebb_metaplane_protocol::attr::{Permissions, made_in};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
@@ -29,8 +29,8 @@ const FOREIGN: u32 = 1 << 29;
 const BASE_REPLACED: u32 = 1 << 28;
 /// Flag: it belongs to a job, and has no key in S3 ([`crate::users::job`]).
 const IN_JOB: u32 = 1 << 27;
-/// Flag: a batch has made the file, and a later one may bring its body (PROTOCOL R142).
-const AWAITS_BODY: u32 = 1 << 26;
+/// Flag: a batch has created the file, and a later batch may bring its inline data (PROTOCOL R142).
+const AWAITS_INLINE_DATA: u32 = 1 << 26;
 
 /// An inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub(crate) struct Inode {
     pub(crate) atime: Time,
     pub(crate) mtime: Time,
     pub(crate) ctime: Time,
-    /// Its place in the log's order, for late batches.
+    /// When the inode was last changed and used, in the log's order. Late batches need this.
     pub(crate) last: LastUse,
     pub(crate) etag: Etag,
     /// The directory of its name (of its last name, once unlinked).
@@ -61,14 +61,15 @@ pub(crate) struct Inode {
     /// The highest generation granted or begun.
     pub(crate) generation: Generation,
     /// Generations up to this one were sealed or fenced, and are never granted again (I5).
-    pub(crate) sealed_floor: Generation,
+    pub(crate) sealed_up_to: Generation,
     pub(crate) phase: Phase,
     /// When the inode became dirty.
     pub(crate) dirty_since: Time,
     pub(crate) view: FileView,
     /// Upper bound of writes. 0: never opened for writing, so no node has dirty data of it.
     pub(crate) alloc_limit: u64,
-    /// Cuts that clip late commits, acknowledged ones included.
+    /// Truncates that clip the ends in late commits, including truncates that are no longer
+    /// pending.
     pub(crate) clips: Vec<Cut>,
     /// When the inode was last compared with S3.
     pub(crate) validated: Time,
@@ -92,10 +93,12 @@ impl Inode {
     pub(crate) fn new(
         id: InodeId,
         kind: FileKind,
-        (parent, name): (InodeId, &[u8]),
-        (mode, uid, gid): (u32, u32, u32),
+        parent: InodeId,
+        name: &[u8],
+        permissions: Permissions,
         now: Time,
     ) -> Self {
+        let Permissions { mode, uid, gid } = permissions;
         Self {
             id,
             kind,
@@ -115,7 +118,7 @@ impl Inode {
             meta_version: 1,
             stored_meta: 0,
             generation: Generation(0),
-            sealed_floor: Generation(0),
+            sealed_up_to: Generation(0),
             phase: Phase::Clean,
             dirty_since: now,
             view: FileView {
@@ -159,13 +162,9 @@ impl Inode {
         self.mode_and_flags = (self.mode_and_flags & !0o7777) | (mode & 0o7777);
     }
     /// Mode, owner and group of a new inode in this directory.
-    pub(crate) fn owner_below(
-        &self,
-        kind: FileKind,
-        (mode, uid, gid): (u32, u32, u32),
-    ) -> (u32, u32, u32) {
-        let (mode, gid) = made_in((self.mode(), self.gid), kind, (mode, gid));
-        (mode, uid, gid)
+    pub(crate) fn owner_below(&self, kind: FileKind, requested: Permissions) -> Permissions {
+        let (mode, gid) = made_in(self.mode(), self.gid, kind, requested.mode, requested.gid);
+        Permissions { mode, uid: requested.uid, gid }
     }
     pub(crate) fn has_xattrs(&self) -> bool {
         self.mode_and_flags & HAS_XATTRS != 0
@@ -202,16 +201,17 @@ impl Inode {
         self.set_flag(IN_JOB, in_job);
     }
 
-    /// A write grant, a cut, an open, another name and a flush each end the wait.
+    /// Whether a batch may still bring the file's inline data. A write grant, a truncate, an open,
+    /// another name and a flush each end the wait.
     pub(crate) fn awaits_body(&self) -> bool {
-        self.mode_and_flags & AWAITS_BODY != 0 && self.is_untouched()
+        self.mode_and_flags & AWAITS_INLINE_DATA != 0 && self.is_untouched()
     }
     /// Whether a file has one name, and never had bytes or a write grant.
     pub(crate) fn is_untouched(&self) -> bool {
         self.generation == Generation(0) && self.size == 0 && self.nlink == 1
     }
-    pub(crate) fn set_awaits_body(&mut self, awaits: bool) {
-        self.set_flag(AWAITS_BODY, awaits);
+    pub(crate) fn set_awaits_inline_data(&mut self, awaits: bool) {
+        self.set_flag(AWAITS_INLINE_DATA, awaits);
     }
 
     fn set_flag(&mut self, flag: u32, on: bool) {
@@ -259,7 +259,8 @@ impl Inode {
         (flushing || waiting).then(|| (self.dirty_since, self.phase.stage()))
     }
 
-    /// End of the range in which nodes may have data of the file: bounds notices.
+    /// End of the range in which nodes may have data of the file. Notices go to the primaries of
+    /// that range.
     pub(crate) fn reach(&self) -> u64 {
         self.alloc_limit
             .max(self.view.backing.as_ref().map_or(self.view.body_bytes.into(), |b| b.length))
@@ -271,7 +272,8 @@ impl Inode {
     }
 }
 
-/// A loaded inode, with its values in the queue, the tables and the counters.
+/// A loaded inode, with what it contributed to the dirty queue, the tables and the counters when it
+/// was loaded. [`Ctx::save`] applies the difference.
 #[derive(Clone, Debug)]
 pub(crate) struct Loaded {
     inode: Inode,
@@ -341,7 +343,7 @@ impl Reader<'_> {
             held: inode.held(),
             lost: inode.lost,
             charge: inode.charge(),
-            body: inode.kept_body(),
+            body: inode.inline_charge(),
             named_in: (inode.nlink > 0).then_some(inode.parent),
             saved_ctime: inode.ctime,
             is_new: false,
@@ -386,7 +388,7 @@ impl Ctx<'_> {
         self.new_inode_id_in(pool, parent, kind)
     }
 
-    /// The same in a given pool.
+    /// Like [`Self::new_inode_id`], in a given pool.
     pub(crate) fn new_inode_id_in(
         &mut self,
         pool: u16,
@@ -406,7 +408,8 @@ impl Ctx<'_> {
         if n.is_new {
             let in_job = self.read().belongs_to_job(&n)?;
             n.set_in_job(in_job);
-            // An inode from another metadata shard has the sequences of that one.
+            // An inode that has moved here carries sequences of its old metadata shard, which mean
+            // nothing here.
             n.last = LastUse::default();
         }
         // Each visible change gives the inode another ctime, whatever a clock shows.
@@ -415,7 +418,7 @@ impl Ctx<'_> {
         }
         if n.named_in != Some(n.parent) {
             n.volume = self.read().stamp_for(&n)?;
-            // Only a repair moves a directory over a border.
+            // Only a repair moves a directory into another volume.
             if n.is_dir() && !n.is_new && n.volume != n.charge.volume {
                 self.begin_pass();
             }
@@ -438,9 +441,10 @@ impl Ctx<'_> {
         }
         self.note_held(inode.id, held, inode.held())?;
         debug_assert!(
-            inode.view.body.0.is_empty() && !(inode.has_body() && inode.view.backing.is_some())
+            inode.view.body.0.is_empty()
+                && !(inode.has_inline_data() && inode.view.backing.is_some())
         );
-        self.note_body(inode.id, body, inode.kept_body())?;
+        self.update_inline_table(inode.id, body, inode.inline_charge())?;
         if inode.lost != lost {
             self.kv.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
         }
@@ -469,7 +473,7 @@ impl Ctx<'_> {
             self.kv.add(Counter::DirtyInodes, -1)?;
         }
         self.note_held(n.inode.id, n.held, None)?;
-        self.note_body(n.inode.id, n.body, Kept::default())?;
+        self.update_inline_table(n.inode.id, n.body, Kept::default())?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
         self.accounts().recharge(n.charge, Charge::NONE)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;

@@ -91,7 +91,8 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// All entries, each with the inode that has the name as its own.
+    /// Like [`Self::entries`], but includes `.ebb`, and returns the inode that owns each name. For
+    /// a hard link that is the link's hidden inode.
     pub fn entries_held(
         &self,
         dir: InodeId,
@@ -192,7 +193,7 @@ impl Reader<'_> {
     }
 
     /// The first name on an object's path that a completely listed directory lacks: the directory,
-    /// and the end of the name in the key. `None`: no name is missing, or a look-up asks S3 for it.
+    /// and the end of the name in the key. `None`: no name is missing, or a lookup asks S3 for it.
     pub fn unknown_name(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;
@@ -262,7 +263,8 @@ impl Reader<'_> {
         self.lookup_in(&dir, name)
     }
 
-    /// The same for a session, with the other session that has the directory's delegation.
+    /// Like [`Self::lookup_state`]. Also returns the holder of the directory's delegation, if that
+    /// isn't `session`.
     pub fn lookup_for(
         &self,
         session: SessionId,

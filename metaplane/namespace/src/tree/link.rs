@@ -1,18 +1,18 @@
 //! Hard links: files with several names (PROTOCOL R58).
 //!
-//! A file's inode has one name itself. Each further name is a small hidden inode
-//! ([`FileKind::HardLink`]) with a place, a key and a state of dirtiness. So all rules about keys,
-//! renames, conflicts and deletes apply to it as to a file. Its object is a copy, made by S3, of
-//! the file's last stored object. When the file is stored anew, each further name is dirty until
-//! its copy is made, so nothing is clean before all names have the new content. When the file's own
-//! name is removed, the file takes the place of another name.
+//! A file's inode has one name itself. Each *further name* is a small hidden inode
+//! ([`FileKind::HardLink`]) with its own directory, key and dirty state. So all rules about keys,
+//! renames, conflicts and deletes apply to it as to a file. Its object is a server-side copy of the
+//! file's last stored object. When the file is stored anew, each further name is dirty until its
+//! copy is made, so nothing is clean before all names have the new content. When the file's own
+//! name is removed, the file takes over one of its further names.
 
 use crate::Reader;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, InodeId, NAME_BYTES_MAX, ViewVersion};
-use ebb_metaplane_protocol::attr::LINKS_MAX;
+use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
@@ -26,12 +26,13 @@ impl Inode {
         }
     }
 
-    /// The inode that `stat` shows for this one's name.
+    /// The inode that `stat` shows for this inode's name.
     pub(crate) fn file_id(&self) -> InodeId {
         self.link_of().unwrap_or(self.id)
     }
 
-    /// The version in the marks of all its names, for this content and these attributes.
+    /// The version that marks the objects of all the file's names, for this content and these
+    /// attributes.
     pub(crate) fn link_version(&self, content: ContentId, meta_version: u64) -> LinkVersion {
         LinkVersion { file: self.id.0, content: content.0, meta_version }
     }
@@ -57,7 +58,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The same for an unlink, rmdir or rename, which need an existing name.
+    /// Like [`Self::holder`], for an unlink, rmdir or rename: the name must exist.
     pub(crate) fn existing_holder(&self, parent: InodeId, name: &[u8]) -> FsResult<Loaded> {
         self.dir_inode(parent)?;
         if name.len() > NAME_BYTES_MAX {
@@ -126,9 +127,7 @@ impl Ctx<'_> {
                 return Err(FsError::NotFound);
             }
             self.read().check_quota_naming(&n, &dir)?;
-            return self
-                .name_file(n, (parent, name.to_vec()), self.now, false)
-                .map(OpOutcome::Attr);
+            return self.name_file(n, parent, name.to_vec(), self.now, false).map(OpOutcome::Attr);
         }
         if n.is_in_job() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));
@@ -142,7 +141,8 @@ impl Ctx<'_> {
         n.refuse_if_lost()?;
         self.read().check_quota(&dir, 0, n.used())?;
         let id = self.new_inode_id(parent, FileKind::HardLink)?;
-        let mut link = Inode::new(id, FileKind::HardLink, (parent, name), (0, 0, 0), self.now);
+        let mut link =
+            Inode::new(id, FileKind::HardLink, parent, name, Permissions::default(), self.now);
         link.target = be(inode.0).to_vec();
         link.mark_dirty(self.now);
         if n.nlink == 1 {
@@ -193,8 +193,9 @@ impl Ctx<'_> {
         }
     }
 
-    /// Gives a file whose own name was removed the place of a further name. Prefers one whose
-    /// object equals the file's, and takes that object over. `false`: there is no further name.
+    /// Moves a file whose own name was removed to one of its further names. Prefers a name whose
+    /// object equals the file's, and takes that object over. Returns `false` if there is no further
+    /// name.
     pub(crate) fn take_other_name(&mut self, mut n: Loaded) -> FsResult<bool> {
         let first = match self.read().copied_link(n.id)? {
             None => self.read().links(n.id)?.first().copied(),
@@ -232,7 +233,7 @@ impl Ctx<'_> {
     }
 
     /// Marks the further names of a file as dirty, because the file has a new object.
-    pub(crate) fn links_are_old(&mut self, file: InodeId, since: Time) -> FsResult<()> {
+    pub(crate) fn mark_links_dirty(&mut self, file: InodeId, since: Time) -> FsResult<()> {
         for id in self.read().links(file)? {
             let Some(mut link) = self.read().find_inode(id)? else { continue };
             link.meta_version += 1;
@@ -250,7 +251,7 @@ impl Ctx<'_> {
         if !n.is_file() || n.phase != Phase::Clean || n.nlink != 1 || self.read().is_open(id) {
             return Ok(());
         }
-        // Names of one file become dirty when its object changes, which R105 rules out.
+        // Joining can make names dirty, which a read-only cluster must not do (R105).
         if self.read().is_read_only()? {
             return Ok(());
         }
@@ -261,7 +262,7 @@ impl Ctx<'_> {
             first = self.read().find_inode(InodeId(u64_at(&v, 0)?))?;
         }
         let may = |f: &Loaded| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
-        // A mark is no right to a file of another volume (R114).
+        // A link tag must not give access to a file of another volume (R114).
         if let Some(file) = &first
             && self.read().volume_of(file)? != self.read().volume_of(&n)?
         {
@@ -270,7 +271,8 @@ impl Ctx<'_> {
         let Some(mut file) = first.filter(|f| may(f) && !f.lost) else {
             self.unjoin(&mut n);
             self.kv.put(&place, &[be(id.0), be(n.view.content.0)].concat());
-            // The file finds its record by this; it has no other use for `target`.
+            // The file needs the tag to find its record in the join table. Regular files have no
+            // other use for `target`.
             n.target = tag.0.to_vec();
             return self.save(n);
         };
@@ -312,7 +314,7 @@ impl Ctx<'_> {
 
     /// Splits up a file that can't be restored: each further name becomes a separate file with its
     /// own object, or is removed.
-    pub(crate) fn part_links(&mut self, file: InodeId) -> FsResult<()> {
+    pub(crate) fn split_links(&mut self, file: InodeId) -> FsResult<()> {
         let n = self.read().inode(file)?;
         if !n.has_links() {
             return Ok(());
@@ -348,7 +350,7 @@ impl Ctx<'_> {
                     }
                 }
             }
-            self.brought(parent)?;
+            self.note_outside_name(parent)?;
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
-//! Truncates, and the ends that writers report (PROTOCOL §4).
+//! Truncates, and the ends of writes that clients report (PROTOCOL §4).
 //!
-//! A cut starts a new generation, so that a running flush can't make the file clean. It lowers the
-//! limit of the object, so that no read and no copy passes it. It also clips the ends of earlier
-//! writes, however late they are reported: a close never regrows a file.
+//! A truncate starts a new generation, so that a running flush can't make the file clean. It lowers
+//! the valid length of the object, so that no read and no copy goes past the new end. It also clips
+//! the ends of earlier writes, however late they are reported: a close never regrows a file. A
+//! truncate is *pending* until all primaries have journaled it.
 
 use crate::limits::CLIPS_MAX;
 use crate::state::dirtiness::Phase;
@@ -28,18 +29,19 @@ impl Inode {
 
     /// Sets the size. Returns the notice for the primaries.
     ///
-    /// Uncommitted writes may reach past `self.size`. So an extension also makes a cut if a node
-    /// may have dirty data: for such writes it may be a truncate.
+    /// Uncommitted writes may reach past `self.size`. So even an extension becomes a pending
+    /// truncate if a node may have dirty data: it may shorten such writes.
     pub(crate) fn resize(&mut self, size: u64, now: Time) -> FsResult<Option<Notice>> {
         self.check_resize(size)?;
         let dirty_data = self.may_hold_dirty_data();
         if size == self.size && !dirty_data {
             return Ok(None);
         }
-        let cut = Cut { generation: self.generation, at: size };
-        // Above the floor, for a running flush; above the cut, for the writers.
-        self.step_above_floor();
-        self.generation = self.generation.max(cut.generation.next());
+        let truncate = Cut { generation: self.generation, at: size };
+        // The new generation must be above that of a running flush, and above that of all writes
+        // before the truncate.
+        self.advance_to_open_generation();
+        self.generation = self.generation.max(truncate.generation.next());
         if size < self.size || dirty_data {
             if let Some(b) = &mut self.view.backing {
                 b.limit = b.limit.min(size);
@@ -58,16 +60,17 @@ impl Inode {
         if !notice {
             return Ok(None);
         }
-        self.remember_clip(cut);
-        self.view.cuts.push(cut);
+        self.remember_clip(truncate);
+        self.view.cuts.push(truncate);
         Ok(Some(Notice::ApplyView {
             inode: self.id,
-            generation: cut.generation,
+            generation: truncate.generation,
             alloc_limit: self.alloc_limit,
         }))
     }
 
-    /// Raises the allocation limit to cover `end`, whole runs, by doubling.
+    /// Raises the allocation limit so that it covers `end`. The limit is in whole stripes, and at
+    /// least doubles.
     pub(crate) fn reserve(&mut self, end: u64) -> FsResult<()> {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
@@ -79,10 +82,11 @@ impl Inode {
         Ok(())
     }
 
-    /// Keeps the cuts that still have an effect, in order of generation and of `at`.
-    fn remember_clip(&mut self, cut: Cut) {
-        self.clips.retain(|c| c.at < cut.at);
-        self.clips.push(cut);
+    /// Remembers a truncate for clipping late commits. Keeps only the truncates that still have an
+    /// effect, in order of generation and of `at`.
+    fn remember_clip(&mut self, truncate: Cut) {
+        self.clips.retain(|c| c.at < truncate.at);
+        self.clips.push(truncate);
         if self.clips.len() > CLIPS_MAX {
             // This can only be too lenient: after a very late commit, a hole may reappear at the
             // end. It never loses acknowledged bytes.
@@ -95,7 +99,7 @@ impl Inode {
         self.remember_clip(Cut { generation: self.generation, at });
     }
 
-    /// The end of a write at `generation`, clipped by later cuts.
+    /// The end of a write at `generation`, clipped by later truncates.
     pub(crate) fn clip(&self, generation: Generation, end: u64) -> u64 {
         self.clips.iter().filter(|c| c.generation >= generation).fold(end, |e, c| e.min(c.at))
     }
@@ -117,19 +121,18 @@ mod tests {
     use ebb_metaplane_protocol::FileKind;
 
     fn file() -> Inode {
-        let place = (InodeId::ROOT, b"f".as_slice());
-        Inode::new(InodeId(2), FileKind::File, place, (0o644, 0, 0), Time(0))
+        Inode::new(InodeId(2), FileKind::File, InodeId::ROOT, b"f", Default::default(), Time(0))
     }
 
     #[test]
     fn a_late_end_is_clipped_by_every_later_cut_and_by_none_before() {
         let mut n = file();
-        let cut = |generation, at| Cut { generation: Generation(generation), at };
-        for c in [cut(1, 50), cut(3, 20), cut(5, 30)] {
+        let truncate = |generation, at| Cut { generation: Generation(generation), at };
+        for c in [truncate(1, 50), truncate(3, 20), truncate(5, 30)] {
             n.remember_clip(c);
         }
-        // The cut at 20 makes the one at 50 redundant.
-        assert_eq!(n.clips, [cut(3, 20), cut(5, 30)]);
+        // The truncate at 20 makes the one at 50 redundant.
+        assert_eq!(n.clips, [truncate(3, 20), truncate(5, 30)]);
         assert_eq!(n.clip(Generation(1), 100), 20);
         assert_eq!(n.clip(Generation(3), 100), 20);
         assert_eq!(n.clip(Generation(4), 100), 30);

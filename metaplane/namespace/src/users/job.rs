@@ -15,6 +15,7 @@ use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
+use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
     HOLD_MS_MAX, JOBS, JOBS_MAX, JobHints, JobInfo, JobTotals, LABEL_BYTES_MAX, RESERVED,
@@ -26,8 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Names that are read at a time from a directory that is being removed.
 const PAGE: usize = 16;
-/// In the name of a job's directory, stands before the number once the job has ended. No label has
-/// this character.
+/// When a job has ended, this character precedes the number in its directory's name. No label
+/// contains it.
 const ENDED: u8 = b'~';
 
 /// The record of a job.
@@ -106,7 +107,7 @@ impl Reader<'_> {
         self.jobs_at(self.clock()?)
     }
 
-    /// The same, with what they have used until `now`.
+    /// Like [`Self::jobs`], with each job's usage up to `now`.
     pub fn jobs_at(&self, now: Time) -> FsResult<Vec<JobInfo>> {
         self.check_here(InodeId::ROOT, RESERVED)?;
         self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job, now)).collect()
@@ -127,7 +128,7 @@ impl Reader<'_> {
         }
         for (_, job) in jobs {
             sum.jobs += 1;
-            // A revoked user's job keeps its files, and asks for no nodes.
+            // A revoked user's job keeps its files, but its hints don't count for sizing.
             let owner = job.volume.job_owner().filter(|owner| !revoked.contains(owner));
             if let (false, Some(owner)) = (job.has_ended, owner) {
                 let JobHints { capacity_bytes, peak_bytes_per_s, .. } = job.hints;
@@ -138,7 +139,7 @@ impl Reader<'_> {
             }
         }
         for (owner, bytes) in hinted {
-            // A user's hints bring no more nodes than its quota can fill (R123).
+            // A user's hints add no more nodes than the user's quota can fill (R123).
             let limits = self.account(VolumeId::of_jobs(owner))?.unwrap_or_default().limits;
             sum.capacity_bytes = sum.capacity_bytes.saturating_add(bytes.min(limits.bytes));
         }
@@ -155,7 +156,7 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    /// Whether an inode with a name is `.ebb`, or below it. Without a name it stays as it was.
+    /// Whether an inode is `.ebb`, or below it. An unlinked inode keeps its previous answer.
     pub(crate) fn belongs_to_job(&self, n: &Inode) -> FsResult<bool> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.is_in_job());
@@ -229,17 +230,20 @@ impl Jobs<'_, '_> {
         for name in [RESERVED, JOBS] {
             jobs = match self.ctx.read().entry(jobs, name)? {
                 Some(there) => there,
-                None => self.ctx.make(jobs, name, FileKind::Directory, (0o755, 0, 0), &[])?.id,
+                None => {
+                    let owner = Permissions { mode: 0o755, uid: 0, gid: 0 };
+                    self.ctx.make(jobs, name, FileKind::Directory, owner, &[])?.id
+                }
             };
         }
         self.ctx.kv.set_apart(jobs);
         let number = self.ctx.kv.next(Counter::NextJob)?;
         let name = format!("{label}-{number}");
         // The mode of /tmp: workers of any user may use the directory.
-        let owner = (0o1777, 0, 0);
+        let owner = Permissions { mode: 0o1777, uid: 0, gid: 0 };
         let dir = self.ctx.new_inode_id_in(pool, jobs, FileKind::Directory)?;
         let mut n =
-            Inode::new(dir, FileKind::Directory, (jobs, name.as_bytes()), owner, self.ctx.now);
+            Inode::new(dir, FileKind::Directory, jobs, name.as_bytes(), owner, self.ctx.now);
         let inherited = self.ctx.read().inherited(jobs)?;
         self.ctx.put_xattrs(&mut n, &inherited);
         n.set_in_job(true);
@@ -281,7 +285,8 @@ impl Jobs<'_, '_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Takes the name of a job's directory, which closes everything below it to new names.
+    /// Renames a job's directory to mark the job as ended. From then on, no name can be added below
+    /// it.
     fn close_job(&mut self, number: u64, mut job: Job) -> FsResult<()> {
         if let Some(n) = self.ctx.read().find_inode(job.dir)? {
             let mut name = n.name.clone();
@@ -323,8 +328,8 @@ impl Jobs<'_, '_> {
         Ok(())
     }
 
-    /// Removes what is below a directory, at most `left` names. Returns whether it is empty. Asks
-    /// no session that has names there by delegation.
+    /// Removes up to `left` names below a directory. Returns whether the directory is empty.
+    /// Delegations below it are not recalled.
     fn empty(&mut self, top: InodeId, left: &mut usize) -> FsResult<bool> {
         let mut dirs = vec![top];
         while let Some(&dir) = dirs.last() {
