@@ -52,7 +52,7 @@ impl Cli {
     }
 }
 
-/// What to do.
+/// All commands. `help.rs` has their order and headings in `ebb --help`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
@@ -138,7 +138,7 @@ pub(crate) enum Command {
     /// Write the man pages
     #[command(hide = true)]
     ManPages {
-        /// An existing directory for them
+        /// An existing directory for the man pages
         directory: PathBuf,
     },
     /// Print the variables that S3 tools need: `eval "$(ebb env)"`

@@ -29,7 +29,7 @@ use args::{Cli, Command};
 use clap::{FromArgMatches, Parser};
 use ebb_cli::exit::{self, CliError};
 use ebb_cli::log;
-use jobs::commands::JobWhat;
+use jobs::commands::JobCommand;
 use std::sync::Mutex;
 
 #[global_allocator]
@@ -65,11 +65,11 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
     let handles_signals = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
         Command::Stats(_) | Command::Top(_) => true,
-        Command::Job(job) => matches!(job.what, JobWhat::Run(_)),
+        Command::Job(job) => matches!(job.subcommand, JobCommand::Run(_)),
         _ => false,
     };
     let command = Box::pin(async {
-        // A relative path of `ebb cp` is a local one.
+        // For `ebb cp` a relative path is always local, so it is never ambiguous.
         let takes_local_paths = matches!(cli.command, Command::Cp(_));
         let paths = cli.command.paths_mut();
         if !takes_local_paths {

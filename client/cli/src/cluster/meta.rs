@@ -35,12 +35,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) struct Meta {
     /// What to do
     #[command(subcommand)]
-    pub what: MetaWhat,
+    pub subcommand: MetaCommand,
 }
 
-/// What to do with the metadata plane.
+/// The subcommands of `ebb meta`.
 #[derive(Subcommand, Debug)]
-pub(crate) enum MetaWhat {
+pub(crate) enum MetaCommand {
     /// List the voters: number, address, role, and how far each is behind
     List,
     /// Start a metadata server and make it a voter; or add one that runs elsewhere
@@ -82,23 +82,23 @@ pub(crate) struct MetaId {
 
 /// `ebb meta`
 pub(crate) async fn meta(cli: &Target, args: &Meta) -> Result<(), CliError> {
-    match &args.what {
-        MetaWhat::List => list(cli).await,
-        MetaWhat::Dump(to) => dump::dump(cli, to).await,
-        MetaWhat::Load(from) => dump::load(cli, from).await,
-        MetaWhat::Add(MetaAdd { address: Some(address), id: Some(id) }) => {
+    match &args.subcommand {
+        MetaCommand::List => list(cli).await,
+        MetaCommand::Dump(to) => dump::dump(cli, to).await,
+        MetaCommand::Load(from) => dump::load(cli, from).await,
+        MetaCommand::Add(MetaAdd { address: Some(address), id: Some(id) }) => {
             add(&find::meta(cli)?, *id, address).await?;
             print_done(cli, "added", *id)
         }
-        MetaWhat::Add(_) => {
+        MetaCommand::Add(_) => {
             let id = add_local(cli).await?;
             print_done(cli, "added", id)
         }
-        MetaWhat::Remove(MetaId { voter }) => {
+        MetaCommand::Remove(MetaId { voter }) => {
             remove(cli, *voter).await?;
             print_done(cli, "removed", *voter)
         }
-        MetaWhat::Replace(MetaId { voter }) => {
+        MetaCommand::Replace(MetaId { voter }) => {
             let known = shard_voters(&find::meta(cli)?).await?;
             if !known.iter().any(|s| s.voter.id == *voter) {
                 return Err(CliError::usage(format!(

@@ -22,12 +22,12 @@ const POLL: Duration = Duration::from_millis(100);
 pub(crate) struct Node {
     /// What to do
     #[command(subcommand)]
-    pub what: NodeWhat,
+    pub subcommand: NodeCommand,
 }
 
-/// What to do with nodes.
+/// The subcommands of `ebb node`.
 #[derive(Subcommand, Debug)]
-pub(crate) enum NodeWhat {
+pub(crate) enum NodeCommand {
     /// List the nodes: state, groups, dirty data, and how long each has been cut off
     List,
     /// Move a node's groups to other nodes, or to S3, and remove it; then its process ends
@@ -70,10 +70,10 @@ struct NodeRow {
 
 /// `ebb node`
 pub(crate) async fn node(cli: &Target, args: &Node) -> Result<(), CliError> {
-    match &args.what {
-        NodeWhat::List => list(cli).await,
-        NodeWhat::Drain { node, wait } => drain(cli, node, *wait).await,
-        NodeWhat::Abandon(args) => abandon(cli, args).await,
+    match &args.subcommand {
+        NodeCommand::List => list(cli).await,
+        NodeCommand::Drain { node, wait } => drain(cli, node, *wait).await,
+        NodeCommand::Abandon(args) => abandon(cli, args).await,
     }
 }
 

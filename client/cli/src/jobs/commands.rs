@@ -20,12 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Job {
     /// What to do
     #[command(subcommand)]
-    pub what: JobWhat,
+    pub subcommand: JobCommand,
 }
 
-/// What to do with jobs.
+/// The subcommands of `ebb job`.
 #[derive(Subcommand, Debug)]
-pub(crate) enum JobWhat {
+pub(crate) enum JobCommand {
     /// Begin a job, run a command in it, and end it with the command
     #[command(
         long_about = "Begins a job, runs a command, and ends the job with it. EBB_JOB has the job's directory: below a \
@@ -124,14 +124,14 @@ impl From<&Hints> for JobHints {
 
 /// `ebb job`
 pub(crate) async fn job(cli: &Target, args: &Job) -> Result<(), CliError> {
-    match &args.what {
-        JobWhat::Run(args) => crate::jobs::run::run(cli, args).await,
-        JobWhat::Begin(args) => begin(cli, args).await,
-        JobWhat::Hold(args) => hold(cli, args).await,
-        JobWhat::End(args) => end(cli, &args.jobs).await,
-        JobWhat::List => list(cli).await,
-        JobWhat::Show(args) => show(cli, &args.job).await,
-        JobWhat::Keep(args) => keep(cli, args).await,
+    match &args.subcommand {
+        JobCommand::Run(args) => crate::jobs::run::run(cli, args).await,
+        JobCommand::Begin(args) => begin(cli, args).await,
+        JobCommand::Hold(args) => hold(cli, args).await,
+        JobCommand::End(args) => end(cli, &args.jobs).await,
+        JobCommand::List => list(cli).await,
+        JobCommand::Show(args) => show(cli, &args.job).await,
+        JobCommand::Keep(args) => keep(cli, args).await,
     }
 }
 

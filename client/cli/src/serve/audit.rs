@@ -92,7 +92,7 @@ fn write_all(path: Option<&Path>, waiting: &Receiver<Line>, lost: &AtomicU64) {
         if let Err(error) = written
             && lost.fetch_add(missing + lines, Ordering::Relaxed) + missing == 0
         {
-            // The warning goes to the log, not to the audit trail.
+            // The target `ebb` sends this warning to the log, not to the audit trail.
             tracing::warn!(target: "ebb", %error, ?path, "the audit trail loses lines until its file can be written");
         }
         std::thread::sleep(BATCH_PAUSE);

@@ -30,12 +30,12 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Serve {
     /// Which server
     #[command(subcommand)]
-    pub what: ServeWhat,
+    pub subcommand: ServerKind,
 }
 
 /// A server.
 #[derive(Subcommand, Debug)]
-pub(crate) enum ServeWhat {
+pub(crate) enum ServerKind {
     /// The embedded S3 server
     S3(ConfigFile),
     /// A metadata server
@@ -61,21 +61,21 @@ pub(crate) struct ConfigFile {
 
 /// Runs a server until SIGTERM or SIGINT.
 pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
-    panics::set_hook(match args.what {
-        ServeWhat::Controller { .. } => AfterPanic::Restart,
-        ServeWhat::Gateway(_) => AfterPanic::AbortUnlessInS3s,
+    panics::set_hook(match args.subcommand {
+        ServerKind::Controller { .. } => AfterPanic::Restart,
+        ServerKind::Gateway(_) => AfterPanic::AbortUnlessInS3s,
         _ => AfterPanic::Abort,
     });
     // The kernel names a process after its file, and that may have been /proc/self/exe.
     let _ = nix::sys::prctl::set_name(c"ebb");
     raise_open_files_limit();
-    match &args.what {
-        ServeWhat::S3(file) => {
+    match &args.subcommand {
+        ServerKind::S3(file) => {
             let config: S3Config = read_config(file)?;
             permissions::restrict_dir(&config.server.dir)?;
             record_failure(config.ready_file.clone(), s3(config).await)
         }
-        ServeWhat::Meta(file) => {
+        ServerKind::Meta(file) => {
             ebb_rpc::awake::follow_runtime();
             let mut config: ebb_metaplane::MetaConfig = read_config(file)?;
             config.planner = Some(ebb_controller::plan::plan_elsewhere);
@@ -88,7 +88,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             let result = ebb_metaplane::run(config, stop()?).await;
             record_failure(ready, result.map_err(meta_error))
         }
-        ServeWhat::Data(file) => {
+        ServerKind::Data(file) => {
             let mut config: ebb_dataplane::NodeConfig = read_config(file)?;
             permissions::restrict_secret(&config.key_file)?;
             permissions::restrict_server_dir(&config.dir)?;
@@ -104,12 +104,12 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             }
             record_failure(ready, result.map_err(|e| CliError::new(e.to_string())))
         }
-        ServeWhat::Gateway(file) => {
+        ServerKind::Gateway(file) => {
             let config: ebb_gateway::GatewayConfig = read_config(file)?;
             permissions::restrict_secret(&config.key_file)?;
             record_failure(config.ready_file.clone(), gateway(config).await)
         }
-        ServeWhat::Controller { directory } => {
+        ServerKind::Controller { directory } => {
             permissions::restrict_dir(directory)?;
             let layout = Layout::new(directory);
             tokio::spawn(metrics::serve_controller_metrics(layout.clone()));

@@ -46,8 +46,8 @@ pub(crate) struct Caveats {
 }
 
 /// `ebb token`
-pub(crate) async fn token(cli: &Target, what: &TokenCommand) -> Result<(), CliError> {
-    let token = match what {
+pub(crate) async fn token(cli: &Target, subcommand: &TokenCommand) -> Result<(), CliError> {
+    let token = match subcommand {
         TokenCommand::Create { user, caveats } => {
             narrowed(token_for(cli, user.as_deref(), &caveats.volume).await?, caveats)?
         }

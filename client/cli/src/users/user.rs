@@ -57,9 +57,9 @@ fn default_job_names(bytes: u64) -> u64 {
 }
 
 /// `ebb user`
-pub(crate) async fn user(cli: &Target, what: &UserCommand) -> Result<(), CliError> {
+pub(crate) async fn user(cli: &Target, subcommand: &UserCommand) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let change = match what {
+    let change = match subcommand {
         UserCommand::Add { name, admin, login, job_quota, job_names } => Change::AddUser {
             name: name.clone(),
             is_admin: *admin,
@@ -73,7 +73,7 @@ pub(crate) async fn user(cli: &Target, what: &UserCommand) -> Result<(), CliErro
         UserCommand::List => return list_users(cli, &meta).await,
     };
     admin(&meta, AdminCall::Change(change)).await?;
-    let UserCommand::Revoke { name } = what else { return Ok(()) };
+    let UserCommand::Revoke { name } = subcommand else { return Ok(()) };
     // Lists the shares of the user's volumes, because the holder of a leaked token may have made
     // them.
     for volume in volumes(&meta).await? {

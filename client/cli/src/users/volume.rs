@@ -85,9 +85,9 @@ pub(crate) fn parse_volume(text: &str) -> Result<String, String> {
 }
 
 /// `ebb volume`
-pub(crate) async fn volume(cli: &Target, what: &VolumeCommand) -> Result<(), CliError> {
+pub(crate) async fn volume(cli: &Target, subcommand: &VolumeCommand) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let change = match what {
+    let change = match subcommand {
         VolumeCommand::Create { path, owner, quota } => {
             let [bytes, names] = [quota.bytes, quota.names].map(|limit| limit.unwrap_or(u64::MAX));
             let (limits, owner) = (Limits { bytes, names }, owner.clone());
@@ -104,7 +104,7 @@ pub(crate) async fn volume(cli: &Target, what: &VolumeCommand) -> Result<(), Cli
         VolumeCommand::List => return list_volumes(cli, &volumes(&meta).await?),
     };
     admin(&meta, AdminCall::Change(change)).await?;
-    let VolumeCommand::Create { path, .. } = what else { return Ok(()) };
+    let VolumeCommand::Create { path, .. } = subcommand else { return Ok(()) };
     make_directory(cli, path).await?;
     let spinner = output::spinner("counting the volume's files", cli.json);
     while let Some(volume) = volumes(&meta).await?.iter().find(|v| v.path == *path && !v.counted) {

@@ -59,8 +59,8 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
     let checks = async {
         match bucket.check().await {
             Ok(()) => findings.ok("credentials", format!("they may list {name}")),
-            // Only the shell's credentials can be missing. Those in a server's file are the
-            // server's own, so their failure is an error of the bucket.
+            // This advice is only for the shell's credentials. If they come from a server's file,
+            // the next arm reports the error.
             Err(e) if e.kind == ErrorKind::Credentials && config.credentials.is_none() => {
                 findings.error("credentials", e, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
                 return false;

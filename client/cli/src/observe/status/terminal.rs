@@ -67,7 +67,7 @@ fn write(text: &str) -> Result<(), CliError> {
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|e| CliError::of_printing(&e))
 }
 
-/// Prints all lines, as any command does.
+/// Prints all lines once, below the earlier output.
 pub(super) fn print(text: &Text) -> Result<(), CliError> {
     let is_terminal = size().is_some();
     let printed = |line| match is_terminal {

@@ -100,7 +100,7 @@ pub(crate) struct Requests {
     pub(crate) usd: f64,
 }
 
-/// Sums over the history.
+/// The reads and the S3 requests during the leader's history, which is up to an hour long.
 #[derive(Debug, Serialize)]
 pub(crate) struct Traffic {
     pub(crate) span_ms: u64,
@@ -261,7 +261,7 @@ impl Watcher {
         self.overview_with(self.status()).await
     }
 
-    /// Like [`Self::overview`], for a caller that has its own way to the cluster's status.
+    /// Like [`Self::overview`], but takes the cluster's status from `status`.
     pub(crate) async fn overview_with(
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
