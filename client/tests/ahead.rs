@@ -73,9 +73,9 @@ async fn a_first_walk_takes_at_most_three_round_trips_for_ten_files() {
             flush(&writer).await;
         }
         let fs = cluster.leased_fs("reader").await;
-        let before = fs.figures();
+        let before = fs.stats();
         assert!(read(&fs, "top", usize::MAX).await == tree);
-        let sent = fs.figures().since(&before);
+        let sent = fs.stats().since(&before);
         let trips = sent.leader_queries.count + sent.leader_changes.count + sent.node_reads.count;
         println!("{trips} round trips for {} files", tree.len());
         assert!(trips * 10 <= tree.len() as u64 * 3, "flushed: {is_flushed}, {sent:?}");

@@ -6,7 +6,7 @@ use crate::library::connect;
 use crate::queued::at_once;
 use crate::tokens::Team;
 use ebb_client::{
-    Attr, Body, ClientError, Config, FileSystem, InodeId, OpenFlags, Owner, Replace, SetAttr,
+    Attr, InlineData, ClientError, Config, FileSystem, InodeId, OpenFlags, Owner, Replace, SetAttr,
 };
 use ebb_metaplane_protocol::shards::of_name;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
@@ -58,12 +58,12 @@ async fn ten_small_puts_take_at_most_one_round_trip() {
     let cluster = TestCluster::start(1).await;
     let (fs, files) = (cluster.leased_fs("writer").await, 1_000);
     let dirs = [mkdir(&fs, "a").await, mkdir(&fs, "b").await];
-    let before = fs.figures();
+    let before = fs.stats();
     for n in 0..files {
         put(&fs, &dirs[n % 2], n / 2, 1_024).await;
     }
     fs.sync_all().await.expect("synced");
-    let sent = fs.figures().since(&before);
+    let sent = fs.stats().since(&before);
     let trips = sent.leader_queries.count + sent.leader_changes.count + sent.node_writes.count;
     println!("{trips} round trips for {files} files");
     assert!(trips * 10 <= files as u64, "{sent:?}");
@@ -84,7 +84,7 @@ async fn a_first_get_takes_one_round_trip_and_its_name_is_recalled() {
     }
     let reader = cluster.leased_fs("reader").await;
     check(&reader, "d", files, 1_024).await;
-    let sent = reader.figures();
+    let sent = reader.stats();
     let trips = sent.leader_queries.count + sent.leader_changes.count + sent.node_reads.count;
     assert!(trips <= files as u64 * 5 / 4, "{sent:?}");
     let fresh = cluster.leased_fs("fresh").await;
@@ -121,12 +121,12 @@ async fn inline_data_is_read_and_stored_without_a_data_node() {
     let fs = cluster.leased_fs("writer").await;
     let job = fs.cluster().begin_job("job", JobHints::default(), Duration::ZERO).await;
     let dir = fs.getattr(job.expect("begun").dir).await.expect("there");
-    let inode = put(&fs, &dir, 0, Body::BYTES_MAX).await;
-    assert!(fs.read_inode(&inode).await.expect("read") == bytes(0, Body::BYTES_MAX));
+    let inode = put(&fs, &dir, 0, InlineData::BYTES_MAX).await;
+    assert!(fs.read_inode(&inode).await.expect("read") == bytes(0, InlineData::BYTES_MAX));
     let inode = put(&fs, &mkdir(&fs, "d").await, 0, 5_000).await.inode;
     flush(&fs).await;
     assert!(!cluster.fs("plain").await.getattr(inode).await.expect("there").dirty);
-    assert_eq!((fs.figures().node_reads.count, fs.figures().node_writes.count), (0, 0));
+    assert_eq!((fs.stats().node_reads.count, fs.stats().node_writes.count), (0, 0));
     cluster.stop().await;
 }
 
@@ -135,7 +135,7 @@ async fn inline_data_is_read_and_stored_without_a_data_node() {
 async fn writes_and_truncates_go_on_top_of_inline_data() {
     let cluster = TestCluster::start(1).await;
     let (fs, plain) = (cluster.leased_fs("writer").await, cluster.fs("plain").await);
-    let (dir, length, mut all) = (mkdir(&fs, "d").await, Body::BYTES_MAX - 99, Vec::new());
+    let (dir, length, mut all) = (mkdir(&fs, "d").await, InlineData::BYTES_MAX - 99, Vec::new());
     for n in 0..60 {
         let (attr, mut want) = (put(&fs, &dir, n, length).await, bytes(n, length));
         fs.sync_all().await.expect("synced");
@@ -233,7 +233,7 @@ async fn queued_files_outlive_their_session() {
 async fn no_put_is_synced_after_the_last_flush_of_a_shutdown() {
     let cluster = TestCluster::start(1).await;
     let timeout = Duration::from_secs(5);
-    let config = Config { patience: timeout, ..Config::default() };
+    let config = Config { timeout, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     let (dir, operator) = (mkdir(&fs, "d").await, cluster.connect("operator").await);
     fill_queue(&fs, &dir, 10).await;
@@ -252,10 +252,10 @@ async fn a_tokens_largest_inline_files_fit_its_requests() {
     let fs = team.fs("ada").await;
     let dir = mkdir(&fs, "users/ada/d").await;
     for n in 0..100 {
-        put(&fs, &dir, n, Body::BYTES_MAX).await;
+        put(&fs, &dir, n, InlineData::BYTES_MAX).await;
     }
     fs.sync_all().await.expect("synced");
-    check(&fs, "users/ada/d", 100, Body::BYTES_MAX).await;
+    check(&fs, "users/ada/d", 100, InlineData::BYTES_MAX).await;
     team.cluster.stop().await;
 }
 
@@ -264,7 +264,7 @@ async fn a_tokens_largest_inline_files_fit_its_requests() {
 async fn inline_files_survive_a_move_to_another_shard() {
     let cluster = TestCluster::start_with_shards(2).await;
     let fs = cluster.leased_fs("writer").await;
-    for (files, length) in [(30, 1_000), (100, Body::BYTES_MAX)] {
+    for (files, length) in [(30, 1_000), (100, InlineData::BYTES_MAX)] {
         let [from, to] = [0, 1].map(|shard| {
             let mut names = (0..).map(|n| format!("{files}-{n}"));
             names.find(|name| of_name(name.as_bytes(), 2) == shard).expect("one")
@@ -300,6 +300,6 @@ async fn beyond_the_limit_of_inline_data_no_put_fails() {
     }
     let fs = cluster.leased_fs("reader").await;
     fs.read_file(path(files - 1).as_bytes()).await.expect("read");
-    assert_eq!(fs.figures().node_reads.count, 1, "the last large file is on a node");
+    assert_eq!(fs.stats().node_reads.count, 1, "the last large file is on a node");
     cluster.stop().await;
 }

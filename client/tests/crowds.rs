@@ -7,7 +7,7 @@ use crate::tokens::{TIMEOUT, Team};
 use ebb_bucket::{Bucket, Condition, Metadata, Operation};
 use ebb_client::{ClientError, FileSystem, Owner};
 use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{Body, SessionId};
+use ebb_dataplane_protocol::{InlineData, SessionId};
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::lease::Watch;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
@@ -123,15 +123,15 @@ async fn a_user_whose_inline_data_stays_leaves_space_for_others_and_is_named_in_
     let (bob, ada) = (team.liar(team.token("bob").await).await, team.fs("ada").await);
     let parent = team.inode("users/bob").await;
     let put = |n: usize| {
-        let (name, source) = (n.to_string().into(), Source::Body(Body(vec![1; Body::BYTES_MAX])));
+        let (name, source) = (n.to_string().into(), Source::InlineData(InlineData(vec![1; InlineData::BYTES_MAX])));
         let replace = Replace::Nothing;
         bob.op(Op::Publish(Publish { replace, parent, name, mode: 0, uid: 0, gid: 0, source }))
     };
     let puts = futures::stream::iter(0..3_000).map(put).buffered(8);
     assert!(!puts.all(async |put| put != Err(FsError::TooLarge)).await);
     let dir = ada.resolve(b"/users/ada").await.expect("there");
-    crate::bodies::put(&ada, &dir, 0, Body::BYTES_MAX).await;
-    assert_eq!(ada.figures().node_writes.count, 0, "her file is inline");
+    crate::bodies::put(&ada, &dir, 0, InlineData::BYTES_MAX).await;
+    assert_eq!(ada.stats().node_writes.count, 0, "her file is inline");
     let warnings = team.cluster.status().await.warnings;
     assert!(warnings.iter().any(|w| w.contains("191 MiB of them for bob")), "{warnings:?}");
     team.cluster.stop().await;

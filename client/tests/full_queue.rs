@@ -9,7 +9,7 @@ use crate::shards::{SHARDS, name_in};
 use crate::tokens::{TIMEOUT, Team};
 use ebb_bucket::{Bucket, Condition, Metadata, Operation};
 use ebb_client::{
-    Attr, Body, ClientError, Config, FileSystem, InodeId, JobHints, OpenFlags, Replace, SetAttr,
+    Attr, InlineData, ClientError, Config, FileSystem, InodeId, JobHints, OpenFlags, Replace, SetAttr,
     SystemCall,
 };
 use ebb_local_s3::fault::{Fault, FaultKind};
@@ -105,8 +105,8 @@ impl Holder {
     async fn full(cluster: &TestCluster, parent: &str, cut: Cut) -> Self {
         let fill = async |fs: &FileSystem, dir: &Attr| {
             program(fs, dir).await;
-            put(fs, dir, 0, Body::BYTES_MAX).await;
-            let waits = |n: &usize| put(fs, dir, *n, Body::BYTES_MAX).now_or_never().is_none();
+            put(fs, dir, 0, InlineData::BYTES_MAX).await;
+            let waits = |n: &usize| put(fs, dir, *n, InlineData::BYTES_MAX).now_or_never().is_none();
             (1..20).find(waits).unwrap_or(20)
         };
         let (it, files) = Self::cut_off(cluster, parent, queueing(), cut, fill).await;
@@ -135,7 +135,7 @@ impl Holder {
         assert_eq!(fs.read_file(&path("sub/new")).await.expect("read"), "content");
         assert_eq!(fs.readlink(attr("sub/link").await.inode).await.expect("read"), b"new");
         assert_eq!((attr("kept").await.mode, attr("sub/new").await.mode), (0o400, 0o640));
-        check(fs, &self.path, self.files, Body::BYTES_MAX).await;
+        check(fs, &self.path, self.files, InlineData::BYTES_MAX).await;
     }
 
     async fn check_bucket(&self, cluster: &TestCluster) {
@@ -143,7 +143,7 @@ impl Holder {
         let size = async |name: &str| bucket.head(&self.key(name)).await.ok().map(|o| o.size);
         assert_eq!((size("old").await, size("sub/new").await), (None, Some(7)));
         for n in 0..self.files {
-            assert_eq!(size(&n.to_string()).await, Some(Body::BYTES_MAX as u64));
+            assert_eq!(size(&n.to_string()).await, Some(InlineData::BYTES_MAX as u64));
         }
     }
 
@@ -222,7 +222,7 @@ async fn a_full_queue_outlives_its_session() {
         let files = left.iter().filter(|name| name.parse::<usize>().is_ok()).count();
         assert_eq!(left.contains("sub"), cut == Cut::LosesReplies);
         assert!(files == 0 || !left.contains("old"), "{left:?}");
-        check(&other, &holder.path, files, Body::BYTES_MAX).await;
+        check(&other, &holder.path, files, InlineData::BYTES_MAX).await;
         holder.sync().await;
         holder.check(&other).await;
         holder.check(&holder.fs).await;
@@ -441,7 +441,7 @@ async fn a_full_queue_becomes_durable_while_s3_is_down() {
     let outage = Fault { op: None, ..Fault::every(Operation::Put, FaultKind::InternalError) };
     cluster.s3.faults().add(outage);
     holder.sync().await;
-    check(&holder.fs, &holder.path, holder.files, Body::BYTES_MAX).await;
+    check(&holder.fs, &holder.path, holder.files, InlineData::BYTES_MAX).await;
     cluster.s3.faults().clear();
     until("all is stored", || async {
         let call = AdminCall::Flush { inode: ROOT, wait: true };

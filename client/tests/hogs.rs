@@ -122,10 +122,10 @@ fn request(
     let (pg, entry) = map.pg_of(grant.inode, ChunkIndex(0)).expect("a group");
     let context = DataContext {
         generation: grant.generation,
-        view_version: grant.view.version,
+        view_version: grant.layout.version,
         map_version: map.version,
         pg_epoch: entry.epoch,
-        content: grant.view.content,
+        content: grant.layout.content,
         session: grant.session,
         ..DataContext::default()
     };

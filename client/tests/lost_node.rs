@@ -107,7 +107,7 @@ async fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_
         let seen = fs.read_file(name.as_bytes()).await.expect("a read through the replacement");
         assert!(seen == vec![*byte; LEN], "{name}");
     }
-    let config_short = Config { patience: Duration::from_secs(2), ..Config::default() };
+    let config_short = Config { timeout: Duration::from_secs(2), ..Config::default() };
     let hasty = FileSystem::new(&cluster.connect_with("hasty", config_short).await);
     for name in ["old", "new"] {
         let read = hasty.read_file(name.as_bytes()).await;

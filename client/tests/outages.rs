@@ -184,7 +184,7 @@ const ENDS: Duration = Duration::from_secs(15);
 async fn with_short_timeout(cluster: &TestCluster, segment_bytes: usize) -> FileSystem {
     // Only the calls of the test commit.
     let write_age_max = Duration::from_secs(3_600);
-    let config = Config { patience: TIMEOUT, segment_bytes, write_age_max, ..Config::default() };
+    let config = Config { timeout: TIMEOUT, segment_bytes, write_age_max, ..Config::default() };
     FileSystem::new(&cluster.connect_with("short timeout", config).await)
 }
 
@@ -207,7 +207,7 @@ async fn ends<T>(what: &str, call: impl Future<Output = Result<T, ClientError>>)
 async fn a_new_file_is_closed_in_time_when_nothing_answers() {
     let cluster = TestCluster::start_hidden().await;
     let config =
-        Config { patience: TIMEOUT, write_age_max: Duration::from_secs(3_600), ..queueing() };
+        Config { timeout: TIMEOUT, write_age_max: Duration::from_secs(3_600), ..queueing() };
     let create = async |fs: &FileSystem, dir: &Attr| make(fs, dir.inode, "f").await;
     let (holder, file) = Holder::cut_off(&cluster, "", config, Cut::LosesRequests, create).await;
     let fs = holder.fs;

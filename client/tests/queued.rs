@@ -220,7 +220,7 @@ async fn others_see_a_file_as_soon_as_its_create_has_returned() {
 async fn a_busy_client_returns_a_recalled_delegation() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.queueing_fs("maker").await;
-    let config = Config { patience: Duration::from_secs(10), ..Config::default() };
+    let config = Config { timeout: Duration::from_secs(10), ..Config::default() };
     let other = FileSystem::new(&cluster.connect_with("other", config).await);
     for case in 0..4 {
         let (dir, name, file) = filling(&fs, &format!("d{case}")).await;

@@ -44,11 +44,11 @@ async fn a_quick_reopen_and_its_read_need_no_request() {
     let count = async |name: &str| cluster.count(name).await;
     let fs = cluster.leased_fs("reader").await;
     assert_eq!(read(&fs, "f").await, b"content");
-    let (before, changed) = (fs.figures(), count("mutations").await);
+    let (before, changed) = (fs.stats(), count("mutations").await);
     for _ in 0..ROUNDS {
         assert_eq!(read(&fs, "f").await, b"content");
     }
-    let (sent, changed) = (fs.figures().since(&before), count("mutations").await - changed);
+    let (sent, changed) = (fs.stats().since(&before), count("mutations").await - changed);
     // On a busy machine a lease may end.
     let requests = sent.leader_queries.count + sent.node_reads.count + changed;
     assert!(requests <= ROUNDS / 10, "{changed} changes, {sent:?}");

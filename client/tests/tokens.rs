@@ -249,7 +249,7 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
         Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
         Op::Extend { inode, size: 9 },
-        publish(parent, Source::Body(ebb_client::Body(b"new".to_vec()))),
+        publish(parent, Source::InlineData(ebb_client::InlineData(b"new".to_vec()))),
     ]
 }
 
@@ -260,7 +260,7 @@ fn publish(parent: InodeId, source: Source) -> Op {
 
 /// Makes the file `g`.
 fn queued_file(dir: InodeId, inode: InodeId) -> batch::Change {
-    let (stat, body) = (batch::Stat::default(), Some(ebb_client::Body(vec![1])));
+    let (stat, body) = (batch::Stat::default(), Some(ebb_client::InlineData(vec![1])));
     let act = batch::Act::Make { name: b"g".into(), at: Time(1), kind: FileKind::File, stat, body };
     batch::Change { dir, inode, act }
 }

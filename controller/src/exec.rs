@@ -61,7 +61,7 @@ impl Exec {
     pub fn resume(layout: Layout, program: PathBuf, now_ms: u64) -> Result<Self, Error> {
         let mut machines = load(&layout)?;
         for name in machines.names() {
-            if let Some(pid) = process::living(&layout, &name) {
+            if let Some(pid) = process::running_pid(&layout, &name) {
                 // The process may just have ended.
                 let _ = killpg(pid, Signal::SIGKILL);
             }

@@ -57,7 +57,7 @@ fn start_ticks(pid: Pid) -> Option<u64> {
 }
 
 /// The pid in the pid file of `name`, if that process is still running.
-pub fn living(layout: &Layout, name: &str) -> Option<Pid> {
+pub fn running_pid(layout: &Layout, name: &str) -> Option<Pid> {
     let text = std::fs::read_to_string(layout.run(&format!("{name}.pid"))).ok()?;
     let (pid, ticks) = text.trim().split_once(' ')?;
     let pid = Pid::from_raw(pid.parse().ok()?);
@@ -80,7 +80,7 @@ pub fn write_pid(layout: &Layout, name: &str, pid: Pid) -> Result<(), Error> {
 impl Process {
     /// Begins to supervise the process of this name. Takes it over if it is already running.
     pub fn adopt(layout: &Layout, name: &str) -> Self {
-        let pid = living(layout, name);
+        let pid = running_pid(layout, name);
         if let Some(pid) = pid {
             tracing::info!(name, %pid, "found a running server");
         }
@@ -272,7 +272,7 @@ ctypes.CDLL(None).pthread_exit(0)";
         }
         assert_eq!(p.restarts(), 1);
         p.stop(&layout, Duration::from_secs(5)).await;
-        assert!(living(&layout, "x").is_none());
+        assert!(running_pid(&layout, "x").is_none());
     }
 
     #[tokio::test]
@@ -293,6 +293,6 @@ ctypes.CDLL(None).pthread_exit(0)";
         let (_dir, layout) = layout();
         let me = std::process::id();
         std::fs::write(layout.run("x.pid"), format!("{me} 1\n")).expect("write");
-        assert!(living(&layout, "x").is_none());
+        assert!(running_pid(&layout, "x").is_none());
     }
 }

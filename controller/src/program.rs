@@ -6,7 +6,7 @@
 //! (proc(5)).
 
 use crate::layout::Layout;
-use crate::process::living;
+use crate::process::running_pid;
 use nix::unistd::geteuid;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -36,7 +36,7 @@ pub fn of_cluster(layout: &Layout) -> Option<PathBuf> {
         Some(file.file_name().into_string().ok()?.strip_suffix(".pid")?.to_owned())
     });
     let mut names = std::iter::once("controller".to_owned()).chain(names);
-    let (name, pid) = names.find_map(|name| living(layout, &name).map(|pid| (name, pid)))?;
+    let (name, pid) = names.find_map(|name| running_pid(layout, &name).map(|pid| (name, pid)))?;
     let process = Path::new("/proc").join(pid.to_string());
     let is_own = |path: &Path| path.metadata().is_ok_and(|m| m.uid() == geteuid().as_raw());
     if !is_own(&process) || !is_own(&layout.run(&format!("{name}.pid"))) {

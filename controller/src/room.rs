@@ -14,7 +14,7 @@ const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
 
 /// The disk space and memory that are available to data nodes on this machine.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Room {
+pub struct MachineCapacity {
     /// Nodes that have a directory, also those that are starting.
     nodes: u32,
     disk_bytes: u64,
@@ -24,7 +24,7 @@ pub struct Room {
     memory_usable_bytes: u64,
 }
 
-impl Room {
+impl MachineCapacity {
     /// Measures this machine. The cluster's directory need not exist.
     pub fn measure(layout: &Layout) -> Self {
         let nodes = layout.nodes();
@@ -44,7 +44,7 @@ impl Room {
             room.nodes += 1;
             room.disk_usable_bytes +=
                 files.filter_map(|f| f.metadata().ok()).map(|m| m.blocks() * 512).sum::<u64>();
-            let resident = process::living(layout, &name)
+            let resident = process::running_pid(layout, &name)
                 .and_then(|pid| read_number(Path::new(&format!("/proc/{pid}/status")), "RssAnon:"));
             room.memory_usable_bytes += resident.unwrap_or(0) << 10;
         }
@@ -52,7 +52,7 @@ impl Room {
     }
 
     /// The maximum number of data nodes, and the resource that limits it.
-    pub fn most(&self, config: &ClusterConfig) -> (u32, Limit) {
+    pub fn max_nodes(&self, config: &ClusterConfig) -> (u32, Limit) {
         self.max_nodes_of(config.node_capacity_bytes, config.tuning.node_memory_bytes())
     }
 
@@ -123,21 +123,21 @@ fn free_in_groups(root: &Path, groups: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn most(nodes: u32, disk_mib: u64, memory_mib: u64) -> (u32, Limit) {
+    fn max_nodes(nodes: u32, disk_mib: u64, memory_mib: u64) -> (u32, Limit) {
         let (disk_usable_bytes, memory_usable_bytes) = (disk_mib << 20, memory_mib << 20);
-        let room = Room { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
+        let room = MachineCapacity { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
         room.max_nodes_of(1_000 << 20, 300 << 20)
     }
 
     #[test]
     fn nodes_leave_the_reserves_of_disk_and_memory() {
-        assert_eq!(most(1, 3_320, 9_000), (3, Limit::Disk));
-        assert_eq!(most(1, 3_319, 9_000).0, 2);
-        assert_eq!(most(3, 3_256, 9_000).0, 3, "the metadata has grown: the third node stays");
-        assert_eq!(most(3, 3_255, 9_000).0, 2, "it gives its space back");
-        assert_eq!([most(1, 1_000, 9_000).0, most(0, 1_000, 9_000).0], [1, 0]);
-        assert_eq!(most(1, 9_000, 1_155), (2, Limit::Memory));
-        assert_eq!([most(3, 9_000, 0).0, most(0, 9_000, 0).0], [3, 1]);
+        assert_eq!(max_nodes(1, 3_320, 9_000), (3, Limit::Disk));
+        assert_eq!(max_nodes(1, 3_319, 9_000).0, 2);
+        assert_eq!(max_nodes(3, 3_256, 9_000).0, 3, "the metadata has grown: the third node stays");
+        assert_eq!(max_nodes(3, 3_255, 9_000).0, 2, "it gives its space back");
+        assert_eq!([max_nodes(1, 1_000, 9_000).0, max_nodes(0, 1_000, 9_000).0], [1, 0]);
+        assert_eq!(max_nodes(1, 9_000, 1_155), (2, Limit::Memory));
+        assert_eq!([max_nodes(3, 9_000, 0).0, max_nodes(0, 9_000, 0).0], [3, 1]);
     }
 
     #[test]

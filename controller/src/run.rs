@@ -6,7 +6,7 @@ use crate::layout::{Endpoints, Layout, write_atomically};
 use crate::local::{Launch, LocalCluster};
 use crate::plan::{Action, limit_starts, plan_elsewhere, plan_with_memory};
 use crate::process;
-use crate::room::Room;
+use crate::room::MachineCapacity;
 use crate::size::{Limit, Recommendation};
 use crate::sizer::{NodeSupply, Sizer};
 use ebb_dataplane_protocol::auth::Role as PeerRole;
@@ -56,7 +56,7 @@ async fn lock(layout: &Layout) -> Result<Flock<File>, Error> {
         if errno != nix::errno::Errno::EWOULDBLOCK {
             return Err(Error::file("lock", path)(errno.into()));
         }
-        let living = process::living(layout, "controller");
+        let living = process::running_pid(layout, "controller");
         if living.is_some() || Instant::now() > deadline {
             let pid = living.map_or(0, nix::unistd::Pid::as_raw);
             return Err(Error::AlreadyRunning { dir: layout.dir().to_owned(), pid });
@@ -234,7 +234,7 @@ async fn turn<L: Launch>(
         admin(meta, call.clone()).await?;
         return Ok(TurnSummary { actions: vec![Action::Admin(call)], ..TurnSummary::default() });
     }
-    let machine_max = Room::measure(&cluster.layout).most(&cluster.config);
+    let machine_max = MachineCapacity::measure(&cluster.layout).max_nodes(&cluster.config);
     if !status.shutting_down {
         let status = status.only(Medium::Device);
         let elsewhere = status.map.nodes.iter().map(|n| n.capacity_bytes).min();

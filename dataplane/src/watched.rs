@@ -3,7 +3,7 @@
 use crate::clock;
 use crate::core::Report;
 use ebb_dataplane_protocol::NodeId;
-use ebb_http::metrics::{BoxFuture, Sheet, Watched};
+use ebb_http::metrics::{BoxFuture, Sheet, MetricsSource};
 use ebb_rpc::LeaderClient;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,7 +22,7 @@ impl NodeMetrics {
     }
 }
 
-impl Watched for NodeMetrics {
+impl MetricsSource for NodeMetrics {
     fn write(&self, metrics: &mut Sheet) {
         metrics
             .gauge("ebb_lease_held", "1 while the node has a lease, which it needs to serve.")

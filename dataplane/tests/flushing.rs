@@ -123,7 +123,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
             length: size as u64,
             limit: size as u64,
         }),
-        cuts: vec![],
+        truncates: vec![],
         ..FileView::default()
     };
     assert_eq!(client.present(&file).await, Status::Ok);
@@ -185,7 +185,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
             key: "big".into(),
             upload_id: upload.as_str().into(),
             part_number: run + 1,
-            run: RunIndex(run),
+            stripe: RunIndex(run),
             length,
         })
     };
@@ -285,7 +285,7 @@ async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
     let old = file.clone();
     file.generation = Generation(2);
     file.layout.version = ViewVersion(2);
-    file.layout.cuts = vec![Cut { generation: Generation(1), at: 60_001 }];
+    file.layout.truncates = vec![PendingTruncate { generation: Generation(1), at: 60_001 }];
     if let Some(b) = file.layout.backing.as_mut() {
         b.limit = 60_001;
     }

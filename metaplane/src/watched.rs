@@ -1,7 +1,7 @@
 //! The metrics and the readiness of a metadata server. The leader also shows the whole cluster.
 
 use crate::service::Service;
-use ebb_http::metrics::{BoxFuture, ClusterFigures, Sheet, Value, Watched};
+use ebb_http::metrics::{BoxFuture, ClusterFigures, Sheet, Value, MetricsSource};
 use ebb_rpc::{Identity, LeaderClient};
 use ebb_voter::membership::may_lead;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ impl ServerMetrics {
     }
 }
 
-impl Watched for ServerMetrics {
+impl MetricsSource for ServerMetrics {
     fn write(&self, sheet: &mut Sheet) {
         sheet
             .gauge("ebb_raft_is_leader", "1 if this server leads the metadata shard.")

@@ -185,10 +185,10 @@ impl Target for Ours {
         };
         let context = DataContext {
             generation: self.grant.generation,
-            view_version: self.grant.view.version,
+            view_version: self.grant.layout.version,
             map_version: self.map.version,
             pg_epoch,
-            content: self.grant.view.content,
+            content: self.grant.layout.content,
             session: self.session,
             sequence: Sequence(0),
             answered_below: Sequence(0),

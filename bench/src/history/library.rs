@@ -163,7 +163,7 @@ impl Client {
         exclusive: bool,
     ) -> CallResult {
         let flags = OpenFlags { write: true, truncate: false, exclusive };
-        let sent = || self.fs.figures().leader_changes.count;
+        let sent = || self.fs.stats().leader_changes.count;
         let before = sent();
         let made =
             self.fs.create(InodeId(parent), &bytes(name), 0o644, Owner::default(), flags).await;

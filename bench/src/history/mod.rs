@@ -99,7 +99,7 @@ async fn connect(
     label: &str,
     queues_changes: bool,
 ) -> Result<(Cluster, FileSystem), BenchError> {
-    let config = Config { patience: TIMEOUT, queues_changes, ..Config::default() };
+    let config = Config { timeout: TIMEOUT, queues_changes, ..Config::default() };
     let cluster = Cluster::connect(plan.addresses.clone(), plan.key.clone(), label, config).await?;
     let fs = FileSystem::new(&cluster);
     Ok((cluster, fs))

@@ -420,7 +420,7 @@ pub(super) async fn library(
     let mut all = Vec::new();
     for n in 0..clients {
         let label = format!("ebb bench meta, pid {}, client {n}", std::process::id());
-        let config = Config { patience: TIMEOUT, queues_changes: true, ..Config::default() };
+        let config = Config { timeout: TIMEOUT, queues_changes: true, ..Config::default() };
         let key = plan.identity.credential.clone();
         let cluster = Cluster::connect(plan.addresses.clone(), key, &label, config).await?;
         let fs = FileSystem::new(&cluster);

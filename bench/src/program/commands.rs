@@ -143,7 +143,7 @@ async fn connect(
     // The client must not limit the requests in flight to less than the depth.
     let write_window = Config::default().write_window.max(deepest);
     let config = Config {
-        patience: Duration::from_secs(30),
+        timeout: Duration::from_secs(30),
         read_cache_bytes,
         write_window,
         ..Config::default()

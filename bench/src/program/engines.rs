@@ -41,7 +41,7 @@ pub(crate) async fn run(
     };
     let label = format!("ebb bench engines, pid {}", std::process::id());
     let config =
-        Config { patience: Duration::from_secs(30), read_cache_bytes: 0, ..Config::default() };
+        Config { timeout: Duration::from_secs(30), read_cache_bytes: 0, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     let fs = FileSystem::new(&cluster);
     let result = engines::run(&fs, &plan, progress).await;
@@ -60,7 +60,7 @@ fn nodes(layout: &Layout) -> Result<Vec<Node>, CliError> {
     for entry in entries.flatten() {
         let file = entry.file_name();
         let Some(name) = file.to_str().and_then(|f| f.strip_suffix(".pid")) else { continue };
-        let Some(pid) = ebb_controller::process::living(layout, name) else { continue };
+        let Some(pid) = ebb_controller::process::running_pid(layout, name) else { continue };
         let ready = std::fs::read_to_string(layout.run(&format!("{name}.ready")));
         let ready: Option<serde_json::Value> =
             ready.ok().and_then(|t| serde_json::from_str(&t).ok());

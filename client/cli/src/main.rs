@@ -36,7 +36,7 @@ use std::sync::Mutex;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    if ebb_fuse::Role::own() == ebb_fuse::Role::Keeper {
+    if ebb_fuse::Role::own() == ebb_fuse::Role::Supervisor {
         return mount::server::supervise_mount();
     }
     let cli = if mount::helper::is_invoked() {

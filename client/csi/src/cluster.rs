@@ -122,7 +122,7 @@ impl Cluster {
         let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
         let (addresses, config) = (
             self.meta.addresses().to_vec(),
-            Config { patience: CALL_TIMEOUT, ..Config::default() },
+            Config { timeout: CALL_TIMEOUT, ..Config::default() },
         );
         let cluster = ebb_client::Cluster::connect(addresses, credential, "ebb-csi", config).await;
         Ok(Session(FileSystem::new(&cluster.map_err(failed)?)))

@@ -105,7 +105,7 @@ impl Client {
     pub async fn connect(config: Config) -> Result<Self> {
         let limits = ebb_client::Config {
             is_listed: false,
-            patience: config.patience,
+            timeout: config.timeout,
             ..ebb_client::Config::default()
         };
         let Config { servers, credential, label, .. } = config;

@@ -16,7 +16,7 @@ pub struct Config {
     pub(crate) servers: Vec<String>,
     pub(crate) credential: Credential,
     pub(crate) label: String,
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
 }
 
 /// Arguments of [`Config::find`], each in place of an environment variable.
@@ -83,7 +83,7 @@ impl Config {
             return Err(no_cluster("no metadata server: use host:port[,…]".into()));
         }
         let label = format!("library, pid {}", std::process::id());
-        Ok(Self { servers, credential, label, patience: Duration::from_secs(60) })
+        Ok(Self { servers, credential, label, timeout: Duration::from_secs(60) })
     }
 
     /// The cluster that `ebb up --dir DIR` runs on this machine.
@@ -167,8 +167,8 @@ impl Config {
     /// How long a call waits for servers before it fails. The default is 60 s, which covers a
     /// restart and the election of a leader.
     #[must_use]
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn timeout(mut self, patience: Duration) -> Self {
+        self.timeout = patience;
         self
     }
 }

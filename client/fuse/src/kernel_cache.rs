@@ -105,7 +105,7 @@ pub(crate) struct KernelCache {
 }
 
 /// A reply is being sent while this exists.
-pub(crate) struct Turn<'a> {
+pub(crate) struct ReplyGuard<'a> {
     kernel: &'a KernelCache,
     _lock: RwLockReadGuard<'a, ()>,
 }
@@ -115,7 +115,7 @@ pub(crate) struct AttrReply<'a> {
     /// Lifetime of the attributes.
     pub(crate) ttl: Duration,
     end: Option<Instant>,
-    turn: Turn<'a>,
+    turn: ReplyGuard<'a>,
 }
 
 impl KernelCache {
@@ -143,8 +143,8 @@ impl KernelCache {
     }
 
     /// Begins a reply.
-    pub(crate) fn turn(&self) -> Turn<'_> {
-        Turn { kernel: self, _lock: self.lock.read().unwrap_or_else(PoisonError::into_inner) }
+    pub(crate) fn turn(&self) -> ReplyGuard<'_> {
+        ReplyGuard { kernel: self, _lock: self.lock.read().unwrap_or_else(PoisonError::into_inner) }
     }
 
     /// Begins a reply with these attributes. Call [`Self::end_reply`] when it was sent.
@@ -179,7 +179,7 @@ impl KernelCache {
     }
 }
 
-impl Turn<'_> {
+impl ReplyGuard<'_> {
     /// Lifetime of attributes that the kernel gets now.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
         // A recall reaches only the usual node of a file.

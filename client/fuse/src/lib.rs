@@ -42,7 +42,7 @@ mod stats;
 mod versions;
 mod xattr;
 
-pub use keeper::{Handover, Role, ToKeeper, become_keeper, keep, upgrade};
+pub use keeper::{Handover, Role, ToKeeper, become_keeper, supervise, upgrade};
 pub use mount::{
     MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
     stop_signal, unmount,

@@ -32,7 +32,7 @@ const LEAP_BYTES_MIN: u32 = 64 << 10;
 const SHARDS_MAX: usize = 4_096;
 
 /// A large file that is open for reading.
-struct Watched {
+struct LargeFile {
     size: u64,
     handles: Vec<FileHandle>,
     /// The end of the last read, and the number of large reads out of order so far.
@@ -45,7 +45,7 @@ struct Watched {
 
 /// The streams of a mount.
 pub(crate) struct Models {
-    files: Mutex<HashMap<InodeId, Watched>>,
+    files: Mutex<HashMap<InodeId, LargeFile>>,
     /// For each shard of a model: the directory and the name of the next shard.
     next_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
     window: Arc<Semaphore>,
@@ -134,7 +134,7 @@ impl Models {
             self.stop(a.inode).await;
         }
         if !writes && a.size >= FILE_BYTES_MIN {
-            let new = || Watched {
+            let new = || LargeFile {
                 size: 0,
                 handles: Vec::new(),
                 next: 0,

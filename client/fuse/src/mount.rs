@@ -189,7 +189,7 @@ pub(crate) async fn finish(
             sync(fs).await;
             // Programs have closed these files, and no call is left that could report their loss.
             let sent = async {
-                while fs.figures().queued_batches > 0 {
+                while fs.stats().queued_batches > 0 {
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
             };

@@ -209,7 +209,7 @@ impl Server {
         // clean up.
         let must_run = request.is_resent()
             || matches!(request.operation, Operation::Flush(..) | Operation::Release(_));
-        let (call, timeout) = (Arc::clone(&reply.call), ebb_client::Config::default().patience);
+        let (call, timeout) = (Arc::clone(&reply.call), ebb_client::Config::default().timeout);
         tokio::select! {
             biased;
             _ = self.shared.wait() => {}

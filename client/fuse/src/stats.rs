@@ -4,7 +4,7 @@
 //! `system.`, for which the kernel checks no permission, and so asks for no attributes. Reading it
 //! at the mount point changes no counter, and works while the cluster doesn't answer.
 
-use ebb_client::{Figures, FileSystem};
+use ebb_client::{ClientStats, FileSystem};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -88,7 +88,7 @@ pub struct MountStats {
     pub calls: BTreeMap<String, Calls>,
     /// Requests to the cluster, and buffers.
     #[serde(flatten)]
-    pub client: Figures,
+    pub client: ClientStats,
     /// Memory of the process.
     pub resident_bytes: u64,
     /// The most memory that the process has had.
@@ -176,7 +176,7 @@ impl Meter {
             pid: std::process::id(),
             elapsed_ms: self.mounted.elapsed().as_millis() as u64,
             calls: calls.collect(),
-            client: fs.figures(),
+            client: fs.stats(),
             resident_bytes,
             resident_bytes_max,
         }

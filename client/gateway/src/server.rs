@@ -101,7 +101,7 @@ impl Gateway {
         Ok(Self {
             meta: config.meta.clone(),
             label: crate::peers::label(address, for_peers),
-            cluster_timeout: ebb_client::Config::default().patience,
+            cluster_timeout: ebb_client::Config::default().timeout,
             fs: OnceCell::new(),
             access: Access::new(&key),
             buckets: Buckets::of_url(&config.bucket).ok_or_else(no_bucket)?,
@@ -119,7 +119,7 @@ impl Gateway {
     /// gateway costs the cluster nothing, and a gateway can start while the cluster is unreachable.
     pub(crate) async fn fs(&self) -> S3Result<&FileSystem> {
         let connect = || async {
-            let config = ebb_client::Config { patience: self.cluster_timeout, ..client_config() };
+            let config = ebb_client::Config { timeout: self.cluster_timeout, ..client_config() };
             let cluster =
                 Cluster::connect(self.meta.clone(), self.key.clone(), &self.label, config);
             Ok(FileSystem::new(&cluster.await?))

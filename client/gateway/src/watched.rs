@@ -1,6 +1,6 @@
 //! The metrics and the readiness of a gateway. Neither opens a session.
 
-use ebb_http::metrics::{BoxFuture, Sheet, Watched};
+use ebb_http::metrics::{BoxFuture, Sheet, MetricsSource};
 use ebb_http::port::Replies;
 use ebb_rpc::LeaderClient;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ pub(crate) struct GatewayMetrics {
     pub(crate) replies: Arc<Replies>,
 }
 
-impl Watched for GatewayMetrics {
+impl MetricsSource for GatewayMetrics {
     fn write(&self, sheet: &mut Sheet) {
         ebb_http::metrics::replies(sheet, &self.replies);
     }

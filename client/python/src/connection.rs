@@ -226,7 +226,7 @@ impl Connection {
         } else {
             Config::with_key(&servers, &secret)
         };
-        let config = config.map_err(Failure::from)?.patience(timeout);
+        let config = config.map_err(Failure::from)?.timeout(timeout);
         Ok(Self { config, timeout, session: Mutex::default() })
     }
 

@@ -42,7 +42,7 @@ pub struct Config {
     pub read_block_bytes: u64,
     /// Timeout of a call, then it fails with EIO. It must cover a leader change and a node's
     /// restart.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Lets changes in a delegated directory return before they are durable: creates, closes of
     /// small new files, removals and changes of attributes (docs/PROTOCOL.md, R143). A mount sets
     /// this.
@@ -69,7 +69,7 @@ impl Default for Config {
             read_cache_bytes: READ_CACHE_BYTES_DEFAULT,
             read_window_bytes: 8 << 20,
             read_block_bytes: 1 << 20,
-            patience: PATIENCE_DEFAULT,
+            timeout: PATIENCE_DEFAULT,
             queues_changes: false,
             compare_age_max: Duration::from_secs(1),
             keeps_small_files: true,

@@ -30,7 +30,7 @@ impl Requests {
 
 /// A client's stats: its requests since it connected, and the current size of its buffers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Figures {
+pub struct ClientStats {
     /// Queries sent to the leader.
     pub leader_queries: Requests,
     /// Changes sent to the leader.
@@ -64,7 +64,7 @@ pub struct Figures {
     pub read_buffer_bytes: u64,
 }
 
-impl Figures {
+impl ClientStats {
     /// The requests since the `earlier` sample. The buffer sizes are those of `self`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {

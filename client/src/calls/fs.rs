@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::config::ATTR_AGE_MAX;
 use crate::base::error::ClientError;
-use crate::base::figures::Figures;
+use crate::base::figures::ClientStats;
 use crate::connection::cluster::Cluster;
 use crate::delegated::New;
 use crate::open::file::{FileHandle, Owner};
@@ -237,7 +237,7 @@ impl FileSystem {
         owner: Owner,
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
-        let new = New { kind: FileKind::Directory, mode, uid, gid, body: None };
+        let new = New { kind: FileKind::Directory, mode, uid, gid, inline_data: None };
         if let Some(made) = self.queue_new(parent, name, new).await? {
             return Ok(made);
         }
@@ -256,7 +256,7 @@ impl FileSystem {
         owner: Owner,
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
-        let new = New { kind: FileKind::Symlink, mode: 0o777, uid, gid, body: Some(target) };
+        let new = New { kind: FileKind::Symlink, mode: 0o777, uid, gid, inline_data: Some(target) };
         if let Some(made) = self.queue_new(parent, name, new).await? {
             return Ok(made);
         }
@@ -353,11 +353,11 @@ impl FileSystem {
     }
 
     /// The client's stats. Sends no request.
-    pub fn figures(&self) -> Figures {
+    pub fn stats(&self) -> ClientStats {
         let cluster = &self.shared.cluster;
         let (counters, leases) = (&cluster.counters, cluster.leased.counts());
         let (queued_batches, has_lost_changes) = cluster.queue().batch_stats();
-        Figures {
+        ClientStats {
             leader_queries: counters.leader_queries.read(),
             leader_changes: counters.leader_changes.read(),
             node_reads: counters.node_reads.read(),

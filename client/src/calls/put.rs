@@ -8,7 +8,7 @@ use crate::calls::nameless::NewFile;
 use crate::delegated::New;
 use crate::open::file::Owner;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::Body;
+use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
@@ -35,13 +35,13 @@ impl FileSystem {
         wait: bool,
     ) -> Result<Attr> {
         let NewFile { mode, owner: Owner { uid, gid }, replace } = new_file;
-        if data.len() > Body::BYTES_MAX {
+        if data.len() > InlineData::BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
         // Only a put of a new name can be queued. A put that replaces a version needs an existing
         // file.
         if !wait && !matches!(replace, Replace::Version(..)) {
-            let new = New { kind: FileKind::File, mode, uid, gid, body: Some(&data) };
+            let new = New { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
             let queued =
                 self.queue_in(dir.inode, |core, now| core.make((dir.inode, name), new, now));
             if let Some(attr) = queued.await? {
@@ -53,7 +53,7 @@ impl FileSystem {
         let inline_full_until = cluster.queue().inline_full_until[kind];
         if inline_full_until.is_none_or(|until| until <= Instant::now()) {
             let (parent, name, source) =
-                (dir.inode, name.to_vec(), Source::Body(Body(data.clone())));
+                (dir.inode, name.to_vec(), Source::InlineData(InlineData(data.clone())));
             let op = Op::Publish(Publish { replace, parent, name, mode, uid, gid, source });
             match self.shared.attr_op(op).await {
                 Err(ClientError::Fs(FsError::TooLarge)) => {

@@ -62,7 +62,7 @@ impl FileSystem {
             return Ok(None);
         }
         let Owner { uid, gid } = owner;
-        let (new, mut file) = (New { kind: FileKind::File, mode, uid, gid, body: None }, None);
+        let (new, mut file) = (New { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
         let made = self.queue_in(parent, |core, now| {
             let decided = core.make((parent, name), new, now);
             // Under the queue's lock, so that a return of the directory finds the open file.

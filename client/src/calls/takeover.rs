@@ -20,7 +20,7 @@ use crate::journal::sequence::Ticket;
 use crate::open::append::Claim;
 use crate::open::buffer::JournalCopy;
 use crate::open::file::FileHandle;
-use crate::open::inode::{OpenInode, SessionHandle, State};
+use crate::open::inode::{OpenInode, SessionHandle, InodeState};
 use crate::open::owners::Locker;
 use crate::open::phase::Phase;
 use async_recursion::async_recursion as boxed;
@@ -385,7 +385,7 @@ impl SavedInode {
     }
 }
 
-impl State {
+impl InodeState {
     fn restore(&mut self, saved: &SavedInode, calls: &HashMap<u64, &Arc<SystemCall>>) {
         self.ends = saved.ends.iter().copied().collect();
         (self.mtime, self.ctime, self.set) = (saved.mtime, saved.ctime, saved.set);

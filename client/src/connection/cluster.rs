@@ -120,15 +120,15 @@ impl Cluster {
         let mut synthetic = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
-            synthetic = match meta.call(&rights, config.patience).await? {
+            synthetic = match meta.call(&rights, config.timeout).await? {
                 Response::Query(Ok(QueryReply::Rights(rights))) => Some(SyntheticDirs::new(rights)),
                 Response::Query(Err(e)) => return Err(e.into()),
                 other => return Err(unexpected(&other)),
             };
         }
-        let session = Session::open(&meta, earlier, label, config.patience).await?;
+        let session = Session::open(&meta, earlier, label, config.timeout).await?;
         let map = MapCache::default();
-        map.refresh(&meta, MapVersion(0), false, Instant::now() + config.patience).await?;
+        map.refresh(&meta, MapVersion(0), false, Instant::now() + config.timeout).await?;
         let used = earlier.map(|_| first_number());
         let until = setup.as_ref().map(|setup| setup.cached_until);
         let leased = Arc::new(MetadataCache::new(used.zip(until)));
@@ -231,7 +231,7 @@ const S3_ATTEMPT: Duration = Duration::from_secs(14);
 impl Shared {
     /// The deadline of a call that begins now.
     pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.config.patience
+        Instant::now() + self.config.timeout
     }
 
     /// A linearizable read, repeated while the reply is `Again`. Uses the cache if it can.

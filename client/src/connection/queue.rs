@@ -275,7 +275,7 @@ impl Shared {
     ) -> Option<Duration> {
         let (mut state, now) = (self.queue(), Instant::now());
         let left = self.usable(&mut state, inode)?;
-        (is_known(&state.core, now) && state.core.lend(inode, now)).then_some(left.min(LENT))
+        (is_known(&state.core, now) && state.core.allow_kernel_cache(inode, now)).then_some(left.min(LENT))
     }
 
     /// Lets `request` ask for delegations, and waits for the batch whose number it returns.

@@ -2,7 +2,7 @@
 //! change: if the change might fail, the caller sends it to the leader as a request.
 
 use super::{Delegated, Held, KNOWN_MAX, Node, Now, Observer};
-use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
+use ebb_dataplane_protocol::{InlineData, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use ebb_metaplane_protocol::batch::{Act, Change, Stat, origin_on_devices};
 use ebb_metaplane_protocol::object::Etag;
@@ -44,7 +44,7 @@ pub struct New<'a> {
     /// Group.
     pub gid: u32,
     /// As in [`Act::Make`].
-    pub body: Option<&'a [u8]>,
+    pub inline_data: Option<&'a [u8]>,
 }
 
 /// Whether this may be a name below the root. S3 keys are UTF-8.
@@ -62,8 +62,8 @@ fn later(ctime: Time, at: Time) -> Time {
 
 impl New<'_> {
     fn is_valid(&self) -> bool {
-        match (self.kind, self.body) {
-            (FileKind::File, body) => body.is_none_or(|body| body.len() <= Body::BYTES_MAX),
+        match (self.kind, self.inline_data) {
+            (FileKind::File, body) => body.is_none_or(|body| body.len() <= InlineData::BYTES_MAX),
             (FileKind::Directory, None) => true,
             (FileKind::Symlink, Some(to)) => self.kind.may_hold(to) && to.len() <= TARGET_BYTES_MAX,
             _ => false,
@@ -79,7 +79,7 @@ impl New<'_> {
             uid: self.uid,
             gid,
             nlink: if self.kind == FileKind::Directory { 2 } else { 1 },
-            size: self.body.map_or(0, |body| body.len() as u64),
+            size: self.inline_data.map_or(0, |body| body.len() as u64),
             atime: at,
             mtime: at,
             ctime: at,
@@ -169,7 +169,7 @@ impl<O: Observer> Delegated<O> {
         let origin = if avoids_memory { origin_on_devices(dir) } else { dir.origin() };
         let inode = InodeId(number).with_origin(origin);
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
-        let awaits_body = kind == FileKind::File && new.body.is_none();
+        let awaits_body = kind == FileKind::File && new.inline_data.is_none();
         held.names.insert(name.to_vec(), Some(inode));
         // The leader compares a directory with the bucket whenever a batch creates a name in it.
         // But a batch doesn't wait for S3. So a create only extends a recent comparison, which a
@@ -185,7 +185,7 @@ impl<O: Observer> Delegated<O> {
         self.names += 1;
         let (known, since) = (KnownPart::Attrs, now.instant);
         self.add_node(Node { dir, attr: attr.clone(), known, since, awaits_body });
-        let (name, body) = (name.to_vec(), new.body.map(|body| Body(body.to_vec())));
+        let (name, body) = (name.to_vec(), new.inline_data.map(|body| InlineData(body.to_vec())));
         let act = Act::Make { name, at, kind, stat: Stat::from(&attr), body };
         self.queue_change(Change { dir, inode, act }, now.instant);
         Decided::Made(attr)
@@ -228,7 +228,7 @@ impl<O: Observer> Delegated<O> {
         &mut self,
         file: InodeId,
         stat: Stat,
-        body: impl FnOnce() -> Option<Body>,
+        body: impl FnOnce() -> Option<InlineData>,
         now: Now,
     ) -> Decided {
         let stat = Stat { ctime: stat.ctime.min(self.time(now)), ..stat };
@@ -239,7 +239,7 @@ impl<O: Observer> Delegated<O> {
         &mut self,
         inode: InodeId,
         stat: Stat,
-        body: impl FnOnce() -> Option<Body>,
+        body: impl FnOnce() -> Option<InlineData>,
         now: Now,
     ) -> Decided {
         let Some(dir) = self.nodes.get(&inode).map(|node| node.dir) else { return Decided::Ask };

@@ -295,7 +295,7 @@ impl<O: Observer> Delegated<O> {
 
     /// Lets the kernel cache the attributes of an inode, and the names in it, for [`LENT`]. Returns
     /// `false` if the delegation that covers them may end sooner.
-    pub fn lend(&mut self, inode: InodeId, now: Instant) -> bool {
+    pub fn allow_kernel_cache(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self.nodes.get(&inode).map(|node| node.dir).filter(|_| !self.holds(inode));
         let held = self.held.get_mut(&parent.unwrap_or(inode)).filter(|held| !held.is_closing);
         held.map(|held| held.kernel_cached_until = now + LENT).is_some()

@@ -141,7 +141,7 @@ pub(crate) struct SavedSegment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_dataplane_protocol::{Body, codec, crc32c};
+    use ebb_dataplane_protocol::{InlineData, codec, crc32c};
     use ebb_metaplane_protocol::attr::{FileKind, TimeChange};
     use ebb_metaplane_protocol::batch::{Act, Stat};
 
@@ -192,7 +192,7 @@ mod tests {
         ];
         let encoded = records.map(|record| codec::encode(&record));
         assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
-        let (name, body) = (vec![b'n'; 9], Some(Body(vec![35; 9])));
+        let (name, body) = (vec![b'n'; 9], Some(InlineData(vec![35; 9])));
         let stat = Stat { mode: 36, gid: 37, mtime: Time(38), ..Stat::default() };
         let act = Act::Make { name, at: Time(39), kind: FileKind::Symlink, stat, body };
         let change = Change { dir: InodeId(40), inode, act };

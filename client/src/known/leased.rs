@@ -269,7 +269,7 @@ impl MetadataCache {
         }
         let now = Instant::now();
         cache.opens(inode, now);
-        match cache.borrow(inode, now, age_max) {
+        match cache.open_cached(inode, now, age_max) {
             Some(leased_open) => Opening::Cached(Box::new(leased_open)),
             None => Opening::Fetch(cache.asks(now), cache.ahead_of(inode, now, age_max)),
         }

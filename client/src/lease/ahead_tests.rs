@@ -78,7 +78,7 @@ impl Program {
     fn read(&mut self, file: InodeId) {
         self.now += Duration::from_micros(200);
         self.cache.opens(file, self.now);
-        if self.cache.borrow(file, self.now, AGE_MAX).is_none() {
+        if self.cache.open_cached(file, self.now, AGE_MAX).is_none() {
             let mut ahead = self.cache.ahead_of(file, self.now, AGE_MAX);
             let (ticket, lease) = self.request();
             ahead.next.reverse();

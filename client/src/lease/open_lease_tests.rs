@@ -288,7 +288,7 @@ impl Sim {
         let c = &mut self.clients[client];
         let Some(&file) = files.first().filter(|_| c.cache.epoch(0) != 0) else { return };
         self.last += 1;
-        if let Some(opened) = c.cache.borrow(file, self.now, AGE_MAX) {
+        if let Some(opened) = c.cache.open_cached(file, self.now, AGE_MAX) {
             c.open.insert(self.last, (file, Hold::Leased(opened.lease)));
             self.counts[3] += 1;
             return;
@@ -365,7 +365,7 @@ impl Sim {
                 let may = serves && files.first() == Some(&own);
                 let lease = may.then(|| self.leases.grant(session(client), &files, now)).flatten();
                 files.retain(|f| {
-                    lease.is_some_and(|l| self.open_leases.lend(session(client), *f, l.number))
+                    lease.is_some_and(|l| self.open_leases.grant(session(client), *f, l.number))
                 });
                 self.send(client, Message::Lent { files, ask, lease });
             }

@@ -125,7 +125,7 @@ impl Cache {
     }
 
     /// Opens a file under its cached open lease. `None`: the open needs a request.
-    pub fn borrow(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<Borrowed> {
+    pub fn open_cached(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<Borrowed> {
         if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }

@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
 use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, Watched};
-use ebb_voter::leases::{Kept, Leases};
+use ebb_voter::leases::{RecallExemption, Leases};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
@@ -303,7 +303,7 @@ impl Sim {
         let mut inodes = ids(&changes);
         let kept = inodes.iter().map(|id| cache.begin_change(*id, shard as u8));
         // Without an epoch, this simulation's first inode would stand for all.
-        let kept = Vec::from_iter(kept.filter(|kept| *kept != Kept::ALL));
+        let kept = Vec::from_iter(kept.filter(|kept| *kept != RecallExemption::ALL));
         if self.without == Break::KeptWhileChanging {
             cache.end_change(&std::mem::take(&mut inodes), |_| {});
         }
@@ -419,7 +419,7 @@ impl Sim {
                 let waits = match self.without {
                     Break::QueriesDoNotWait => vec![],
                     Break::ReadsNotNoted => self.leases[shard].changes_of(&ids(&reads)),
-                    _ => self.leases[shard].looked(&ids(&reads)),
+                    _ => self.leases[shard].note_read(&ids(&reads)),
                 };
                 let told = Message::Told { id: asked, ticket, saw: self.see(&reads), lease };
                 self.waiting.push((shard, waits, client, told));
@@ -437,9 +437,9 @@ impl Sim {
                 if self.without == Break::KeptThoughOthersChange {
                     // For any session, and for any change.
                     exempt = self.rng.random_range(0..CLIENTS);
-                    kept = vec![Kept::ALL];
+                    kept = vec![RecallExemption::ALL];
                 }
-                let kept = Kept { session: session(exempt), dirs: &kept };
+                let kept = RecallExemption { session: session(exempt), dirs: &kept };
                 let mut waits = self.apply(shard, asked, kept);
                 if self.without == Break::OpsDoNotWait {
                     waits.clear();
@@ -466,7 +466,7 @@ impl Sim {
     }
 
     /// Carries out a command, once. Returns the changes that its reply has to wait for.
-    fn apply(&mut self, shard: usize, asked: usize, kept: Kept<'_>) -> Vec<u64> {
+    fn apply(&mut self, shard: usize, asked: usize, kept: RecallExemption<'_>) -> Vec<u64> {
         let Asked { reads, changes, applied, .. } = &self.asked[asked];
         let reply = reply_of(asked);
         if *applied {

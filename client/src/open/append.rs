@@ -8,7 +8,7 @@
 use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
-use crate::open::inode::{OpenInode, State};
+use crate::open::inode::{OpenInode, InodeState};
 use crate::open::shared::Shared;
 use crate::open::writer::{Unsent, check_end};
 use ebb_metaplane_protocol::lock::{LockMode, NO_FILE, end};
@@ -51,7 +51,7 @@ pub struct Appended {
     pub unsent: Unsent,
 }
 
-impl State {
+impl InodeState {
     /// Whether this client knows the file's end, and no other client can change it.
     fn has_end(&self, epoch: u64) -> bool {
         self.end_claim.as_ref().is_some_and(|c| c.epoch == epoch && !c.is_old)

@@ -8,12 +8,12 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::journal::call::unless_aborted;
 use crate::delegated::Decided;
-use crate::open::inode::{OpenInode, State};
+use crate::open::inode::{OpenInode, InodeState};
 use crate::open::phase::Phase;
-use ebb_dataplane_protocol::Body;
+use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::batch::Stat;
 
-impl State {
+impl InodeState {
     /// Whether the metadata plane doesn't know that the file is open: it is open at most once,
     /// without a handle and without a grant. Also `false` during a truncate, and for a stale inode.
     pub(crate) fn is_only_here(&self) -> bool {
@@ -27,7 +27,7 @@ impl State {
             && self.is_only_here()
             && self.failures == 0
             && self.buffer.is_unsent()
-            && self.size() <= Body::BYTES_MAX as u64
+            && self.size() <= InlineData::BYTES_MAX as u64
     }
 }
 
@@ -66,7 +66,7 @@ impl OpenInode {
                 return Decided::Ask;
             }
             let has_data = is_last || !state.buffer.is_empty();
-            let data = || has_data.then(|| Body(state.buffer.whole()));
+            let data = || has_data.then(|| InlineData(state.buffer.whole()));
             let decided = core.fill(self.id, Stat::from(&state.effective()), data, now);
             if let Decided::Made(attr) = &decided {
                 // The journal has the queued inline data by now, so the segments may leave it.

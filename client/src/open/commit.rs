@@ -144,8 +144,8 @@ impl OpenInode {
             let _own = self.own_commit(&commit);
             let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
             match reply {
-                Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::Through(ref attr)), _)) => {
-                    self.state().is_through |= matches!(reply, OpReply::Through(_));
+                Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::WriteThrough(ref attr)), _)) => {
+                    self.state().is_through |= matches!(reply, OpReply::WriteThrough(_));
                     // The new attributes are stored before the pending changes are removed. So a
                     // `stat` in between still sees the changes.
                     self.state().update_attr(attr);

@@ -54,7 +54,7 @@ pub(crate) struct OpenInode {
     /// Identifies this open inode in the journal. A file has several after its object was replaced.
     pub(crate) number: u64,
     pub(crate) shared: Arc<Shared>,
-    state: Mutex<State>,
+    state: Mutex<InodeState>,
     /// Notified when a write was acknowledged or has failed, or a truncate has ended.
     pub(crate) changed: Notify,
     /// Only one task at a time asks for a grant.
@@ -67,7 +67,7 @@ pub(crate) struct OpenInode {
 }
 
 /// The mutable state of an [`OpenInode`].
-pub(crate) struct State {
+pub(crate) struct InodeState {
     attr: Attr,
     /// When `attr` last came from the metadata plane.
     pub(crate) attr_at: Instant,
@@ -144,20 +144,20 @@ pub(crate) struct State {
 
 /// The locked state of an inode. Changes are written to the journal before the lock is released.
 pub(crate) struct StateGuard<'a> {
-    state: MutexGuard<'a, State>,
+    state: MutexGuard<'a, InodeState>,
     is_changed: bool,
 }
 
 impl Deref for StateGuard<'_> {
-    type Target = State;
+    type Target = InodeState;
 
-    fn deref(&self) -> &State {
+    fn deref(&self) -> &InodeState {
         &self.state
     }
 }
 
 impl DerefMut for StateGuard<'_> {
-    fn deref_mut(&mut self) -> &mut State {
+    fn deref_mut(&mut self) -> &mut InodeState {
         self.is_changed = true;
         &mut self.state
     }
@@ -174,7 +174,7 @@ impl Drop for StateGuard<'_> {
 impl OpenInode {
     pub(crate) fn new(shared: Arc<Shared>, attr: Attr, lineage: Lineage, number: u64) -> Self {
         let journal = shared.cluster.journal.clone().map(|journal| (journal, number));
-        let state = State::new(attr, lineage, shared.cluster.config.segment_bytes, journal);
+        let state = InodeState::new(attr, lineage, shared.cluster.config.segment_bytes, journal);
         Self {
             number,
             id: state.attr.inode,
@@ -209,7 +209,7 @@ impl Drop for OpenInode {
     }
 }
 
-impl State {
+impl InodeState {
     fn new(
         attr: Attr,
         lineage: Lineage,
@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     fn an_older_reply_does_not_undo_the_commit_of_a_close() {
-        let mut state = State::new(attr_of(0, 7), Lineage(1), 4096, None);
+        let mut state = InodeState::new(attr_of(0, 7), Lineage(1), 4096, None);
         state.update_attr(&attr_of(100, 8));
         // The reply to an earlier open arrives only now.
         state.update_attr(&attr_of(0, 7));

@@ -8,7 +8,7 @@ use crate::Result;
 use crate::base::config::READ_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::known::contents::Content;
-use crate::open::inode::{Fetch, OpenInode, State};
+use crate::open::inode::{Fetch, OpenInode, InodeState};
 use crate::open::readahead::{PatternDetector, lay_over};
 use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
@@ -139,7 +139,7 @@ impl OpenInode {
     /// up to `ahead` bytes after the read's end.
     fn by_block(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut InodeState,
         offset: u64,
         end: u64,
         ahead: u64,
@@ -184,7 +184,7 @@ impl OpenInode {
     /// it.
     fn begin_block(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut InodeState,
         first: u64,
         size: u64,
         demanded: bool,

@@ -6,8 +6,8 @@
 //! cached bytes are old.
 
 use crate::Result;
-use crate::open::inode::{OpenInode, State};
-use crate::open::shared::{Shared, TURN};
+use crate::open::inode::{OpenInode, InodeState};
+use crate::open::shared::{Shared, TICK};
 use ebb_dataplane_protocol::{GrantMode, InodeId};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::object::Etag;
@@ -89,7 +89,7 @@ impl Drop for OwnChange<'_> {
     }
 }
 
-impl State {
+impl InodeState {
     /// Whether these attributes are of a later object. The cached bytes of a deleted object stay
     /// readable, like those of an unlinked file.
     pub(crate) fn is_replaced_by(&self, attr: &Attr) -> bool {
@@ -107,7 +107,7 @@ impl State {
         !leased.is_some_and(|attr| self.has_version_of(attr))
             && !is_queued
             && !self.refresh.is_over
-            && self.attr_at.elapsed() >= TURN
+            && self.attr_at.elapsed() >= TICK
             && self.refresh.paused_until.is_none_or(|until| until <= Instant::now())
     }
 }

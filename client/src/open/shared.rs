@@ -27,7 +27,7 @@ use tokio::sync::Semaphore;
 /// further ranges is ignored.
 const RANGES_MAX: usize = 64;
 /// Interval of the background work, such as the check of buffers for old data.
-pub(crate) const TURN: Duration = Duration::from_millis(250);
+pub(crate) const TICK: Duration = Duration::from_millis(250);
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
@@ -173,7 +173,7 @@ impl Shared {
     pub(crate) async fn attr_op(&self, op: Op) -> Result<Attr> {
         match self.cluster.mutate(op, None).await?.0 {
             OpReply::Attr(attr) => Ok(self.merge_attr(attr)),
-            OpReply::Through(attr) => self.cluster.store(attr.inode).await.map(|()| attr),
+            OpReply::WriteThrough(attr) => self.cluster.store(attr.inode).await.map(|()| attr),
             _ => Err(no_attr()),
         }
     }
@@ -231,7 +231,7 @@ impl Shared {
 
 /// Sends and commits old changes, drops old readahead data, and refreshes open files.
 async fn run_maintenance(shared: Weak<Shared>) {
-    let mut ticks = tokio::time::interval(TURN);
+    let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -252,7 +252,7 @@ async fn run_maintenance(shared: Weak<Shared>) {
                 }
             };
             inode.send_all(ready);
-            shared.return_end_if_due(&inode, TURN);
+            shared.return_end_if_due(&inode, TICK);
             if let Some(limit) = Instant::now().checked_sub(READ_AGE_MAX) {
                 inode.state().content.take_if(|content| content.since < limit);
                 let freed = inode.state().blocks.expire(limit);
@@ -263,7 +263,7 @@ async fn run_maintenance(shared: Weak<Shared>) {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {
                     // Readers on other clients learn only of the writes that a commit includes.
-                    let _ = tokio::time::timeout(TURN, inode.drain()).await;
+                    let _ = tokio::time::timeout(TICK, inode.drain()).await;
                     if let Err(e) = inode.commit().await {
                         tracing::warn!(inode = inode.id.0, error = %e, "commit failed");
                     }

@@ -130,10 +130,10 @@ pub(crate) fn check_read(
 pub(crate) fn context_of(grant: &GrantState, map: &ClusterMap, entry: &PgEntry) -> DataContext {
     DataContext {
         generation: grant.grant.generation,
-        view_version: grant.grant.view.version,
+        view_version: grant.grant.layout.version,
         map_version: map.version,
         pg_epoch: entry.epoch,
-        content: grant.grant.view.content,
+        content: grant.grant.layout.content,
         session: grant.grant.session,
         ..DataContext::default()
     }
@@ -218,7 +218,7 @@ impl<'a> Transfer<'a> {
             end,
             outgoing,
             flags: 0,
-            deadline: Instant::now() + shared.config.patience,
+            deadline: Instant::now() + shared.config.timeout,
             space: None,
             refused: None,
             in_doubt_grant: None,

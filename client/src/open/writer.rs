@@ -7,7 +7,7 @@ use crate::base::config::Config;
 use crate::base::error::ClientError;
 use crate::journal::call::{begin_effect, replayed_write_offset, unless_aborted};
 use crate::open::buffer::SegmentId;
-use crate::open::inode::{OpenInode, State};
+use crate::open::inode::{OpenInode, InodeState};
 use crate::open::transfer;
 use bytes::Bytes;
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
@@ -158,7 +158,7 @@ impl OpenInode {
     /// Copies a write for which the budget was already taken. Returns the segments to send now.
     pub(crate) fn buffer_write(
         &self,
-        state: &mut State,
+        state: &mut InodeState,
         offset: u64,
         data: &[u8],
     ) -> Result<Ready> {

@@ -369,7 +369,7 @@ impl Probe<'_> {
         let (from, to) = (&self.key("copy-source"), &self.key("brief"));
         let copy =
             |by: Bucket| async move { by.copy(from, None, to, None, &Condition::None).await };
-        let Some((short_lived, expired)) = self.bucket.brief().zip(self.bucket.expired()) else {
+        let Some((short_lived, expired)) = self.bucket.short_lived().zip(self.bucket.expired()) else {
             return Ok(false);
         };
         let is_refused = match copy(expired).await {
@@ -381,7 +381,7 @@ impl Probe<'_> {
         // must not change that.
         let mut works = copy(short_lived).await.is_ok();
         for _ in 0..2 {
-            let Some(short_lived) = self.bucket.brief().filter(|_| !works) else { break };
+            let Some(short_lived) = self.bucket.short_lived().filter(|_| !works) else { break };
             works = copy(short_lived).await.is_ok();
         }
         Ok(is_refused && works)

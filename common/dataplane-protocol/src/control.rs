@@ -80,12 +80,12 @@ pub enum Control {
     Warm(SignedGrant, ByteRange),
     /// Asks for a page of the usage scan: the files that the core holds, with their bytes. Reply
     /// [`ControlReply::Census`].
-    Census(CensusAt),
+    UsageScan(CensusAt),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
     /// Asks how much of a file the core has in the groups that it leads, from this chunk on. Clean
     /// data of another content id doesn't count. Reply [`ControlReply::Held`].
-    Held(InodeId, ContentId, ChunkIndex),
+    FileUsage(InodeId, ContentId, ChunkIndex),
     /// Makes the node fetch this version of the map if it lacks it. Reply `Done`, once the node has
     /// it.
     AwaitMap(MapVersion),
@@ -164,7 +164,7 @@ pub struct UploadPart {
     /// S3's part number: the stripe's index plus one.
     pub part_number: u32,
     /// The stripe to upload.
-    pub run: RunIndex,
+    pub stripe: RunIndex,
     /// Bytes of the part (the last one is short).
     pub length: u32,
 }
@@ -362,11 +362,11 @@ pub enum ControlReply {
     /// Reply to `PgStatus`.
     Pg(PgHolding),
     /// A page of a usage scan.
-    Census(Census),
+    UsageScan(UsageScan),
     /// Reply to `Stats`.
     Stats(CoreStats),
     /// A file's usage, and the chunk at which the next request begins (`None` at the file's end).
-    Held(Held, Option<ChunkIndex>),
+    FileUsage(FileUsage, Option<ChunkIndex>),
 }
 
 /// The position at which a usage scan continues.
@@ -380,7 +380,7 @@ pub struct CensusAt {
 
 /// The space that a file takes on a core. In a sample, one entry also represents other small files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Held {
+pub struct FileUsage {
     /// The file.
     pub inode: InodeId,
     /// Bytes of its blocks.
@@ -391,9 +391,9 @@ pub struct Held {
 
 /// A page of a usage scan: files that a core holds (docs/PROTOCOL.md, R124).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Census {
+pub struct UsageScan {
     /// The files.
-    pub files: Vec<Held>,
+    pub files: Vec<FileUsage>,
     /// `None`: this is the last page.
     pub next: Option<CensusAt>,
 }

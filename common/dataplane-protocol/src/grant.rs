@@ -32,15 +32,15 @@ impl Backing {
 /// Inline data: the first content of a small file. The metadata plane stores it until the file has
 /// an object (docs/PROTOCOL.md, R142).
 #[derive(Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Body(pub Vec<u8>);
+pub struct InlineData(pub Vec<u8>);
 
-impl Body {
+impl InlineData {
     /// Limit of a file's inline data.
     pub const BYTES_MAX: usize = 128 << 10;
 }
 
 /// Prints only the length, because logs must not contain a file's bytes.
-impl std::fmt::Debug for Body {
+impl std::fmt::Debug for InlineData {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
@@ -49,7 +49,7 @@ impl std::fmt::Debug for Body {
 /// A truncate that nodes have yet to apply. It removes the bytes from `at` on that were written
 /// under generations up to `generation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
-pub struct Cut {
+pub struct PendingTruncate {
     /// The highest generation that the truncate affects.
     pub generation: Generation,
     /// The first byte of the file that is removed.
@@ -80,23 +80,23 @@ pub struct FileView {
     /// The object, if there is one.
     pub backing: Option<Backing>,
     /// Truncates that not every primary has journaled yet, oldest first.
-    pub cuts: Vec<Cut>,
+    pub truncates: Vec<PendingTruncate>,
     /// Length of the inline data, which takes the place of an object. 0 if the file has none.
-    pub body_bytes: u32,
+    pub inline_bytes: u32,
     /// The inline data. The metadata state and its log store layouts with this field empty, and a
     /// node refuses such a layout.
-    pub body: Body,
+    pub inline_data: InlineData,
 }
 
 impl FileView {
     /// Bytes of the file that are in its object or its inline data.
     pub fn valid_bytes(&self) -> u64 {
-        self.backing.as_ref().map_or(self.body_bytes.into(), Backing::valid_bytes)
+        self.backing.as_ref().map_or(self.inline_bytes.into(), Backing::valid_bytes)
     }
 
     /// Whether the file has inline data that is not filled in here.
     pub fn lacks_body(&self) -> bool {
-        self.body.0.len() != self.body_bytes as usize
+        self.inline_data.0.len() != self.inline_bytes as usize
     }
 }
 
@@ -125,7 +125,7 @@ pub struct Grant {
     /// The session that the grant is for.
     pub session: SessionId,
     /// The file's layout when the grant was issued.
-    pub view: FileView,
+    pub layout: FileView,
     /// The cluster map's version when the grant was issued. A node refuses the grant for a group
     /// with a newer `since_map_version`. So a generation that the old primary sealed stays sealed
     /// at the new primary.
@@ -141,7 +141,7 @@ pub struct Grant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantTag {
     /// Version of [`Grant::view`].
-    pub view: ViewVersion,
+    pub layout: ViewVersion,
     /// [`Grant::generation`].
     pub generation: Generation,
     /// [`Grant::alloc_limit`].
@@ -155,13 +155,13 @@ pub struct GrantTag {
 impl Grant {
     /// All bytes of the file, if it has inline data and was neither written nor truncated since.
     pub fn whole_body(&self) -> Option<&[u8]> {
-        Some(self.view.body.0.as_slice()).filter(|body| !body.is_empty() && self.alloc_limit == 0)
+        Some(self.layout.inline_data.0.as_slice()).filter(|body| !body.is_empty() && self.alloc_limit == 0)
     }
 
     /// The part that requests are checked against.
     pub fn tag(&self) -> GrantTag {
         GrantTag {
-            view: self.view.version,
+            layout: self.layout.version,
             generation: self.generation,
             alloc_limit: self.alloc_limit,
             least_map_version: self.least_map_version,
@@ -224,7 +224,7 @@ mod tests {
             mode: GrantMode::Write,
             generation: Generation(3),
             session: SessionId(4),
-            view: FileView::default(),
+            layout: FileView::default(),
             least_map_version: MapVersion(1),
             alloc_limit: RUN_BYTES,
         };

@@ -10,7 +10,7 @@ use crate::auth::{ClusterKey, Ends, Hello, Proof, Role, Welcome};
 use crate::codec;
 use crate::control::{Control, ControlReply, CoreStats, FlushDone, SealItem, WindowEntry};
 use crate::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
-use crate::grant::{Backing, ByteRange, Cut, FileView, Grant, GrantMode, SignedGrant};
+use crate::grant::{Backing, ByteRange, PendingTruncate, FileView, Grant, GrantMode, SignedGrant};
 use crate::header::{HEADER_BYTES, Header, Opcode};
 use crate::ids::*;
 use crate::map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry};
@@ -214,7 +214,7 @@ pub fn grant(bytes: &[u8]) {
             assert!(signed.open(&key).is_err(), "a forged grant opened");
         }
         if let Ok(grant) = mine.open(&key) {
-            let _ = grant.view.backing.as_ref().map(Backing::valid_bytes);
+            let _ = grant.layout.backing.as_ref().map(Backing::valid_bytes);
         }
         let _ = signed.peek();
     }
@@ -238,15 +238,15 @@ pub fn auth(bytes: &[u8]) {
 
 fn some_grant() -> Grant {
     let backing = Backing { key: "a/b".into(), etag: "\"e\"".into(), length: 9000, limit: 8000 };
-    let truncate = Cut { generation: Generation(2), at: 4096 };
-    let view = FileView { backing: Some(backing), cuts: vec![truncate], ..FileView::default() };
+    let truncate = PendingTruncate { generation: Generation(2), at: 4096 };
+    let layout = FileView { backing: Some(backing), truncates: vec![truncate], ..FileView::default() };
     Grant {
         cluster: ClusterId(5),
         inode: InodeId(9),
         mode: GrantMode::Write,
         generation: Generation(3),
         session: SessionId(4),
-        view,
+        layout,
         least_map_version: MapVersion(1),
         alloc_limit: RUN_BYTES,
     }

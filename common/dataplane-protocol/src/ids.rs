@@ -275,7 +275,7 @@ impl ChunkIndex {
         self.0 as u64 * CHUNK_BYTES as u64
     }
     /// The stripe that this chunk belongs to.
-    pub const fn run(self) -> RunIndex {
+    pub const fn stripe(self) -> RunIndex {
         RunIndex(self.0 / RUN_CHUNKS)
     }
 }
@@ -417,7 +417,7 @@ impl PgId {
     }
     /// The placement group of a chunk.
     pub fn of_chunk(inode: InodeId, chunk: ChunkIndex, count: impl Into<PgCount>) -> Self {
-        Self::of(inode, chunk.run(), count)
+        Self::of(inode, chunk.stripe(), count)
     }
 }
 

@@ -37,7 +37,7 @@ pub mod status;
 pub mod token;
 
 pub use checksum::{crc32c, crc32c_append};
-pub use grant::{Backing, Body, ByteRange, Cut, FileView, Grant, GrantMode, GrantTag, SignedGrant};
+pub use grant::{Backing, InlineData, ByteRange, PendingTruncate, FileView, Grant, GrantMode, GrantTag, SignedGrant};
 pub use header::{Header, Opcode};
 pub use ids::*;
 pub use map::{ClusterMap, CoreRef, Medium, NodeInfo, NodeState, PgEntry};

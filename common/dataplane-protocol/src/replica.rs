@@ -7,7 +7,7 @@
 //! ([`Ship::Begin`] to [`Ship::End`]). Blocks are sent as the payload, their checksums in the body.
 
 use crate::control::{FlushDone, WindowEntry};
-use crate::grant::Cut;
+use crate::grant::PendingTruncate;
 use crate::ids::*;
 use crate::map::CoreRef;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -84,7 +84,7 @@ pub enum Ship {
         /// Valid bytes of the object.
         valid_bytes: u64,
         /// The layout's pending truncates.
-        truncates: Vec<Cut>,
+        truncates: Vec<PendingTruncate>,
     },
     /// The inode was deleted.
     Drop(InodeId),
@@ -193,12 +193,12 @@ pub const WISHES_MAX: usize = 1024;
 pub struct Wishes {
     /// Syncing members that acknowledged the end mark of a copy and every mutation since. They
     /// should become in-sync, as the last in the order (R47). The primary already needs their acks.
-    pub in_sync: Vec<Wish>,
+    pub in_sync: Vec<MembershipRequest>,
     /// Members that should be removed: the primary needs their acks but can't reach them, or they
     /// have long lacked space and the group can do without them (R56). The metadata plane removes
     /// them, unless it finds that the primary itself is cut off. Until that decision, the primary
     /// acknowledges nothing.
-    pub unreachable: Vec<Wish>,
+    pub unreachable: Vec<MembershipRequest>,
     /// Cores that request a new primary term in all their groups, so that they can forget the
     /// minimum generations of files without data (R96). Each request is valid for the map version
     /// that the core has.
@@ -207,7 +207,7 @@ pub struct Wishes {
 
 /// A request to change the state of one member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct Wish {
+pub struct MembershipRequest {
     /// The group.
     pub pg: PgId,
     /// The epoch in which the request is valid.

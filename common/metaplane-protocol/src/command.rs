@@ -254,7 +254,7 @@ pub enum Command {
     Load(LoadStep, Vec<Record>),
     /// Allows this session to open files under a lease ([`crate::query::Query::Fetch`]). From then
     /// on, a file that loses its last name stays until `Reap`.
-    Borrow(SessionId),
+    AllowOpenLeases(SessionId),
     /// Deletes unlinked files on which no session has an open lease. A file with handles stays
     /// until they are closed.
     Reap(Vec<InodeId>),

@@ -86,7 +86,7 @@ pub struct StorePlan {
     /// The nonce of this attempt.
     pub nonce: u128,
     /// The file's layout before this flush, which says where the clean bytes are.
-    pub view: FileView,
+    pub layout: FileView,
     /// Whether the object's bytes are written anew, because data is dirty or the size has changed;
     /// clean stripes may still be copied. False: a server-side copy with new metadata is enough.
     pub has_data: bool,
@@ -111,7 +111,7 @@ pub struct StorePlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Way {
     /// A PUT by the leader: of a marker, a link, an empty file, or a file with only inline data.
-    Own,
+    LeaderPut,
     /// A server-side copy with new metadata.
     Copy,
     /// One PUT by the node that holds the file's only stripe.
@@ -135,11 +135,11 @@ impl StorePlan {
         } else if self.in_parts {
             Way::Multipart
         } else if !self.is_on_nodes() {
-            Way::Own
+            Way::LeaderPut
         } else if size > RUN_BYTES {
             // Larger objects always have parts. So it is known where their checksums are.
             Way::Multipart
-        } else if !self.has_data && self.view.backing.is_some() {
+        } else if !self.has_data && self.layout.backing.is_some() {
             Way::Copy
         } else {
             Way::Put

@@ -57,7 +57,7 @@ fn publish() -> Op {
 }
 
 fn batch() -> Op {
-    let (name, body) = (b"name".to_vec(), ebb_dataplane_protocol::Body(b"bytes".to_vec()));
+    let (name, body) = (b"name".to_vec(), ebb_dataplane_protocol::InlineData(b"bytes".to_vec()));
     let (kind, stat) = (attr::FileKind::File, batch::Stat::default());
     let act = batch::Act::Make { name, at: Time(5), kind, stat, body: Some(body) };
     let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };

@@ -43,7 +43,7 @@ pub enum NodeCall {
         dirty_groups: Vec<PgId>,
         /// Changes of membership that the node's cores ask for, in groups of which they are
         /// primary.
-        wishes: Wishes,
+        membership_requests: Wishes,
         /// The last S3 request that failed or got no reply: what, and how many ms ago.
         s3_error: Option<(String, u64)>,
         /// The requests of this process to S3.

@@ -6,7 +6,7 @@ use crate::job::{JobHints, JobInfo, Purpose};
 use crate::lock::Lock;
 use crate::object::{Deleted, NewObject};
 use crate::xattr::XattrMode;
-use ebb_dataplane_protocol::{Body, Generation, HandleId, InodeId, Lineage, SignedGrant};
+use ebb_dataplane_protocol::{InlineData, Generation, HandleId, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Rename must not replace an existing target (RENAME_NOREPLACE).
@@ -312,7 +312,7 @@ pub struct Publish {
 pub enum Source {
     /// In the request, as inline data (R142). `TooLarge` above [`Body::BYTES_MAX`], and if the
     /// table of inline data is full.
-    Body(Body),
+    InlineData(InlineData),
     /// On the nodes, in a file of [`Op::Reserve`].
     Reserved {
         /// A handle of that file.
@@ -326,9 +326,9 @@ pub enum Source {
 
 impl Op {
     /// The inline data of the file that the operation publishes, if any.
-    pub fn body(&self) -> Option<&Body> {
+    pub fn inline_data(&self) -> Option<&InlineData> {
         match self {
-            Self::Publish(Publish { source: Source::Body(body), .. }) => Some(body),
+            Self::Publish(Publish { source: Source::InlineData(body), .. }) => Some(body),
             _ => None,
         }
     }
@@ -384,7 +384,7 @@ pub enum OpReply {
     Job(Box<JobInfo>),
     /// The attributes of a write-through file after a commit or a put. The client has to end each
     /// fsync and close of the file with [`AdminCall::Store`](crate::AdminCall::Store).
-    Through(Attr),
+    WriteThrough(Attr),
     /// A batch is in the log.
     Batched(Box<Batched>),
 }

@@ -201,7 +201,7 @@ impl Op {
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
             Self::Publish(p) => match &p.source {
-                Source::Body(_) => vec![write(&p.parent)],
+                Source::InlineData(_) => vec![write(&p.parent)],
                 // Otherwise a token could forge an MD5 or a checksum.
                 Source::Reserved { object: Some(_), .. } => {
                     vec![write(&p.parent), Need::Operator("the PUT of a gateway")]

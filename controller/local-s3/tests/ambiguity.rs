@@ -133,7 +133,7 @@ async fn slow_down_is_certain_and_waited_out_for_a_while() {
 async fn a_short_lived_request_is_accepted_at_once() {
     let w = world().await;
     w.bucket.put("k", b"data", &none(), &ALWAYS).await.expect("put");
-    w.bucket.brief().expect("the server's time").delete("k", None).await.expect("deleted");
+    w.bucket.short_lived().expect("the server's time").delete("k", None).await.expect("deleted");
     is(w.bucket.head("k").await, ErrorKind::NotFound);
 }
 

@@ -290,15 +290,15 @@ impl<B: Buffer> Core<B> {
                     }
                 }
             }
-            Control::Census(at) => {
+            Control::UsageScan(at) => {
                 let page = self.store.usage_scan(at);
-                self.control_reply(reply_to, &ControlReply::Census(page));
+                self.control_reply(reply_to, &ControlReply::UsageScan(page));
             }
-            Control::Held(inode, content, from) => {
+            Control::FileUsage(inode, content, from) => {
                 let groups = &self.placement;
                 let leads = |at| groups.pg_of(inode, at).is_some_and(|pg| groups.led(pg).is_some());
                 let (file, next) = self.store.file_usage(inode, content, from, leads);
-                self.control_reply(reply_to, &ControlReply::Held(file, next));
+                self.control_reply(reply_to, &ControlReply::FileUsage(file, next));
             }
             Control::Stats => {
                 let stats = self.counters();

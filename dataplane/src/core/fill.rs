@@ -21,7 +21,7 @@ use super::{Buffer, Command, FetchError, Job, Pending, Purpose, Starved, Waiter,
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    Body, CHUNK_BYTES, ChunkIndex, ContentId, FileView, InodeId, RUN_CHUNKS, SessionId, Status,
+    InlineData, CHUNK_BYTES, ChunkIndex, ContentId, FileView, InodeId, RUN_CHUNKS, SessionId, Status,
 };
 use ebb_store::{BLOCK, FillId, FillOp, WriteError};
 use std::collections::VecDeque;
@@ -45,7 +45,7 @@ const STREAMS_MAX: usize = 256;
 /// The retry hint of `S3Unavailable`, in ms.
 const RETRY_S3_MS: u32 = 500;
 
-const _: () = assert!(GRANULES == 16 && Body::BYTES_MAX <= GRANULE_BLOCKS as usize * BLOCK);
+const _: () = assert!(GRANULES == 16 && InlineData::BYTES_MAX <= GRANULE_BLOCKS as usize * BLOCK);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct FillNo(u64);
@@ -323,7 +323,7 @@ impl<B: Buffer> Filler<'_, B> {
     pub(crate) fn start_fill(&mut self, no: FillNo) -> bool {
         let Some(fill) = self.fills.tasks.get(&no) else { return true };
         let layout = Arc::clone(&fill.layout);
-        if layout.backing.is_none() && layout.body.0.is_empty() {
+        if layout.backing.is_none() && layout.inline_data.0.is_empty() {
             self.fill_failed(no, Refusal::of(Status::Internal));
             return true;
         }
@@ -346,7 +346,7 @@ impl<B: Buffer> Filler<'_, B> {
         };
         if layout.backing.is_none() {
             // Inline data is smaller than a granule, so this fill covers all of it.
-            buf.bytes_mut()[..layout.body.0.len()].copy_from_slice(&layout.body.0);
+            buf.bytes_mut()[..layout.inline_data.0.len()].copy_from_slice(&layout.inline_data.0);
             self.fetched(no, buf, Ok(()));
             self.arrived.push(no);
         } else if let Some(buf) = self.ask_former_primary(no, buf) {

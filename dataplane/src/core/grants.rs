@@ -89,7 +89,7 @@ impl Grants {
     /// Installs a layout at map version `at`, unless a newer layout is there.
     pub(crate) fn install_layout(&mut self, inode: InodeId, layout: Arc<FileView>, at: MapVersion) {
         if self.layouts.peek(&inode).is_none_or(|known| known.layout.version <= layout.version) {
-            if layout.body_bytes == 0 {
+            if layout.inline_bytes == 0 {
                 self.with_inline_data.remove(&inode);
             } else if let Some(oldest) = self.with_inline_data.insert(inode, ()) {
                 self.layouts.remove(&oldest);
@@ -147,7 +147,7 @@ mod tests {
             mode: GrantMode::Write,
             generation: Generation(generation),
             session: SessionId(session),
-            view: FileView { version: ViewVersion(layout), ..FileView::default() },
+            layout: FileView { version: ViewVersion(layout), ..FileView::default() },
             least_map_version: MapVersion(1),
             alloc_limit: 100,
         }
@@ -160,7 +160,7 @@ mod tests {
         g.install(&grant(1, 1, 4, 9));
         g.install(&grant(1, 1, 5, 6));
         let held = g.grant(InodeId(1), SessionId(1)).expect("held");
-        assert_eq!((held.view, held.generation), (ViewVersion(5), Generation(7)));
+        assert_eq!((held.layout, held.generation), (ViewVersion(5), Generation(7)));
         assert!(g.grant(InodeId(1), SessionId(2)).is_none(), "grants are per session");
     }
 
@@ -202,7 +202,7 @@ mod tests {
         let mut g = Grants::new(8, LAYOUTS_MAX);
         let inodes = (0..4 * INLINE_LAYOUTS_MAX as u64).map(InodeId);
         for inode in inodes.clone() {
-            let layout = FileView { body_bytes: inode.0 as u32 % 2, ..FileView::default() };
+            let layout = FileView { inline_bytes: inode.0 as u32 % 2, ..FileView::default() };
             g.install_layout(inode, Arc::new(layout), MapVersion(1));
         }
         let kept =

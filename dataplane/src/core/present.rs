@@ -12,7 +12,7 @@ use super::{Buffer, Core, PeerInfo, ReplyTo};
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::{
-    Body, ContentId, FileView, Grant, GrantMode, InodeId, Lineage, MapVersion, SignedGrant, Status,
+    InlineData, ContentId, FileView, Grant, GrantMode, InodeId, Lineage, MapVersion, SignedGrant, Status,
     codec,
 };
 use ebb_store::{LayoutUpdate, Scope};
@@ -42,7 +42,7 @@ impl<B: Buffer> Core<B> {
     /// Returns the grant if its signature, cluster and shape are right.
     pub(crate) fn open_grant(&self, signed: &SignedGrant) -> Option<Grant> {
         let grant = signed.open(&self.key).ok()?;
-        let fits = grant.view.cuts.len() <= CUTS_MAX && grant.view.body.0.len() <= Body::BYTES_MAX;
+        let fits = grant.layout.truncates.len() <= CUTS_MAX && grant.layout.inline_data.0.len() <= InlineData::BYTES_MAX;
         (grant.cluster == self.cluster && fits).then_some(grant)
     }
 
@@ -70,7 +70,7 @@ impl<B: Buffer> Core<B> {
 
     /// The steps to journal before a grant's layout serves, in every group that this core leads.
     pub(crate) fn layout_steps(&self, grant: &Grant) -> Result<Vec<Step>, Refusal> {
-        let (inode, layout) = (grant.inode, &grant.view);
+        let (inode, layout) = (grant.inode, &grant.layout);
         if self.dropped.peek(&inode).is_some() || layout.lacks_body() {
             return Err(Refusal::of(Status::StaleView));
         }
@@ -90,19 +90,19 @@ impl<B: Buffer> Core<B> {
         );
         // A truncate also fences groups in which the inode is still unknown: a write may be on its
         // way there.
-        let all = if layout.cuts.is_empty() {
+        let all = if layout.truncates.is_empty() {
             known
         } else {
             self.scopes_below(inode, grant.alloc_limit)
         };
         for scope in all {
             let (stored, durable) = self.store.view_version(scope);
-            if !layout.cuts.is_empty() || stored.0 > 0 || !durable {
+            if !layout.truncates.is_empty() || stored.0 > 0 || !durable {
                 steps.push(Step::Layout(LayoutUpdate {
                     scope,
                     version: layout.version,
                     base: base_of(layout),
-                    truncates: layout.cuts.clone(),
+                    truncates: layout.truncates.clone(),
                 }));
             }
         }
@@ -113,11 +113,11 @@ impl<B: Buffer> Core<B> {
     /// The steps for a layout that is already known here. They append nothing, but the caller's
     /// reply waits until the layout is durable, and where needed on all members (R14, R42).
     pub(crate) fn applied_steps(&self, grant: &Grant) -> Vec<Step> {
-        let (inode, layout) = (grant.inode, &grant.view);
+        let (inode, layout) = (grant.inode, &grant.layout);
         let mut scopes = self.scopes_below(inode, grant.alloc_limit);
         scopes.retain(|scope| self.store.view_version(*scope).0 >= layout.version);
         let again = |scope| {
-            let (version, base, truncates) = (layout.version, base_of(layout), layout.cuts.clone());
+            let (version, base, truncates) = (layout.version, base_of(layout), layout.truncates.clone());
             Step::Layout(LayoutUpdate { scope, version, base, truncates })
         };
         scopes.into_iter().map(again).collect()

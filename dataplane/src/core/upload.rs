@@ -201,7 +201,7 @@ impl<B: Buffer> Core<B> {
             inode: part.inode,
             generation: part.generation,
             grant: part.grant,
-            start: RunIndex(part.run.0).start(),
+            start: RunIndex(part.stripe.0).start(),
             bytes: u64::from(part.length),
             parts: Vec::new(),
             outstanding: 0,
@@ -243,7 +243,7 @@ impl<B: Buffer> Core<B> {
         if self.store.sealed(scope, generation).is_none() {
             return self.end_upload(id, StoreOutcome::NotSealed);
         }
-        let layout = std::sync::Arc::new(grant.view);
+        let layout = std::sync::Arc::new(grant.layout);
         let chunks: Vec<(ChunkIndex, u32)> = (0..bytes.div_ceil(u64::from(CHUNK_BYTES)))
             .map(|i| {
                 let at = i * u64::from(CHUNK_BYTES);

@@ -39,7 +39,7 @@ pub(crate) struct WarmTask {
 
 impl<B: Buffer> Core<B> {
     pub(crate) fn warm(&mut self, reply_to: ReplyTo, grant: Grant, range: ByteRange) {
-        self.begin_warm(reply_to, grant.inode, Arc::new(grant.view), range);
+        self.begin_warm(reply_to, grant.inode, Arc::new(grant.layout), range);
     }
 
     /// Warms a range at the request of a client that has a grant for it.

@@ -9,7 +9,7 @@ use crate::window::Applied;
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::replica::CopiedScope;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Cut, Generation, InodeId, PgEpoch, PgId, ViewVersion,
+    ChunkIndex, ContentId, PendingTruncate, Generation, InodeId, PgEpoch, PgId, ViewVersion,
 };
 
 impl Index {
@@ -240,7 +240,7 @@ impl Index {
         version: ViewVersion,
         content: ContentId,
         valid_bytes: u64,
-        truncates: &[Cut],
+        truncates: &[PendingTruncate],
     ) {
         let inode = self.inode_mut(scope);
         if version <= inode.layout {

@@ -8,7 +8,7 @@
 use crate::Store;
 use crate::extent::Origin;
 use crate::types::BLOCK;
-use ebb_dataplane_protocol::control::{CENSUS_FILES, Census, CensusAt, Held};
+use ebb_dataplane_protocol::control::{CENSUS_FILES, UsageScan, CensusAt, FileUsage};
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
 /// After this many chunks, a page ends at the next file boundary. A page takes about a millisecond.
@@ -16,18 +16,18 @@ const PAGE_CHUNKS: usize = 16_384;
 
 /// Returns the file's entry in the sample, if it has one. `phase` is the position within a unit at
 /// which the previous files ended.
-fn sample(file: Held, unit: u64, phase: &mut u64) -> Option<Held> {
+fn sample(file: FileUsage, unit: u64, phase: &mut u64) -> Option<FileUsage> {
     if file.bytes >= unit {
         return Some(file);
     }
     *phase = *phase % unit + file.bytes;
     let dirty_bytes = u128::from(unit) * u128::from(file.dirty_bytes) / u128::from(file.bytes);
-    (*phase >= unit).then_some(Held { bytes: unit, dirty_bytes: dirty_bytes as u64, ..file })
+    (*phase >= unit).then_some(FileUsage { bytes: unit, dirty_bytes: dirty_bytes as u64, ..file })
 }
 
 impl Store {
     /// Returns a page of the usage scan.
-    pub fn usage_scan(&self, CensusAt { from, mut phase }: CensusAt) -> Census {
+    pub fn usage_scan(&self, CensusAt { from, mut phase }: CensusAt) -> UsageScan {
         let index = &self.index;
         let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
         let unit = if index.inodes.len() <= CENSUS_FILES { 0 } else { bytes / CENSUS_FILES as u64 };
@@ -37,9 +37,9 @@ impl Store {
         let next = |key: &(InodeId, ChunkIndex)| key.0;
         while let Some(inode) = chunks.peek().map(|(key, _)| next(key)) {
             if seen >= PAGE_CHUNKS {
-                return Census { files, next: Some(CensusAt { from: inode, phase }) };
+                return UsageScan { files, next: Some(CensusAt { from: inode, phase }) };
             }
-            let mut file = Held { inode, bytes: 0, dirty_bytes: 0 };
+            let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
             while let Some((_, chunk)) = chunks.next_if(|(key, _)| next(key) == inode) {
                 seen += 1;
                 for extent in &chunk.extents.0 {
@@ -50,7 +50,7 @@ impl Store {
             }
             files.extend((file.bytes > 0).then(|| sample(file, unit, &mut phase)).flatten());
         }
-        Census { files, next: None }
+        UsageScan { files, next: None }
     }
 
     /// Sums the blocks of one file over a page of its chunks, for the chunks that `counts` selects.
@@ -61,8 +61,8 @@ impl Store {
         content: ContentId,
         from: ChunkIndex,
         counts: impl Fn(ChunkIndex) -> bool,
-    ) -> (Held, Option<ChunkIndex>) {
-        let mut file = Held { inode, bytes: 0, dirty_bytes: 0 };
+    ) -> (FileUsage, Option<ChunkIndex>) {
+        let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
         let mut chunks = self.index.chunks.range((inode, from)..).take_while(|c| c.0.0 == inode);
         for (_, chunk) in chunks.by_ref().take(PAGE_CHUNKS).filter(|c| counts(c.0.1)) {
             for extent in &chunk.extents.0 {
@@ -83,7 +83,7 @@ fn the_mean_of_all_samples_is_the_truth() {
     let mut sums = [0; 8];
     for mut phase in 0..unit {
         for (i, bytes) in sizes.into_iter().enumerate() {
-            let file = Held { inode: InodeId(i as u64), bytes, dirty_bytes: 0 };
+            let file = FileUsage { inode: InodeId(i as u64), bytes, dirty_bytes: 0 };
             sums[i] += sample(file, unit, &mut phase).map_or(0, |file| file.bytes);
         }
     }

@@ -317,10 +317,10 @@ impl Index {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let mut last = None;
         let mut inside = |key: &ChunkKey| match last {
-            Some((stripe, inside)) if stripe == key.1.run() => inside,
+            Some((stripe, inside)) if stripe == key.1.stripe() => inside,
             _ => {
                 let inside = self.pg_of(*key) == scope.pg;
-                last = Some((key.1.run(), inside));
+                last = Some((key.1.stripe(), inside));
                 inside
             }
         };

@@ -10,7 +10,7 @@ use ebb_dataplane_protocol::control::{FlushDone, WindowEntry};
 use ebb_dataplane_protocol::grant::CUTS_MAX;
 use ebb_dataplane_protocol::replica::CopiedScope;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Cut, Generation, InodeId, NodeId, PgEpoch, PgId, Sequence, SessionId,
+    ChunkIndex, ContentId, PendingTruncate, Generation, InodeId, NodeId, PgEpoch, PgId, Sequence, SessionId,
     ViewVersion,
 };
 
@@ -80,7 +80,7 @@ pub(crate) enum Record {
         version: ViewVersion,
         content: ContentId,
         valid_bytes: u64,
-        truncates: Vec<Cut>,
+        truncates: Vec<PendingTruncate>,
     },
     MinGeneration {
         scope: Scope,
@@ -453,7 +453,7 @@ impl Record {
                 }
                 let mut truncates = Vec::with_capacity(n as usize);
                 for _ in 0..n {
-                    truncates.push(Cut { generation: generation(r)?, at: r.u64()? });
+                    truncates.push(PendingTruncate { generation: generation(r)?, at: r.u64()? });
                 }
                 Record::Layout { scope, version, content, valid_bytes, truncates }
             }
@@ -604,7 +604,7 @@ mod tests {
                 version: ViewVersion(1),
                 content: ContentId(2),
                 valid_bytes: 3,
-                truncates: vec![Cut { generation, at: 5 }],
+                truncates: vec![PendingTruncate { generation, at: 5 }],
             },
             Record::MinGeneration { scope, min_generation: generation },
             Record::DropInode { scope },

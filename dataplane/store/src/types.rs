@@ -2,7 +2,7 @@
 
 use crate::device::AlignedBuf;
 use ebb_dataplane_protocol::{
-    ByteRange, ChunkIndex, ContentId, Cut, Generation, InodeId, PgCount, PgId, Sequence, SessionId,
+    ByteRange, ChunkIndex, ContentId, PendingTruncate, Generation, InodeId, PgCount, PgId, Sequence, SessionId,
     ViewVersion,
 };
 use std::ops::Range;
@@ -260,7 +260,7 @@ pub struct LayoutUpdate {
     /// Content and valid bytes of the layout.
     pub base: BaseView,
     /// The layout's pending truncates, at most `CUTS_MAX`.
-    pub truncates: Vec<Cut>,
+    pub truncates: Vec<PendingTruncate>,
 }
 
 /// The result of a seal.

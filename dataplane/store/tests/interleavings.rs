@@ -53,7 +53,7 @@ fn a_truncate_during_a_flush_leaves_the_pins_whole() {
         scope: SCOPE,
         version: ViewVersion(2),
         base: NONE,
-        truncates: vec![Cut { generation: Generation(2), at: 5000 }],
+        truncates: vec![PendingTruncate { generation: Generation(2), at: 5000 }],
     };
     let t = r.store.apply_layout(&truncate);
     r.done(t);
@@ -234,7 +234,7 @@ fn a_repeated_write_is_answered_under_its_first_generation_after_other_changes()
         scope: SCOPE,
         version: ViewVersion(2),
         base: NONE,
-        truncates: vec![Cut { generation: Generation(1), at: 100 }],
+        truncates: vec![PendingTruncate { generation: Generation(1), at: 100 }],
     };
     let t = r.store.apply_layout(&truncate);
     r.done(t);

@@ -98,7 +98,7 @@ fn make() -> Rig {
         scope: scope(OTHER),
         version: ViewVersion(4),
         base: BaseView { content: ContentId(11), valid_bytes: 100 },
-        truncates: vec![Cut { generation: Generation(9), at: 50 }],
+        truncates: vec![PendingTruncate { generation: Generation(9), at: 50 }],
     };
     let t = r.store.apply_layout(&layout);
     r.done(t);

@@ -47,7 +47,7 @@ impl File {
             mode: self.mode,
             generation: self.generation,
             session,
-            view: self.layout.clone(),
+            layout: self.layout.clone(),
             least_map_version: self.least_map,
             alloc_limit: self.alloc_limit,
         }

@@ -102,7 +102,7 @@ impl Handler for MetaStandIn {
                     node,
                     map_version,
                     dirty_groups,
-                    wishes: membership_requests,
+                    membership_requests,
                     ..
                 }) => {
                     s.beats += 1;

@@ -205,7 +205,7 @@ impl Files {
             && self.all.iter().all(|f| {
                 f.flush == Flush::None
                     && f.notice.is_none()
-                    && f.layout.cuts.is_empty()
+                    && f.layout.truncates.is_empty()
                     && f.asked == [false; RUNS]
                     && f.cells.iter().all(|c| c.pending.is_empty())
             })
@@ -278,7 +278,7 @@ impl World {
             mode,
             generation: f.generation,
             session,
-            view: f.layout.clone(),
+            layout: f.layout.clone(),
             least_map_version: least,
             alloc_limit: 2 * RUN_BYTES,
         };
@@ -487,7 +487,7 @@ impl World {
             mode: GrantMode::Write,
             generation: Generation(1),
             session,
-            view: first_layout(),
+            layout: first_layout(),
             least_map_version: self.map.version,
             alloc_limit: RUN_BYTES,
         };
@@ -622,7 +622,7 @@ impl World {
                     f.heard_truncates[run] = true;
                     // All primaries have the truncates, so they leave the layout.
                     if f.heard_truncates == [true; RUNS] {
-                        f.layout.cuts.clear();
+                        f.layout.truncates.clear();
                     }
                 }
             }

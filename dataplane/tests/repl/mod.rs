@@ -9,7 +9,7 @@ use super::device::Device;
 use clients::{Files, Request as Asked, S3};
 use ebb_dataplane::core::*;
 use ebb_dataplane_protocol::auth::{ClusterKey, PeerHello, Role};
-use ebb_dataplane_protocol::replica::{Shipped, Wish};
+use ebb_dataplane_protocol::replica::{Shipped, MembershipRequest};
 use ebb_dataplane_protocol::*;
 use ebb_store::{AlignedBuf, Geometry, Identity, Store, format_device};
 use rand::rngs::SmallRng;
@@ -209,7 +209,7 @@ pub struct World {
     /// Completions and messages per turn at most.
     pace: usize,
     /// Requested changes of members, and when they are handled. `true`: to make in-sync.
-    membership_requests: Vec<(u64, bool, Wish)>,
+    membership_requests: Vec<(u64, bool, MembershipRequest)>,
     /// Hand-overs in progress, by group.
     hand_overs: BTreeMap<usize, troubles::HandOver>,
     /// Faults that follow others, and their times.

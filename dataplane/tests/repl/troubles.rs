@@ -348,8 +348,8 @@ impl World {
         let (due, later) =
             std::mem::take(&mut self.membership_requests).into_iter().partition(|w| w.0 <= now);
         self.membership_requests = later;
-        let due: Vec<(u64, bool, Wish)> = due;
-        for (_, in_sync, Wish { pg, epoch, member }) in due {
+        let due: Vec<(u64, bool, MembershipRequest)> = due;
+        for (_, in_sync, MembershipRequest { pg, epoch, member }) in due {
             let at = usize::from(pg.0);
             let entry = &self.map.pgs[at];
             if entry.epoch != epoch {

@@ -216,7 +216,7 @@ impl File {
             mode: GrantMode::Write,
             generation: self.generation,
             session,
-            view: self.layout.clone(),
+            layout: self.layout.clone(),
             least_map_version: MapVersion(1),
             alloc_limit: FILE_MAX,
         };
@@ -229,7 +229,7 @@ impl File {
             mode: GrantMode::Read,
             generation: self.generation,
             session: SessionId(0),
-            view: self.layout.clone(),
+            layout: self.layout.clone(),
             least_map_version: MapVersion(1),
             alloc_limit: FILE_MAX,
         };
@@ -395,7 +395,7 @@ impl Sim {
     fn send_old_read(&mut self, file: usize, at: u64, len: usize) {
         let f = &self.files.all[file];
         let Some((layout, generation)) = f.previous.clone() else { return };
-        if !f.layout.cuts.is_empty() {
+        if !f.layout.truncates.is_empty() {
             return;
         }
         let session = SessionId(9);
@@ -437,11 +437,11 @@ impl Sim {
         let given_up = self.rng.random_bool(0.3);
         let f = &mut self.files.all[file];
         match f.flush.clone() {
-            Flush::None if f.size > 0 && f.layout.cuts.is_empty() && given_up => {
+            Flush::None if f.size > 0 && f.layout.truncates.is_empty() && given_up => {
                 f.unsealed = Some(f.generation);
                 f.generation = f.generation.next();
             }
-            Flush::None if f.size > 0 && f.layout.cuts.is_empty() => {
+            Flush::None if f.size > 0 && f.layout.truncates.is_empty() => {
                 f.unsealed = None;
                 // After the seal's answer, no write of g may be acked, so the model is fixed then.
                 f.flush = Flush::Sealing;
@@ -478,7 +478,7 @@ impl Sim {
                 f.layout.version = ViewVersion(old.version.0 + 1);
                 f.layout.content = ContentId(old.content.0 + 1000);
                 f.layout.clean_generation = f.sealed;
-                f.layout.cuts.clear();
+                f.layout.truncates.clear();
                 f.layout.backing = Some(Backing {
                     key: format!("f{file}-{}", f.sealed),
                     etag,
@@ -506,12 +506,12 @@ impl Sim {
         let file = self.rng.random_range(0..self.files.all.len());
         let f = &self.files.all[file];
         // The model must not change during a request.
-        if !f.busy.is_empty() || f.quiet || f.flush != Flush::None || f.layout.cuts.len() >= 8 {
+        if !f.busy.is_empty() || f.quiet || f.flush != Flush::None || f.layout.truncates.len() >= 8 {
             return;
         }
         let at = self.rng.random_range(0..=f.size);
         let f = &mut self.files.all[file];
-        f.layout.cuts.push(Cut { generation: f.generation, at });
+        f.layout.truncates.push(PendingTruncate { generation: f.generation, at });
         f.layout.version = ViewVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.unsealed = None;
@@ -727,7 +727,7 @@ impl Sim {
             (What::Cut(file, version), ControlReply::Done) => {
                 let f = &mut self.files.all[file];
                 if f.layout.version == version {
-                    f.layout.cuts.clear();
+                    f.layout.truncates.clear();
                 }
             }
             (What::Evict, ControlReply::Done) => {}

@@ -30,7 +30,7 @@ impl Sim {
                 mode: GrantMode::Write,
                 generation,
                 session: SESSION,
-                view: layout.clone(),
+                layout: layout.clone(),
                 least_map_version: map_version,
                 alloc_limit: CHUNK_BYTES.into(),
             };

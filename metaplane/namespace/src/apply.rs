@@ -150,7 +150,7 @@ impl Ctx<'_> {
             Command::Rescued(rescue) => done(self.rescued(rescue)),
             Command::MoveStep(limit) => done(self.move_step(*limit)),
             Command::Load(step, records) => done(Loader { ctx: self }.load(*step, records)),
-            Command::Borrow(session) => done(self.allow_open_leases(*session)),
+            Command::AllowOpenLeases(session) => done(self.allow_open_leases(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
             Command::EndGrants(files) => done(self.end_grants(files)),
             Command::Census(usage_scan) => done(self.apply_usage_scan(usage_scan)),

@@ -225,7 +225,7 @@ impl Reader<'_> {
             is_on_nodes: n.may_hold_dirty_data(),
             parent: n.parent,
             volume: n.volume,
-            cuts_pending: !n.view.cuts.is_empty(),
+            cuts_pending: !n.view.truncates.is_empty(),
         }))
     }
 

@@ -263,7 +263,7 @@ fn an_outside_change_is_adopted_only_when_nothing_is_dirty() {
     w.done(adopt.clone());
     let now = w.attr(id);
     assert_eq!((now.size, now.dirty), (2, false));
-    assert!(now.content > h.grant.view.content && now.lineage > r.lineage);
+    assert!(now.content > h.grant.layout.content && now.lineage > r.lineage);
     let regrant = Op::Regrant { handle: h.handle, write: false, write_end: 0 };
     assert_eq!(w.op(s, regrant), Err(FsError::Stale), "never a mix of two objects");
     let before = w.attr(id);
@@ -311,7 +311,7 @@ fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
         let r = w.read().revalidation(inode).expect("readable").expect("clean");
         let open = (!is_leased).then(|| w.open(s, inode, READ).expect("opened"));
         if is_leased {
-            w.done(Command::Borrow(s));
+            w.done(Command::AllowOpenLeases(s));
         }
         if is_renamed {
             w.rename(s, (ROOT, "a"), (ROOT, "b")).expect("renamed");
@@ -375,7 +375,7 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     w.rename(s, (ROOT, "b"), (ROOT, "c")).expect("rename");
     let etag = w.bucket.foreign_put("b", b"also theirs");
     w.expected.insert(b, b"also theirs".to_vec());
-    let view = w.read().grant_view(b).expect("it lives").view;
+    let view = w.read().grant_view(b).expect("it lives").layout;
     let object = Some(ForeignObject { etag, size: 11, attrs: attrs(FileKind::File, true) });
     w.done(Command::Adopt(vec![Adopt {
         inode: b,

@@ -1,7 +1,7 @@
 //! Batches that arrive after the end of their session (PROTOCOL R143).
 
 use crate::common::*;
-use ebb_dataplane_protocol::{Body, InodeId, Lineage, SessionId};
+use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Change, Stat};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
@@ -79,7 +79,7 @@ impl Paused {
 
     fn set(&self, inode: InodeId, mode: u32, body: Option<&[u8]>) -> Change {
         let stat = Stat { mode, ctime: self.at, ..Stat::default() };
-        let act = Act::Set { lineage: Lineage(1), stat, body: body.map(|b| Body(b.to_vec())) };
+        let act = Act::Set { lineage: Lineage(1), stat, body: body.map(|b| InlineData(b.to_vec())) };
         Change { dir: self.dir, inode, act }
     }
 

@@ -14,7 +14,7 @@ fn world_with_open_leases() -> (World, SessionId, InodeId) {
     let s = w.session();
     let id = w.put_file(s, ROOT, "a", b"bytes");
     w.settle_all();
-    w.done(Command::Borrow(s));
+    w.done(Command::AllowOpenLeases(s));
     (w, s, id)
 }
 
@@ -25,12 +25,12 @@ fn lingering(w: &World) -> Vec<InodeId> {
 #[test]
 fn an_unlinked_file_stays_with_its_object_until_it_is_reaped() {
     let (mut w, s, id) = world_with_open_leases();
-    assert!(w.read().lend(s, id).expect("readable").is_some());
+    assert!(w.read().open_under_lease(s, id).expect("readable").is_some());
     w.unlink(s, ROOT, "a").expect("unlinked");
     assert_eq!(lingering(&w), [id]);
     // Sessions that have it open can use it, but it has no name for others.
     assert_eq!(w.read().attr(id).expect("it stays").0.nlink, 0);
-    assert!(w.read().lend(s, id).expect("readable").is_none());
+    assert!(w.read().open_under_lease(s, id).expect("readable").is_none());
     assert!(w.lookup(ROOT, "a").is_err());
     assert!(w.bucket.objects.contains_key("a"), "its bytes");
     let file = w.open(s, id, READ).expect("by a handle it can be opened");
@@ -77,7 +77,7 @@ fn without_borrowers_nothing_waits() {
     w.unlink(t, ROOT, "a").expect("unlinked");
     assert!(w.read().attr(id).is_err());
     // The leader decides about files that already wait.
-    w.done(Command::Borrow(t));
+    w.done(Command::AllowOpenLeases(t));
     let id = w.put_file(t, ROOT, "d", b"bytes");
     w.unlink(t, ROOT, "d").expect("unlinked");
     w.done(Command::EndSessions(vec![t]));
@@ -92,8 +92,8 @@ fn needless_and_invalid_requests_change_nothing() {
     let before = w.kv.0.clone();
     w.done(Command::Reap(vec![id, InodeId(77), ROOT]));
     assert!(w.read().attr(id).is_ok(), "it has a name");
-    assert_eq!(w.read().lend(SessionId(99), id), Ok(None), "an unknown session");
-    assert_eq!(w.read().lend(s, ROOT).expect_err("a directory"), FsError::IsDirectory);
+    assert_eq!(w.read().open_under_lease(SessionId(99), id), Ok(None), "an unknown session");
+    assert_eq!(w.read().open_under_lease(s, ROOT).expect_err("a directory"), FsError::IsDirectory);
     let same = |k: &&Vec<u8>| k[0] != b'M';
     let keys = |kv: &std::collections::BTreeMap<Vec<u8>, Vec<u8>>| {
         kv.keys().filter(same).cloned().collect::<Vec<_>>()

@@ -14,9 +14,9 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 const ROOT: InodeId = InodeId::ROOT;
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
-static LARGE: [u8; Body::BYTES_MAX] = [1; Body::BYTES_MAX];
+static LARGE: [u8; InlineData::BYTES_MAX] = [1; InlineData::BYTES_MAX];
 /// The weight of such a file's inline data.
-const WEIGHT: usize = Body::BYTES_MAX - (2 << 10);
+const WEIGHT: usize = InlineData::BYTES_MAX - (2 << 10);
 
 /// Ada has the volumes `ada` and `more`, and Bob has `bob`. Each volume, and each user's jobs, may
 /// have this many names.

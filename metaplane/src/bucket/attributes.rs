@@ -261,7 +261,7 @@ mod tests {
             key: "k".repeat(1_024),
             condition: PutCondition::None,
             nonce: u128::MAX,
-            view: FileView::default(),
+            layout: FileView::default(),
             has_data: true,
             target: None,
             xattrs: xattrs.clone(),

@@ -165,7 +165,7 @@ impl Flusher {
                     let outcome = self.store_marker_without_metadata(&plan).await;
                     vec![(plan, outcome)]
                 })),
-                Way::Own => work.push(Box::pin(async move {
+                Way::LeaderPut => work.push(Box::pin(async move {
                     let outcome = self.store_from_leader(&plan).await;
                     vec![(plan, outcome)]
                 })),
@@ -271,7 +271,7 @@ impl Flusher {
             };
             results.insert(plan.inode, flushed);
             if outcome == StoreOutcome::BaseGone || matches!(result, AttemptResult::Foreign(_)) {
-                let base = plan.view.backing.as_ref().map(|base| base.key.clone());
+                let base = plan.layout.backing.as_ref().map(|base| base.key.clone());
                 let source =
                     base.filter(|key| outcome == StoreOutcome::BaseGone && *key != plan.key);
                 contested.push((plan.inode, plan.key.clone(), source));
@@ -325,7 +325,7 @@ fn batches(items: Vec<(StorePlan, PutObject)>) -> Vec<Vec<(StorePlan, PutObject)
     let mut batch = Vec::new();
     let mut bytes = 0;
     for item in items {
-        let size = item.1.size + u64::from(item.0.view.body_bytes) * INLINE_DATA_WEIGHT;
+        let size = item.1.size + u64::from(item.0.layout.inline_bytes) * INLINE_DATA_WEIGHT;
         if !batch.is_empty() && (batch.len() >= PUT_ITEMS_MAX || bytes + size > PUT_BYTES_MAX) {
             all.push(std::mem::take(&mut batch));
             bytes = 0;

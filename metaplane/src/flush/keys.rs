@@ -10,7 +10,7 @@
 use super::Flusher;
 use super::failures::Cause;
 use super::pace::Removals;
-use super::store::{Look, is_fenced};
+use super::store::{UnresolvedUpload, is_fenced};
 use crate::base::{Stop, count, fs_error};
 use crate::bucket::attributes;
 use ebb_bucket::{BRIEF_LIFE, ErrorKind, Etag, S3Error};
@@ -518,7 +518,7 @@ impl Flusher {
             return self.look_up_delete(&w.key, expected.as_ref()).await;
         }
         let look =
-            Look { key: &w.key, nonces, length: *length, condition: &w.condition, definite: false };
-        self.look(&look).await
+            UnresolvedUpload { key: &w.key, nonces, length: *length, condition: &w.condition, definite: false };
+        self.look_up_outcome(&look).await
     }
 }

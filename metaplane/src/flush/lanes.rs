@@ -36,7 +36,7 @@ impl Lane {
     pub(super) fn of_plan(plan: &StorePlan) -> Self {
         match plan.way() {
             Way::Put if length_of(plan) > SMALL_PUT_BYTES_MAX => Self::LargePut,
-            Way::Own | Way::Copy | Way::Put => Self::Small,
+            Way::LeaderPut | Way::Copy | Way::Put => Self::Small,
             Way::Multipart if plan.has_data => Self::PartUpload,
             Way::Multipart => Self::PartCopy,
         }

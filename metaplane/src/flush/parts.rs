@@ -56,7 +56,7 @@ impl<'a> Source<'a> {
     /// The object that has all bytes of these stripes, if they are clean.
     fn base_of(&self, stripes: &Range<u32>) -> Option<&'a Backing> {
         let is_clean = self.dirty.range(stripes.clone()).next().is_none();
-        let base = self.plan.view.backing.as_ref().filter(|_| self.plan.is_on_nodes());
+        let base = self.plan.layout.backing.as_ref().filter(|_| self.plan.is_on_nodes());
         base.filter(|base| is_clean && self.bytes_of(stripes).end <= base.valid_bytes())
     }
 }
@@ -318,7 +318,7 @@ impl Flusher {
         let bytes = source.bytes_of(&(stripe_index.0..stripe_index.0 + 1));
         let length = (bytes.end - bytes.start) as u32;
         let is_hole =
-            !source.dirty.contains(&stripe_index.0) && plan.view.valid_bytes() <= bytes.start;
+            !source.dirty.contains(&stripe_index.0) && plan.layout.valid_bytes() <= bytes.start;
         let body = match cores::primary_of_stripe(map, plan.inode, stripe_index) {
             _ if !plan.is_on_nodes() => plan.target.clone().unwrap_or_default(),
             Some(core) => {
@@ -329,7 +329,7 @@ impl Flusher {
                     key: upload.key().to_owned(),
                     upload_id: upload.id.as_str().to_owned(),
                     part_number: number,
-                    run: stripe_index,
+                    stripe: stripe_index,
                     length,
                 });
                 return match self.nodes.cores.upload(map, core, &request).await {

@@ -79,7 +79,7 @@ impl Flusher {
         }
         let stripes = stripes_of(&ranges);
         let mut dirty_only = plan.clone();
-        dirty_only.view.backing = None;
+        dirty_only.layout.backing = None;
         let source = Source::new(&dirty_only, sealed, map);
         let staged = self.stage(&source, stripes.clone(), PARTS_IN_FLIGHT).await;
         let (staged, _) = staged.map_err(failed)?;

@@ -39,7 +39,7 @@ const CACHES_MAX: usize = 64;
 /// if it arrives late. `way` is `None` for a delete.
 pub(super) fn is_fenced(c: &Conditions, way: Option<Way>, condition: &PutCondition) -> bool {
     let (if_absent, if_match) = match way {
-        Some(Way::Own | Way::Put) => (c.put_if_absent, c.put_if_match),
+        Some(Way::LeaderPut | Way::Put) => (c.put_if_absent, c.put_if_match),
         Some(Way::Copy) => (c.copy_if_absent, c.copy_if_match),
         Some(Way::Multipart) => (c.complete_if_absent, c.complete_if_match),
         None => (false, c.delete_if_match),
@@ -76,7 +76,7 @@ impl Flusher {
             mode: GrantMode::Read,
             generation: plan.generation,
             session: SessionId(0),
-            view: plan.view.clone(),
+            layout: plan.layout.clone(),
             least_map_version: map.version,
             alloc_limit: plan.attr.size,
         };
@@ -108,7 +108,7 @@ impl Flusher {
         if !self.objects.conditions().brief_requests {
             return Ok(self.objects.bucket.clone());
         }
-        let short_lived = self.objects.bucket.brief().ok_or("S3 has not said its time")?;
+        let short_lived = self.objects.bucket.short_lived().ok_or("S3 has not said its time")?;
         self.confirm(key, nonce).await.map(|()| short_lived)
     }
 
@@ -145,7 +145,7 @@ impl Flusher {
     /// The metadata of a plan's object, including that of other programs.
     async fn metadata_of(&self, plan: &StorePlan) -> Result<Metadata, StoreOutcome> {
         let ours = attributes::metadata_of(self.cluster, &self.key, plan);
-        let Some(base) = plan.view.backing.as_ref().filter(|_| plan.foreign) else {
+        let Some(base) = plan.layout.backing.as_ref().filter(|_| plan.foreign) else {
             return Ok(ours);
         };
         Ok(match self.base_of(plan, base).await? {
@@ -175,7 +175,7 @@ impl Flusher {
     /// need no S3. The upload goes ahead even if no node caches the data.
     pub(super) async fn cache_inline_data(&self, plans: &[(StorePlan, Sealed)], map: &ClusterMap) {
         let mut orders = Vec::new();
-        for (plan, _) in plans.iter().filter(|(p, _)| p.view.body_bytes > 0 && !p.is_on_nodes()) {
+        for (plan, _) in plans.iter().filter(|(p, _)| p.layout.inline_bytes > 0 && !p.is_on_nodes()) {
             let Some(core) = cores::primary_of_stripe(map, plan.inode, RunIndex(0)) else {
                 continue;
             };
@@ -211,7 +211,7 @@ impl Flusher {
 
     /// Copies the clean object, with new metadata.
     pub(crate) async fn store_copy(&self, plan: &StorePlan) -> StoreOutcome {
-        let Some(backing) = &plan.view.backing else {
+        let Some(backing) = &plan.layout.backing else {
             return StoreOutcome::Failed("there is no object to copy".into());
         };
         let base = match self.base_of(plan, backing).await {
@@ -386,14 +386,14 @@ impl Flusher {
         }
         let lost = *outcome == StoreOutcome::Ambiguous;
         count(&self.counts.doubts);
-        let attempt = Look {
+        let attempt = UnresolvedUpload {
             key: &plan.key,
             nonces: &[plan.nonce],
             length,
             condition: &plan.condition,
             definite: !lost,
         };
-        let result = match self.look(&attempt).await {
+        let result = match self.look_up_outcome(&attempt).await {
             Ok(result) => result,
             Err(FsError::S3Refused(why)) if !lost => {
                 let why = format!("its key has an object that can't be read: {why}");
@@ -424,7 +424,7 @@ impl Flusher {
 
     /// Finds out what became of the object with a file's clean bytes, after a flush didn't find it.
     pub(crate) async fn check_base_object(&self, plan: &StorePlan) -> FsResult<()> {
-        let Some(base) = &plan.view.backing else { return Ok(()) };
+        let Some(base) = &plan.layout.backing else { return Ok(()) };
         let info =
             self.objects.head_known(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let found = match info {
@@ -444,7 +444,7 @@ impl Flusher {
     }
 
     /// Finds out with a HEAD what happened to an upload.
-    pub(crate) async fn look(&self, attempt: &Look<'_>) -> FsResult<AttemptResult> {
+    pub(crate) async fn look_up_outcome(&self, attempt: &UnresolvedUpload<'_>) -> FsResult<AttemptResult> {
         let found =
             self.objects.head(attempt.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let not_done = |why: &str| {
@@ -500,7 +500,7 @@ impl Flusher {
 }
 
 /// An upload whose outcome must be looked up in S3.
-pub(crate) struct Look<'a> {
+pub(crate) struct UnresolvedUpload<'a> {
     pub(crate) key: &'a str,
     pub(crate) nonces: &'a [u128],
     pub(crate) length: u64,

@@ -7,7 +7,7 @@ use crate::base::{Stop, fs_error};
 use crate::nodes::cores;
 use crate::service::Service;
 use ebb_bucket::ListRequest;
-use ebb_dataplane_protocol::control::{CensusAt, Control, ControlReply, Held};
+use ebb_dataplane_protocol::control::{CensusAt, Control, ControlReply, FileUsage};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, UserId, VolumeId};
 use ebb_metaplane_protocol::bill::{Cached, Hours, LINES_MAX, Line, hour_of};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -127,12 +127,12 @@ impl Service {
     }
 
     /// The files that a core holds. A core that doesn't answer adds nothing to the bill.
-    async fn scan_core(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<Held>) {
+    async fn scan_core(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
         let mut next = Some(CensusAt { from: InodeId(0), phase: ebb_voter::random() as u64 });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
-            match self.nodes.cores.call(map, core, &Control::Census(at), TIMEOUT).await {
-                Ok(ControlReply::Census(page)) => {
+            match self.nodes.cores.call(map, core, &Control::UsageScan(at), TIMEOUT).await {
+                Ok(ControlReply::UsageScan(page)) => {
                     files.extend(page.files);
                     next = page.next;
                 }

@@ -12,7 +12,7 @@
 //! A group with one copy moves in the same steps; if it is clean, its copy is empty. Only where no
 //! copy can be made is the primary replaced: see [`Step::Replace`].
 
-use ebb_dataplane_protocol::replica::{Wish, Wishes};
+use ebb_dataplane_protocol::replica::{MembershipRequest, Wishes};
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
@@ -178,12 +178,12 @@ impl PlanInput<'_> {
         }
         let (_, membership_requests) =
             self.membership_requests.iter().find(|(node, _)| *node == primary.node)?;
-        let about = |w: &&Wish| w.pg == pg && w.epoch == entry.epoch && w.member != primary;
-        let holds = |w: &&Wish| entry.holders().any(|m| m == w.member);
+        let about = |w: &&MembershipRequest| w.pg == pg && w.epoch == entry.epoch && w.member != primary;
+        let holds = |w: &&MembershipRequest| entry.holders().any(|m| m == w.member);
         if let Some(w) = membership_requests.unreachable.iter().find(|w| about(w) && holds(w)) {
             return Some(Step::Lost(w.member));
         }
-        let synced = |w: &&Wish| about(w) && entry.syncing.contains(&w.member);
+        let synced = |w: &&MembershipRequest| about(w) && entry.syncing.contains(&w.member);
         membership_requests.in_sync.iter().find(synced).map(|w| Step::InSync(w.member))
     }
 

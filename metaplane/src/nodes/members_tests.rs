@@ -129,7 +129,7 @@ impl ModelCluster {
             for (i, e) in self.map.pgs.iter().enumerate() {
                 if e.primary().is_some_and(|p| p.node == *n) {
                     let request =
-                        |m: &CoreRef| Wish { pg: PgId(i as u16), epoch: e.epoch, member: *m };
+                        |m: &CoreRef| MembershipRequest { pg: PgId(i as u16), epoch: e.epoch, member: *m };
                     w.in_sync.extend(e.syncing.iter().map(request));
                 }
             }
@@ -262,8 +262,8 @@ fn only_the_primarys_requests_of_this_epoch_count() {
     let e = cluster.map.pgs[5].clone();
     let (primary, member) = (e.members[0], e.members[1]);
     let request = |epoch, member| Wishes {
-        unreachable: vec![Wish { pg: PgId(5), epoch, member }],
-        in_sync: vec![Wish { pg: PgId(5), epoch, member }],
+        unreachable: vec![MembershipRequest { pg: PgId(5), epoch, member }],
+        in_sync: vec![MembershipRequest { pg: PgId(5), epoch, member }],
         ..Wishes::default()
     };
     let last = PgEpoch(e.epoch.0 - 1);

@@ -10,7 +10,7 @@ use super::seal;
 use super::seal::ToSeal;
 use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, FlushDone};
-use ebb_dataplane_protocol::{Body, ClusterMap, CoreRef, InodeId, MapVersion, SignedGrant};
+use ebb_dataplane_protocol::{InlineData, ClusterMap, CoreRef, InodeId, MapVersion, SignedGrant};
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_voter::random;
@@ -34,7 +34,7 @@ struct Message {
 /// Most layouts in one message. A layout with inline data counts once for each 2 KiB.
 const VIEWS_MAX: usize = 48;
 const _: () = assert!(
-    (VIEWS_MAX + 1) * 2048 + Body::BYTES_MAX
+    (VIEWS_MAX + 1) * 2048 + InlineData::BYTES_MAX
         < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize
 );
 

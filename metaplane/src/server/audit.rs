@@ -210,7 +210,7 @@ impl Service {
                 Act::Make { kind: FileKind::Directory, .. } => "mkdir",
                 Act::Make { kind: FileKind::Symlink, .. } => "symlink",
                 Act::Make { .. } => "create",
-                Act::Set { body: Some(_), .. } => "write",
+                Act::Set { inline_data: Some(_), .. } => "write",
                 Act::Set { .. } => "setattr",
                 Act::Remove { .. } if find(*inode).1 => "rmdir",
                 Act::Remove { .. } => "unlink",

@@ -19,7 +19,7 @@ use ebb_namespace::{LookupState, Origin, Reader};
 use std::sync::Arc;
 
 /// A reply gets no further file once it has this many bytes of inline data.
-const BODIES_BYTES_MAX: u32 = 512 << 10;
+const INLINE_BYTES_MAX: u32 = 512 << 10;
 
 /// A session, and the rights of its token.
 #[derive(Clone, Copy)]
@@ -110,7 +110,7 @@ impl Service {
                     return Ok(QueryReply::Fetched(Some(Box::new(fetched))));
                 }
                 OpenOutcome::NeedsRegistration => {
-                    drop(self.submit(Command::Borrow(session)).await?)
+                    drop(self.submit(Command::AllowOpenLeases(session)).await?)
                 }
                 OpenOutcome::NeedsHandle => break,
             }
@@ -184,13 +184,13 @@ impl Service {
         let mut next: Vec<_> = ahead.next.iter().take(AHEAD_MAX as usize).rev().copied().collect();
         let (mut chosen, mut inline_bytes) = (Vec::new(), 0);
         while let Some(inode) =
-            next.pop().filter(|_| files.max(dirs) < most && inline_bytes < BODIES_BYTES_MAX)
+            next.pop().filter(|_| files.max(dirs) < most && inline_bytes < INLINE_BYTES_MAX)
         {
             let found = self.voter.peek(|_, r| self.find(r, requester, inode, &mut entries_left));
             let Ok(Some(found)) = found else { break };
             let entries = match &found {
                 Prefetched::File(file) => {
-                    inline_bytes += file.1.view.body_bytes;
+                    inline_bytes += file.1.layout.inline_bytes;
                     None
                 }
                 Prefetched::Listing(entries) => Some(entries),
@@ -226,7 +226,7 @@ impl Service {
         }
         let (attr, lacks_attrs) = self.attr_for_client(r, inode).ok()?;
         if attr.kind != FileKind::Directory {
-            let file = r.lend(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
+            let file = r.open_under_lease(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
             return Some(Prefetched::File(Box::new(file)));
         }
         // Other metadata shards may have names in the root.
@@ -270,7 +270,7 @@ impl Service {
         if place.is_some_and(|(dir, name)| file_at(r, session, dir, name) != Some(inode)) {
             return Ok(OpenOutcome::NeedsHandle);
         }
-        let Some(own) = r.lend(session, inode)? else { return Ok(OpenOutcome::NeedsHandle) };
+        let Some(own) = r.open_under_lease(session, inode)? else { return Ok(OpenOutcome::NeedsHandle) };
         let (mut files, mut listings, mut entries_left) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
         for &inode in chosen {
             match self.find(r, requester, inode, &mut entries_left) {

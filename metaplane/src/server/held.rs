@@ -11,7 +11,7 @@ use futures::future::join_all;
 use std::time::Duration;
 
 /// After this time without a reply, the cached bytes are unknown.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Timeout of a call to a core. It closes a connection that flushes use, too, so it is long.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -24,7 +24,7 @@ impl Service {
         let map = self.map()?;
         let cores = cores::primaries(&map, inode, attr.size);
         let asked = join_all(cores.into_iter().map(|core| self.held_by(&map, core, &attr)));
-        let parts = tokio::time::timeout(PATIENCE, asked).await.ok();
+        let parts = tokio::time::timeout(WAIT_MAX, asked).await.ok();
         let bytes: Option<u64> = parts.and_then(|parts| parts.into_iter().sum());
         // Cores count whole blocks.
         let bytes = bytes.map(|bytes| bytes.min(attr.size));
@@ -34,9 +34,9 @@ impl Service {
     async fn held_by(&self, map: &ClusterMap, core: CoreRef, attr: &Attr) -> Option<u64> {
         let (mut bytes, mut next) = (0, Some(ChunkIndex(0)));
         while let Some(from) = next {
-            let request = Control::Held(attr.inode, attr.content, from);
+            let request = Control::FileUsage(attr.inode, attr.content, from);
             let reply = self.nodes.cores.call(map, core, &request, TIMEOUT).await.ok()?;
-            let ControlReply::Held(part, after) = reply else { return None };
+            let ControlReply::FileUsage(part, after) = reply else { return None };
             (bytes, next) = (bytes + part.bytes, after);
         }
         Some(bytes)

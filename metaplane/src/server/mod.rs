@@ -45,7 +45,7 @@ use bytes::Bytes;
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::token::Claims;
-use ebb_dataplane_protocol::{Body, Opcode, RequestId, SessionId, Status, codec};
+use ebb_dataplane_protocol::{InlineData, Opcode, RequestId, SessionId, Status, codec};
 use ebb_metaplane_protocol::batch::CHANGES_MAX;
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, LEASE, RETURNED_MAX};
 use ebb_metaplane_protocol::{
@@ -55,7 +55,7 @@ use ebb_metaplane_protocol::{
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
 use ebb_rpc::server::{Handler, Peer};
-use ebb_voter::leases::Kept;
+use ebb_voter::leases::RecallExemption;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -245,7 +245,7 @@ fn permits_of<'t>(
         Request::Mutate { op: Op::Batch(batch), .. } => {
             COSTLY_REQUEST_PERMITS + batch.changes.len().min(CHANGES_MAX) as u32 / 2
         }
-        Request::Mutate { op, .. } if let Some(data) = op.body() => 1 + (data.0.len() >> 12) as u32,
+        Request::Mutate { op, .. } if let Some(data) = op.inline_data() => 1 + (data.0.len() >> 12) as u32,
         Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => {
             COSTLY_REQUEST_PERMITS
         }
@@ -263,7 +263,7 @@ fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
         // The same error as for any value that doesn't fit into an object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
         Request::Mutate { op, .. }
-            if op.body().is_some() && frame.body.len() <= LOGGED_BYTES_MAX + Body::BYTES_MAX =>
+            if op.inline_data().is_some() && frame.body.len() <= LOGGED_BYTES_MAX + InlineData::BYTES_MAX =>
         {
             None
         }
@@ -324,7 +324,7 @@ impl Service {
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
                 self.voter.leases().dropped(session, &dropped);
-                let kept = if matches!(op, Op::Batch(_)) { vec![Kept::ALL] } else { kept };
+                let kept = if matches!(op, Op::Batch(_)) { vec![RecallExemption::ALL] } else { kept };
                 let _exemption = self.voter.leases().exempt_from_recall(session, sequence, kept);
                 let call = Call { session, sequence, answered_below };
                 let id = RequestId(session, sequence);

@@ -315,19 +315,19 @@ impl Service {
             OpOutcome::Done => OpReply::Done,
             OpOutcome::Attr(attr) => match op {
                 Op::Commit(_) | Op::Publish(_) if self.is_through(attr.inode) => {
-                    OpReply::Through(attr)
+                    OpReply::WriteThrough(attr)
                 }
                 _ => OpReply::Attr(attr),
             },
             OpOutcome::Applied(done) => OpReply::Batched(Box::new(self.batched(session, done))),
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Opened { attr, handle, mut grant, created } => {
-                if grant.view.lacks_body() {
+                if grant.layout.lacks_body() {
                     // An error is ignored: without the inline data, the node refuses the grant, and
                     // the client asks again.
-                    let _ = self.voter.peek(|_, r| r.fill_view(grant.inode, &mut grant.view));
+                    let _ = self.voter.peek(|_, r| r.fill_view(grant.inode, &mut grant.layout));
                 }
-                let lineage = grant.view.lineage;
+                let lineage = grant.layout.lineage;
                 let changes = created || grant.mode != GrantMode::Read;
                 let is_through = changes && self.is_through(attr.inode);
                 let grant = SignedGrant::sign(&grant, &self.key);
@@ -411,7 +411,7 @@ impl Service {
         {
             return Err(FsError::NotPermitted(BUCKET_LOST.into()));
         }
-        if touches.grows && there.is_none() || op.body().is_some() {
+        if touches.grows && there.is_none() || op.inline_data().is_some() {
             self.check_may_grow()?;
         }
         if let Some(inode) = touches.inode.or(there).filter(|_| touches.opens) {

@@ -34,7 +34,7 @@ impl Service {
                 map_version,
                 stats,
                 dirty_groups,
-                wishes: requests,
+                membership_requests: requests,
                 s3_error,
                 s3_requests,
                 s3_failing,

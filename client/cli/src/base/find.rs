@@ -132,7 +132,7 @@ pub fn gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
             "this cluster's settings say gateway = \"\": `ebb env --bucket` is for the bucket itself",
         ));
     };
-    if process::living(layout, "controller").is_none() || address.port() == 0 {
+    if process::running_pid(layout, "controller").is_none() || address.port() == 0 {
         return Err(CliError::no_cluster("the gateway is not running: `ebb up`"));
     }
     if address.ip().is_unspecified() {

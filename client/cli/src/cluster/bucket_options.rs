@@ -72,7 +72,7 @@ impl BucketOptions {
         let servers = before.voters().into_iter().map(|voter| process_name(voter.id));
         let is_running = || {
             let mut names = servers.chain(["controller".to_owned()]);
-            names.any(|name| process::living(layout, &name).is_some())
+            names.any(|name| process::running_pid(layout, &name).is_some())
         };
         let why = if self.read_only && !before.read_only {
             format!(

@@ -71,10 +71,10 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
             layout.dir().display()
         )));
     }
-    let Some(pid) = process::living(&layout, "controller") else {
+    let Some(pid) = process::running_pid(&layout, "controller") else {
         let voters = layout.load()?.voters();
         let servers = voters.iter().map(|v| process_name(v.id)).chain(["s3".to_owned()]);
-        if servers.into_iter().any(|n| process::living(&layout, &n).is_some()) {
+        if servers.into_iter().any(|n| process::running_pid(&layout, &n).is_some()) {
             return Err(CliError::new(
                 "the controller is dead, but servers still run: run `ebb up`, which takes them over, then `ebb down`",
             ));
@@ -94,7 +94,7 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
     let spinner = output::spinner("stopping the servers", cli.json);
     let deadline = Instant::now() + STOP_TIMEOUT;
     let log = layout.log("controller");
-    while process::living(&layout, "controller") == Some(pid) {
+    while process::running_pid(&layout, "controller") == Some(pid) {
         if Instant::now() > deadline {
             let log = log.display();
             return Err(CliError::new(format!(
@@ -106,7 +106,7 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
     spinner.finish_and_clear();
     // Checks that the controller has cleaned up. If an `ebb up` has already started the next
     // controller, there is nothing to check.
-    if !args.keep && process::living(&layout, "controller").is_none() {
+    if !args.keep && process::running_pid(&layout, "controller").is_none() {
         let machines = ebb_controller::exec::load(&layout)?.names();
         let problem = match (layout.has_metadata(), machines.is_empty()) {
             (true, _) => {

@@ -6,7 +6,7 @@ use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::layout::{ClusterConfig, Layout};
 use ebb_controller::process;
-use ebb_controller::room::Room;
+use ebb_controller::room::MachineCapacity;
 use ebb_controller::size::Limit;
 
 /// The cluster's directory, unless the command names a cluster by its address.
@@ -21,7 +21,7 @@ pub(crate) fn dead_controller_warning(cli: &Target) -> Option<String> {
 
 /// Like [`dead_controller_warning`], for the cluster in a directory.
 pub(crate) fn dead_controller_warning_in(layout: &Layout) -> Option<String> {
-    process::living(layout, "controller").is_none().then(|| {
+    process::running_pid(layout, "controller").is_none().then(|| {
         let dir = layout.dir().display();
         format!(
             "the controller is dead: no server is restarted, and no node starts or stops; \
@@ -36,7 +36,7 @@ pub(crate) fn check_capacity(
     config: &ClusterConfig,
     nodes: u32,
 ) -> Result<(), CliError> {
-    let (nodes_max, limit) = Room::measure(layout).most(config);
+    let (nodes_max, limit) = MachineCapacity::measure(layout).max_nodes(config);
     if nodes <= nodes_max || config.tuning.nodes_elsewhere {
         return Ok(());
     }

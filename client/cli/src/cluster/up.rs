@@ -212,7 +212,7 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
             if voters == 0 { String::new() } else { format!(" of {voters} voters") },
         )));
     }
-    if process::living(layout, "controller").is_none() {
+    if process::running_pid(layout, "controller").is_none() {
         let ports: Vec<u16> = config.voters().iter().map(|voter| voter.port).collect();
         super::ports::choose_metrics_port(&mut config, &ports)?;
     }
@@ -346,10 +346,10 @@ fn address(args: &Up) -> Result<(String, u16), CliError> {
 /// Stops the servers that a failed start left running. If this start made the directory, its
 /// configuration is removed, so that the next try may name another bucket; older data stays.
 async fn undo_start(layout: &Layout, is_new: bool) {
-    if let Some(pid) = process::living(layout, "controller") {
+    if let Some(pid) = process::running_pid(layout, "controller") {
         let _ = kill(pid, Signal::SIGTERM);
         let deadline = Instant::now() + Duration::from_secs(30);
-        while process::living(layout, "controller").is_some() && Instant::now() < deadline {
+        while process::running_pid(layout, "controller").is_some() && Instant::now() < deadline {
             tokio::time::sleep(POLL).await;
         }
     }
@@ -360,7 +360,7 @@ async fn undo_start(layout: &Layout, is_new: bool) {
 
 /// Starts the controller unless one runs. Returns true if it started one.
 fn start_controller(layout: &Layout) -> Result<bool, CliError> {
-    if process::living(layout, "controller").is_some() {
+    if process::running_pid(layout, "controller").is_some() {
         return Ok(false);
     }
     // If servers have outlived their controller, the new controller runs the same program as they
@@ -435,7 +435,7 @@ async fn wait_until_serving(
         } else {
             progress("starting the servers");
         }
-        let alive = process::living(layout, "controller").is_some();
+        let alive = process::running_pid(layout, "controller").is_some();
         if alive {
             controller_seen = Instant::now();
         } else if !*started {
@@ -568,7 +568,7 @@ fn refuse_gateway_credentials(args: &Up, layout: &Layout) -> Result<(), CliError
     let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
     if is_elsewhere
         && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))
-        && process::living(layout, "controller").is_none()
+        && process::running_pid(layout, "controller").is_none()
     {
         return Err(CliError::usage(
             "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",

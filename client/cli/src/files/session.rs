@@ -11,7 +11,7 @@ async fn connect(cli: &Target, label_prefix: &str) -> Result<FileSystem, CliErro
     let (addresses, key) = find::cluster(cli)?;
     let label = format!("{label_prefix}, pid {}", std::process::id());
     let timeout = std::time::Duration::from_secs(30);
-    let config = Config { patience: timeout, queues_changes: true, ..Config::default() };
+    let config = Config { timeout, queues_changes: true, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     Ok(FileSystem::new(&cluster))
 }

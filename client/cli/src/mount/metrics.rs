@@ -2,7 +2,7 @@
 
 use ebb_client::FileSystem;
 use ebb_fuse::{BOUNDS_US, Meter};
-use ebb_http::metrics::{BoxFuture, NO_LEADER, Sheet, Value, Watched};
+use ebb_http::metrics::{BoxFuture, NO_LEADER, Sheet, Value, MetricsSource};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub(crate) struct MountMetrics {
     pub(crate) mount_point: PathBuf,
 }
 
-impl Watched for MountMetrics {
+impl MetricsSource for MountMetrics {
     fn write(&self, sheet: &mut Sheet) {
         let stats = self.meter.stats(&self.fs);
         let seconds = |us: u64| us as f64 / 1e6;

@@ -82,7 +82,7 @@ pub(crate) fn supervise_mount() -> ExitCode {
     } else {
         lines.init()
     }
-    match ebb_fuse::keep() {
+    match ebb_fuse::supervise() {
         // A server has printed its own error.
         Ok(code) => code.into(),
         Err(e) => ebb_cli::exit::code_of(Err(CliError::new(e.to_string()))),
@@ -163,7 +163,7 @@ pub(crate) async fn serve(
 /// Checks before an upgrade that this program can connect to the cluster.
 async fn check_cluster(cli: &Target, saved: Option<&SavedSettings>) -> Result<(), CliError> {
     let (addresses, credential) = cluster(cli, saved)?;
-    let config = Config { patience: UPGRADE_TIMEOUT, ..Config::default() };
+    let config = Config { timeout: UPGRADE_TIMEOUT, ..Config::default() };
     Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)
 }
 

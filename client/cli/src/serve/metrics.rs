@@ -3,7 +3,7 @@
 
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_http::metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, Watched};
+use ebb_http::metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, MetricsSource};
 use ebb_http::port::Replies;
 use ebb_rpc::{Identity, LeaderClient};
 use std::net::SocketAddr;
@@ -66,7 +66,7 @@ impl ControllerMetrics {
     }
 }
 
-impl Watched for ControllerMetrics {
+impl MetricsSource for ControllerMetrics {
     fn write(&self, _: &mut Sheet) {}
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -107,7 +107,7 @@ impl Watched for ControllerMetrics {
 /// The embedded S3 server, which is ready as soon as it serves.
 pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
 
-impl Watched for S3Metrics {
+impl MetricsSource for S3Metrics {
     fn write(&self, sheet: &mut Sheet) {
         ebb_http::metrics::replies(sheet, &self.0);
     }

@@ -55,7 +55,7 @@ fn local_url(layout: &Layout) -> Result<String, CliError> {
     let ready: serde_json::Value = serde_json::from_slice(&ready).unwrap_or_default();
     let address = ready["page"].as_str().and_then(|text| text.parse::<SocketAddr>().ok());
     let mut address = address
-        .filter(|_| process::living(layout, "gateway").is_some())
+        .filter(|_| process::running_pid(layout, "gateway").is_some())
         .ok_or_else(|| CliError::no_cluster("the page is not running: `ebb up`"))?;
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());

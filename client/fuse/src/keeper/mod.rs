@@ -65,7 +65,7 @@ pub enum Role {
     First,
     /// The supervisor. It calls [`keep`] before anything else, because each page of code that it
     /// runs adds to its memory.
-    Keeper,
+    Supervisor,
     /// The server of the mount ([`ToKeeper`]).
     Server,
     /// A server that is to replace a running one. It should first check that it can serve.
@@ -78,7 +78,7 @@ impl Role {
         match std::env::var(ROLE).as_deref() {
             Ok("server") => Self::Server,
             Ok("upgrade") => Self::Upgrade,
-            Ok(role) if role.starts_with("supervisor") => Self::Keeper,
+            Ok(role) if role.starts_with("supervisor") => Self::Supervisor,
             _ => Self::First,
         }
     }
@@ -212,7 +212,7 @@ struct Supervisor {
 ///
 /// # Errors
 /// A passed descriptor is wrong, or no server stays alive.
-pub fn keep() -> io::Result<u8> {
+pub fn supervise() -> io::Result<u8> {
     let role = std::env::var(ROLE).unwrap_or_default();
     let passed: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
     let (origin, fds) = descriptors(&passed)?;
@@ -499,7 +499,7 @@ pub fn upgrade(path: &Path) -> io::Result<()> {
     })?;
     // A supervisor that refuses this user doesn't read the request, so the send may fail.
     let _ = supervisor.send(&Message::Upgrade, &[program.as_fd()]);
-    supervisor.set_patience(Some(ebb_client::Config::default().patience))?;
+    supervisor.set_patience(Some(ebb_client::Config::default().timeout))?;
     match supervisor.receive().or_else(|| supervisor.receive()) {
         Some((Message::Serving, _)) => Ok(()),
         Some((Message::Failed(why), _)) => Err(io::Error::other(why)),

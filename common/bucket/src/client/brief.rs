@@ -120,7 +120,7 @@ impl Bucket {
 
     /// Returns a handle whose requests expire [`BRIEF_LIFE`] from now. `None`: the server's time is
     /// unknown.
-    pub fn brief(&self) -> Option<Self> {
+    pub fn short_lived(&self) -> Option<Self> {
         Some(self.until(Some(self.server_time_s()? + BRIEF_LIFE.as_secs())))
     }
 

@@ -20,6 +20,6 @@ mod sheet;
 
 pub use cluster::{ClusterFigures, cores};
 pub use futures::future::BoxFuture;
-pub use monitor::{ListenError, Monitor, NO_LEADER, Watched, status, voters};
+pub use monitor::{ListenError, Monitor, NO_LEADER, MetricsSource, status, voters};
 pub use process::{memory_limit, replies, resident_bytes};
 pub use sheet::{Family, Sheet, Value};

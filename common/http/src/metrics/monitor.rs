@@ -44,7 +44,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub const NO_LEADER: &str = "no leader of the metadata servers answers";
 
 /// A running process, as the source of its metrics and its readiness.
-pub trait Watched: Send + Sync + 'static {
+pub trait MetricsSource: Send + Sync + 'static {
     /// Writes the metrics of this process.
     fn write(&self, metrics: &mut Sheet);
 
@@ -121,7 +121,7 @@ impl<T: Clone> Cached<T> {
 struct Shared {
     role: &'static str,
     started: SystemTime,
-    source: OnceLock<Box<dyn Watched>>,
+    source: OnceLock<Box<dyn MetricsSource>>,
     ready: Cached<Result<(), String>>,
     cluster_text: Cached<Arc<str>>,
 }
@@ -178,7 +178,7 @@ impl Monitor {
 
     /// From now on `source` provides the metrics and the readiness. Only the first call has an
     /// effect.
-    pub fn watch(&self, source: impl Watched) {
+    pub fn watch(&self, source: impl MetricsSource) {
         if let Some(open) = &self.0 {
             let _ = open.shared.source.set(Box::new(source));
         }

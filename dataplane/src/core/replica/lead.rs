@@ -9,7 +9,7 @@ use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
 use crate::core::parts::{Outcome, Primary};
 use crate::core::placement::Placement;
 use crate::core::{Buffer, Command, Pending, Waiter};
-use ebb_dataplane_protocol::replica::{Ship, Shipped, Wish, Wishes};
+use ebb_dataplane_protocol::replica::{Ship, Shipped, MembershipRequest, Wishes};
 use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, Status, codec,
 };
@@ -196,7 +196,7 @@ impl<B> Replication<B> {
         let mut membership_requests = Wishes::default();
         for (pg, term) in &self.terms {
             for (member, m) in &term.members {
-                let request = Wish { pg: *pg, epoch: term.epoch, member: *member };
+                let request = MembershipRequest { pg: *pg, epoch: term.epoch, member: *member };
                 let whole = m.stream.as_ref().is_some_and(|s| s.whole);
                 if m.asked && !m.in_sync && whole {
                     membership_requests.in_sync.push(request);

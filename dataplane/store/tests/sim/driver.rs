@@ -101,7 +101,7 @@ pub struct File {
     pub contents: u64,
     pub valid: u64,
     pub version: ViewVersion,
-    pub truncates: Vec<Cut>,
+    pub truncates: Vec<PendingTruncate>,
     pub flush: Option<(Generation, Phase)>,
 }
 

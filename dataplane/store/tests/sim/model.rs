@@ -171,7 +171,7 @@ impl ModelState {
     }
 }
 
-fn truncate(i: &mut Inode, c: &Cut) {
+fn truncate(i: &mut Inode, c: &PendingTruncate) {
     let keys: Vec<BlockKey> = i.dirty.keys().copied().collect();
     for k in keys {
         let start = block_start(k);

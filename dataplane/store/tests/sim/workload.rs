@@ -508,7 +508,7 @@ impl World {
         if file.truncates.len() == 8 {
             return;
         }
-        file.truncates.push(Cut { generation: file.generation, at });
+        file.truncates.push(PendingTruncate { generation: file.generation, at });
         file.generation.0 += 1;
         file.valid = file.valid.min(at);
         file.version.0 += 1;

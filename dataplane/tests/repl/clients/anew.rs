@@ -17,7 +17,7 @@ impl World {
         let f = &mut self.files.all[file];
         f.cells.iter_mut().for_each(|c| c.history.truncate(now));
         f.since = version;
-        f.layout.cuts.push(Cut { generation: f.generation, at: 0 });
+        f.layout.truncates.push(PendingTruncate { generation: f.generation, at: 0 });
         f.layout.version = ViewVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; RUNS];

@@ -22,12 +22,12 @@ impl World {
         let f = &mut self.files.all[file];
         let after = |cell: &usize| start_of(*cell) >= at;
         let busy = (0..CELLS.len()).filter(after).any(|c| !f.cells[c].pending.is_empty());
-        if busy || f.flush != Flush::None || f.notice.is_some() || f.layout.cuts.len() >= 8 {
+        if busy || f.flush != Flush::None || f.notice.is_some() || f.layout.truncates.len() >= 8 {
             return;
         }
         (0..CELLS.len()).filter(after).for_each(|cell| f.cells[cell].history.truncate(now));
         f.since = version;
-        f.layout.cuts.push(Cut { generation: f.generation, at });
+        f.layout.truncates.push(PendingTruncate { generation: f.generation, at });
         f.layout.version = ViewVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; RUNS];
@@ -92,7 +92,7 @@ impl World {
             }
             return;
         }
-        if !f.layout.cuts.is_empty() {
+        if !f.layout.truncates.is_empty() {
             if !f.heard_truncates[run] {
                 let asked = Request::Cut(file, run, f.layout.version);
                 let layouts = Control::ApplyViews(vec![self.grant(
@@ -136,7 +136,7 @@ impl World {
                         key: format!("file-{file}"),
                         upload_id: format!("{g}"),
                         part_number: run as u32 + 1,
-                        run: RunIndex(run as u32),
+                        stripe: RunIndex(run as u32),
                         length: LENGTHS[run] as u32,
                     };
                     let part = Control::UploadPart(part);

@@ -227,7 +227,7 @@ impl Check {
             found(finding(Rule::Flush, what, Repair::Flush(id)));
         }
         let told = self.truncate_notices.as_ref().is_none_or(|told| told.contains(&id));
-        if !n.view.cuts.is_empty() && !told {
+        if !n.view.truncates.is_empty() && !told {
             let what = format!("inode {id} {name} was truncated, but has no notice");
             found(finding(Rule::Truncate, what, derive));
         }

@@ -91,9 +91,9 @@ impl Repairer<'_, '_> {
                 self.ctx.set_owner(&b.key, id);
             }
         }
-        if !n.view.cuts.is_empty() {
+        if !n.view.truncates.is_empty() {
             let alloc_limit = n.reach();
-            let generation = n.view.cuts.iter().map(|c| c.generation).max().unwrap_or_default();
+            let generation = n.view.truncates.iter().map(|c| c.generation).max().unwrap_or_default();
             self.ctx.notify(Notice::ApplyView { inode: id, generation, alloc_limit })?;
         }
         if let Some(file) = n.link_of() {

@@ -98,7 +98,7 @@ impl Reader<'_> {
 
     /// Attributes and an unsigned grant for an open for reading. `None`: the file can't be opened
     /// under a lease.
-    pub fn lend(&self, session: SessionId, inode: InodeId) -> FsResult<Option<(Attr, Grant)>> {
+    pub fn open_under_lease(&self, session: SessionId, inode: InodeId) -> FsResult<Option<(Attr, Grant)>> {
         let n = match self.file_inode(inode) {
             Ok(n) => n,
             // For a further name of a file, the open itself returns the right error.

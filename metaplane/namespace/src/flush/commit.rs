@@ -135,7 +135,7 @@ impl Ctx<'_> {
     fn commit(&mut self, mut n: Loaded, f: Flush, etag: &str, length: u64) -> FsResult<()> {
         let old = n.view.backing.take();
         let old_content = n.view.content;
-        n.view.body_bytes = 0;
+        n.view.inline_bytes = 0;
         n.view.content = n.next_content();
         n.view.version = ViewVersion(n.view.version.0 + 1);
         n.view.clean_generation = n.view.clean_generation.max(f.generation);

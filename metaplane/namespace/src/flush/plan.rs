@@ -119,7 +119,7 @@ impl Ctx<'_> {
                 || n.is_moving()
                 || id == InodeId::ROOT
                 || !n.attrs_complete
-                || !n.view.cuts.is_empty()
+                || !n.view.truncates.is_empty()
                 // The file's inline data is still to come, and an empty object would take its
                 // place.
                 || n.awaits_body() && self.read().covering_of(&n, Default::default())?.is_some()
@@ -198,7 +198,7 @@ impl Ctx<'_> {
                 key: target,
                 condition: PutCondition::None,
                 nonce: s.nonce,
-                view: n.view.clone(),
+                layout: n.view.clone(),
                 has_data,
                 target: None,
                 xattrs: self.read().xattrs(&n)?,
@@ -217,7 +217,7 @@ impl Ctx<'_> {
                 all.view = self.read().layout_of(&n)?;
                 // R142: without a write or a truncate, the inline data is the whole file.
                 all.from_nodes = f.needs_seal;
-                all.target = (!f.needs_seal).then(|| all.view.body.0.clone());
+                all.target = (!f.needs_seal).then(|| all.view.inline_data.0.clone());
                 all
             }
             None => Content::of(&n, has_data, self.read().xattrs(&n)?),
@@ -272,7 +272,7 @@ impl Ctx<'_> {
             key: target,
             condition: state.expected.condition(),
             nonce: s.nonce,
-            view: content.view,
+            layout: content.view,
             has_data: content.from_nodes,
             target: content.target,
             xattrs: content.xattrs,
@@ -282,7 +282,7 @@ impl Ctx<'_> {
             expires_s: None,
         };
         // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
-        plan.expires_s = s.expires_s.filter(|_| matches!(plan.way(), Way::Own | Way::Put));
+        plan.expires_s = s.expires_s.filter(|_| matches!(plan.way(), Way::LeaderPut | Way::Put));
         let is_short_lived = plan.expires_s.is_some() && content.length <= BRIEF_PUT_BYTES_MAX;
         state.delete = false;
         let attempt = Attempt::begin(s.nonce, store.in_form(form));

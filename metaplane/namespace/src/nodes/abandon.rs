@@ -156,7 +156,7 @@ impl Ctx<'_> {
                 (n.size, n.atime, n.mtime) = (size, atime, mtime);
                 n.lost = inline_layout.is_none();
                 if let Some(view) = inline_layout {
-                    self.set_inline_data(&mut n, &view.body);
+                    self.set_inline_data(&mut n, &view.inline_data);
                     n.mark_dirty(self.now);
                 }
                 self.put_xattrs(&mut n, &xattrs);

@@ -321,7 +321,7 @@ impl Reader<'_> {
         let mut payload = Payload { from, map, inodes: Vec::new(), sessions: Vec::new() };
         for id in all {
             let n = self.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
-            if !n.view.cuts.is_empty() {
+            if !n.view.truncates.is_empty() {
                 return Err(crate::again(crate::why::CUTS));
             }
             let mut origin = self.provenance(id)?.unwrap_or_default();
@@ -378,7 +378,7 @@ impl Ctx<'_> {
         let mut inline_bytes = 0;
         for id in &all {
             let n = self.read().inode(*id)?;
-            inline_bytes += u64::from(n.view.body_bytes);
+            inline_bytes += u64::from(n.view.inline_bytes);
             if n.link_of().is_some() || n.has_links() {
                 return Err(FsError::CrossDevice);
             }
@@ -580,7 +580,7 @@ impl Ctx<'_> {
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
-        self.put_inline_data(id, &std::mem::take(&mut n.view.body));
+        self.put_inline_data(id, &std::mem::take(&mut n.view.inline_data));
         self.put_entry(n.parent, &n.name, id);
         // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
         // (R24).

@@ -70,7 +70,7 @@ pub(crate) struct Inode {
     pub(crate) alloc_limit: u64,
     /// Truncates that clip the ends in late commits, including truncates that are no longer
     /// pending.
-    pub(crate) clips: Vec<Cut>,
+    pub(crate) clips: Vec<PendingTruncate>,
     /// When the inode was last compared with S3.
     pub(crate) validated: Time,
     /// The object in `view.backing` is gone, and some of its bytes are needed (R36).
@@ -263,7 +263,7 @@ impl Inode {
     /// that range.
     pub(crate) fn reach(&self) -> u64 {
         self.alloc_limit
-            .max(self.view.backing.as_ref().map_or(self.view.body_bytes.into(), |b| b.length))
+            .max(self.view.backing.as_ref().map_or(self.view.inline_bytes.into(), |b| b.length))
     }
 
     /// Bytes that count as used: those of regular files.
@@ -441,7 +441,7 @@ impl Ctx<'_> {
         }
         self.note_held(inode.id, held, inode.held())?;
         debug_assert!(
-            inode.view.body.0.is_empty()
+            inode.view.inline_data.0.is_empty()
                 && !(inode.has_inline_data() && inode.view.backing.is_some())
         );
         self.update_inline_table(inode.id, body, inode.inline_charge())?;

@@ -14,7 +14,7 @@ use crate::state::inode_parts::{Kept, weight_of};
 use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::share::has_room;
-use ebb_dataplane_protocol::{Body, ContentId, FileView, InodeId, Lineage, UserId, VolumeId};
+use ebb_dataplane_protocol::{InlineData, ContentId, FileView, InodeId, Lineage, UserId, VolumeId};
 use ebb_metaplane_protocol::roster::Roster;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
@@ -57,11 +57,11 @@ impl Weight {
 
 impl Inode {
     pub(crate) fn inline_charge(&self) -> Kept {
-        Kept { bytes: self.view.body_bytes, in_job: self.has_inline_data() && self.is_in_job() }
+        Kept { bytes: self.view.inline_bytes, in_job: self.has_inline_data() && self.is_in_job() }
     }
 
     pub(crate) fn has_inline_data(&self) -> bool {
-        self.view.body_bytes > 0
+        self.view.inline_bytes > 0
     }
 }
 
@@ -69,10 +69,10 @@ impl Reader<'_> {
     /// Adds an inode's inline data to a layout of that inode. If the data has changed since the
     /// layout was made, the layout stays without it: a newer layout exists then.
     pub fn fill_view(&self, inode: InodeId, view: &mut FileView) {
-        if view.body_bytes > 0 {
+        if view.inline_bytes > 0 {
             let body = self.0.get(&key(INLINE_DATA, &[&be(inode.0)]));
-            view.body =
-                Body(body.filter(|b| b.len() == view.body_bytes as usize).unwrap_or_default());
+            view.inline_data =
+                InlineData(body.filter(|b| b.len() == view.inline_bytes as usize).unwrap_or_default());
         }
     }
 
@@ -155,7 +155,7 @@ impl Reader<'_> {
     /// The state of the table, if it would refuse inline data of the maximum size in some
     /// directory.
     pub fn crowded_bodies(&self) -> FsResult<Option<CrowdedBodies>> {
-        let (more, size) = (weight_of(Body::BYTES_MAX), BODIES_BYTES_MAX);
+        let (more, size) = (weight_of(InlineData::BYTES_MAX), BODIES_BYTES_MAX);
         let bytes = self.counter(Counter::BodyBytes)?;
         let in_jobs = self.counter(Counter::JobBodyBytes)?;
         if bytes < size / 4 {
@@ -176,13 +176,13 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Gives a new inode its inline data. The caller saves the inode.
-    pub(crate) fn set_inline_data(&mut self, n: &mut Inode, body: &Body) {
+    pub(crate) fn set_inline_data(&mut self, n: &mut Inode, body: &InlineData) {
         (n.size, n.view.content) = (body.0.len() as u64, ContentId(1));
-        n.view.body_bytes = body.0.len() as u32;
+        n.view.inline_bytes = body.0.len() as u32;
         self.put_inline_data(n.id, body);
     }
 
-    pub(crate) fn put_inline_data(&mut self, inode: InodeId, body: &Body) {
+    pub(crate) fn put_inline_data(&mut self, inode: InodeId, body: &InlineData) {
         if !body.0.is_empty() {
             self.kv.put_new(&key(INLINE_DATA, &[&be(inode.0)]), &body.0);
         }
@@ -193,7 +193,7 @@ impl Ctx<'_> {
         if n.may_hold_dirty_data() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_)) {
             return self.give_up_inode(n.id);
         }
-        (n.view.body_bytes, n.view.lineage) = (0, Lineage(n.view.lineage.0 + 1));
+        (n.view.inline_bytes, n.view.lineage) = (0, Lineage(n.view.lineage.0 + 1));
         (n.lost, n.phase) = (true, Phase::Clean);
         self.save(n)
     }

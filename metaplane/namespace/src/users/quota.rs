@@ -95,7 +95,7 @@ impl Inode {
                 bytes,
                 nameless_bytes,
                 nameless_files: (!is_named).into(),
-                body_bytes: weight_of(self.view.body_bytes as usize),
+                body_bytes: weight_of(self.view.inline_bytes as usize),
             },
         }
     }

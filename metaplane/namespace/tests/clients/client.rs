@@ -256,7 +256,7 @@ impl Sim {
         let has_handle = matches!(client.files.get(&subject), Some(Some(_)));
         let decided = match call {
             Call::Make((dir, name), kind, body) => {
-                let new = New { kind: *kind, mode: MODE, uid: 0, gid: 0, body: body.as_deref() };
+                let new = New { kind: *kind, mode: MODE, uid: 0, gid: 0, inline_data: body.as_deref() };
                 core.make((*dir, name.as_bytes()), new, now)
             }
             Call::Remove((dir, name), is_dir) => core.remove(
@@ -273,7 +273,7 @@ impl Sim {
                 if !bytes.is_empty() {
                     (stat.mtime, stat.ctime) = (now.day, now.day);
                 }
-                core.fill(*file, stat, || Some(Body(bytes.clone())), now)
+                core.fill(*file, stat, || Some(InlineData(bytes.clone())), now)
             }
             _ => Decided::Ask,
         };
@@ -315,7 +315,7 @@ impl Sim {
             _ => return None,
         };
         if self.rng.random_bool(0.1) {
-            core.lend(call.subject(), now);
+            core.allow_kernel_cache(call.subject(), now);
         }
         if !self.clients[c].is_misled && !self.has_ended(call.subject()) {
             self.note("local answers", (c, call));

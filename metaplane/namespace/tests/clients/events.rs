@@ -20,7 +20,7 @@ impl Sim {
             let mut plan = w.seal(&ticket);
             if let (Some(Break::InlineDataStays), FlushPlan::Store(plan)) = (self.broken, &mut plan)
             {
-                plan.view.body = Body::default();
+                plan.layout.inline_data = InlineData::default();
             }
             w.take_plan(ticket.inode, plan);
         }

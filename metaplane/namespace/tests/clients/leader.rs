@@ -24,7 +24,7 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
                     Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
                 }
                 (_, Some(bytes)) => {
-                    let (replace, source) = (Replace::Nothing, Source::Body(Body(bytes)));
+                    let (replace, source) = (Replace::Nothing, Source::InlineData(InlineData(bytes)));
                     Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
                 }
             }

@@ -20,7 +20,7 @@ impl Held {
         if view.version < self.view.version {
             return;
         }
-        for c in &view.cuts {
+        for c in &view.truncates {
             for (g, start, bytes) in &mut self.extents {
                 if *g <= c.generation.0 {
                     bytes.truncate(c.at.saturating_sub(*start) as usize);
@@ -32,11 +32,11 @@ impl Held {
         self.view = view.clone();
     }
     pub fn write(&mut self, grant: &Grant, start: u64, bytes: &[u8]) -> Result<(), ()> {
-        if grant.view.version < self.view.version || grant.generation.0 < self.min_generation {
+        if grant.layout.version < self.view.version || grant.generation.0 < self.min_generation {
             return Err(());
         }
         assert!(start + bytes.len() as u64 <= grant.alloc_limit);
-        self.install(&grant.view);
+        self.install(&grant.layout);
         self.extents.push((grant.generation.0, start, bytes.to_vec()));
         Ok(())
     }

@@ -13,7 +13,7 @@ mod open_leases;
 mod table;
 
 pub use open_leases::Lent;
-pub use table::{Kept, Leases};
+pub use table::{RecallExemption, Leases};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
@@ -151,7 +151,7 @@ impl SharedLeases {
         by: Option<(SessionId, Sequence)>,
     ) -> Waits {
         self.with(|s| {
-            let kept = by.and_then(|by| Some(Kept { session: by.0, dirs: s.kept.get(&by)? }));
+            let kept = by.and_then(|by| Some(RecallExemption { session: by.0, dirs: s.kept.get(&by)? }));
             let waits = s.leases.applied(read, written, kept, Instant::now());
             for session in s.leases.recalled() {
                 if let Some(call) = s.watch_calls.get(&session) {
@@ -165,7 +165,7 @@ impl SharedLeases {
     /// The changes that a reply with these inodes must wait for. Call it within the read of the
     /// state that returned them.
     pub fn waits_for(&self, seen: &[InodeId]) -> Waits {
-        if seen.is_empty() { Waits::new() } else { self.state().leases.looked(seen) }
+        if seen.is_empty() { Waits::new() } else { self.state().leases.note_read(seen) }
     }
 
     /// Whether a reply with this inode needs no wait. Call it within the read of the state that
@@ -191,7 +191,7 @@ impl SharedLeases {
         self.with(|s| {
             let lease = s.grant(session, inodes)?;
             let give_open_lease =
-                |file: &&InodeId| s.open_leases.lend(session, **file, lease.number);
+                |file: &&InodeId| s.open_leases.grant(session, **file, lease.number);
             Some((lease, inodes.iter().take(files).take_while(give_open_lease).count()))
                 .filter(|(_, n)| *n > 0)
         })

@@ -60,7 +60,7 @@ impl Lent {
     /// Grants `session` an open lease on a file, with the `number` of a lease on its cache. The
     /// file must have a name, and no command may be applied between reading the file and this call.
     /// Returns `false` if there are too many open leases.
-    pub fn lend(&mut self, session: SessionId, inode: InodeId, number: u64) -> bool {
+    pub fn grant(&mut self, session: SessionId, inode: InodeId, number: u64) -> bool {
         let has = self.sessions.get(&session).map_or(0, |b| b.files.len());
         if has >= LENT_PER_SESSION_MAX || self.count >= LENT_MAX {
             return false;

@@ -52,14 +52,14 @@ struct Change {
 /// command changes, and caches nothing of them until its reply (the client's
 /// `Cache::begin_change`).
 #[derive(Clone, Copy, Debug)]
-pub struct Kept<'a> {
+pub struct RecallExemption<'a> {
     /// The session.
     pub session: SessionId,
     /// The inodes, each with the epoch of the client's cache in which the exemption is valid.
     pub dirs: &'a [(InodeId, u64)],
 }
 
-impl Kept<'_> {
+impl RecallExemption<'_> {
     /// An entry of `dirs` that exempts all inodes. It is for batches: the client has dropped each
     /// inode from its cache when it queued the change (R143).
     pub const ALL: (InodeId, u64) = (InodeId(0), 0);
@@ -276,7 +276,7 @@ impl Leases {
         &mut self,
         read: &[InodeId],
         written: &[InodeId],
-        kept: Option<Kept<'_>>,
+        kept: Option<RecallExemption<'_>>,
         now: Instant,
     ) -> Vec<u64> {
         let (mut waits, apart) = (Vec::new(), self.apart);
@@ -301,7 +301,7 @@ impl Leases {
     fn recall(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
-        kept: Option<Kept<'_>>,
+        kept: Option<RecallExemption<'_>>,
         now: Instant,
     ) -> usize {
         let number = self.last + 1;
@@ -354,7 +354,7 @@ impl Leases {
 
     /// Notes that a query has read these inodes. No command may be applied between the read and
     /// this call. Returns the changes that the reply has to wait for.
-    pub fn looked(&mut self, inodes: &[InodeId]) -> Vec<u64> {
+    pub fn note_read(&mut self, inodes: &[InodeId]) -> Vec<u64> {
         let mut waits = Vec::new();
         for (id, change) in &mut self.changes {
             if inodes.iter().any(|i| change.inodes.contains(i)) {

@@ -108,7 +108,7 @@ fn client_bytes(command: &Command) -> usize {
         Command::Client { op: Op::SetXattr { .. }, .. } | Command::Ingest { .. } => {
             codec::encode(command).len()
         }
-        Command::Client { op, .. } => op.body().map_or(0, |data| data.0.len()),
+        Command::Client { op, .. } => op.inline_data().map_or(0, |data| data.0.len()),
         Command::Shard(ShardCommand::Commit { payload, .. }) => payload.len(),
         _ => 0,
     }

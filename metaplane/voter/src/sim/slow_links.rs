@@ -7,7 +7,7 @@ use super::world::{Process, World, address};
 use crate::raft::environment::Pace;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
-use ebb_dataplane_protocol::{Body, ClusterId, Incarnation, InodeId, Sequence, SessionId};
+use ebb_dataplane_protocol::{InlineData, ClusterId, Incarnation, InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::{Command, CommandReply, Op};
@@ -89,7 +89,7 @@ fn put(session: SessionId, sequence: u64) -> Command {
         mode: 0o644,
         uid: 0,
         gid: 0,
-        source: Source::Body(Body(vec![sequence as u8; FILE_BYTES])),
+        source: Source::InlineData(InlineData(vec![sequence as u8; FILE_BYTES])),
     });
     let sequence = Sequence(sequence);
     Command::Client { session, sequence, answered_below: sequence, op }

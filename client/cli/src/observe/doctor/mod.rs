@@ -148,8 +148,8 @@ impl Installation {
                     dirs.extend([layout.nodes(), layout.s3()]);
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
-                    found.is_running = process::living(&layout, "controller").is_some()
-                        || servers.any(|voter| process::living(&layout, &name(voter.id)).is_some());
+                    found.is_running = process::running_pid(&layout, "controller").is_some()
+                        || servers.any(|voter| process::running_pid(&layout, &name(voter.id)).is_some());
                     if !found.is_running {
                         found.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
                         found.ports = config.meta_addresses();
