@@ -43,7 +43,7 @@ impl FileSystem {
         if !wait && !matches!(replace, Replace::Version(..)) {
             let new = New { kind: FileKind::File, mode, uid, gid, body: Some(&data) };
             let queued =
-                self.queue_in(dir.inode, |core, now| core.make((dir.inode, name), new, now));
+                self.queue_in(dir.inode, |core, now| core.make(dir.inode, name, new, now));
             if let Some(attr) = queued.await? {
                 return Ok(attr);
             }

@@ -42,7 +42,7 @@ impl FileSystem {
         match replayed_inode() {
             Some(inode) => self.shared.getattr(inode).await.map(Some),
             None if !self.queues_changes() => Ok(None),
-            None => self.queue_in(parent, |core, now| core.make((parent, name), new, now)).await,
+            None => self.queue_in(parent, |core, now| core.make(parent, name, new, now)).await,
         }
     }
 
@@ -64,7 +64,7 @@ impl FileSystem {
         let Owner { uid, gid } = owner;
         let (new, mut file) = (New { kind: FileKind::File, mode, uid, gid, body: None }, None);
         let made = self.queue_in(parent, |core, now| {
-            let decided = core.make((parent, name), new, now);
+            let decided = core.make(parent, name, new, now);
             // Under the queue's lock, so that a return of the directory finds the open file.
             if let Decided::Made(attr) = &decided {
                 let inode = self.attach(attr, attr.lineage);
@@ -91,7 +91,7 @@ impl FileSystem {
         is_dir: bool,
     ) -> Result<bool> {
         let is_open = |inode| self.shared.inode(inode).is_some();
-        let remove = |core: &mut Core, now| core.remove((parent, name), is_dir, is_open, now);
+        let remove = |core: &mut Core, now| core.remove(parent, name, is_dir, is_open, now);
         Ok(replayed_inode().is_some()
             || self.queues_changes() && self.queue_in(parent, remove).await?.is_some())
     }

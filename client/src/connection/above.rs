@@ -138,7 +138,7 @@ impl Shared {
                 return Err(ClientError::Metadata("no rights in the reply".into()));
             };
             let mut state = synthetic.state();
-            if state.rights.roster != rights.roster {
+            if state.rights.user_table_version != rights.user_table_version {
                 state.volume_roots.clear();
             }
             (state.rights, state.fetched) = (Arc::new(rights), Instant::now());

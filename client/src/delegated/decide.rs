@@ -1,8 +1,8 @@
 //! The changes that the holder of a delegation makes without a request. The holder never refuses a
 //! change: if the change might fail, the caller sends it to the leader as a request.
 
-use super::{Delegated, Held, KNOWN_MAX, Node, Now, Observer};
-use ebb_dataplane_protocol::{Body, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
+use super::{Delegated, DelegatedDir, KNOWN_MAX, CachedInode, Now, Observer};
+use ebb_dataplane_protocol::{InlineData, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use ebb_metaplane_protocol::batch::{Act, Change, Stat, origin_on_devices};
 use ebb_metaplane_protocol::object::Etag;
@@ -44,7 +44,7 @@ pub struct New<'a> {
     /// Group.
     pub gid: u32,
     /// As in [`Act::Make`].
-    pub body: Option<&'a [u8]>,
+    pub inline_data: Option<&'a [u8]>,
 }
 
 /// Whether this may be a name below the root. S3 keys are UTF-8.
@@ -62,8 +62,8 @@ fn later(ctime: Time, at: Time) -> Time {
 
 impl New<'_> {
     fn is_valid(&self) -> bool {
-        match (self.kind, self.body) {
-            (FileKind::File, body) => body.is_none_or(|body| body.len() <= Body::BYTES_MAX),
+        match (self.kind, self.inline_data) {
+            (FileKind::File, inline_data) => inline_data.is_none_or(|inline_data| inline_data.len() <= InlineData::BYTES_MAX),
             (FileKind::Directory, None) => true,
             (FileKind::Symlink, Some(to)) => self.kind.may_hold(to) && to.len() <= TARGET_BYTES_MAX,
             _ => false,
@@ -79,7 +79,7 @@ impl New<'_> {
             uid: self.uid,
             gid,
             nlink: if self.kind == FileKind::Directory { 2 } else { 1 },
-            size: self.body.map_or(0, |body| body.len() as u64),
+            size: self.inline_data.map_or(0, |inline_data| inline_data.len() as u64),
             atime: at,
             mtime: at,
             ctime: at,
@@ -96,7 +96,7 @@ impl New<'_> {
     }
 }
 
-impl Held {
+impl DelegatedDir {
     /// Updates the attributes after a change of the names. Returns the new mtime.
     fn touch(&mut self, at: Time, subdirs: i32) -> Time {
         let attr = &mut self.attr;
@@ -123,7 +123,7 @@ impl<O: Observer> Delegated<O> {
     /// Why no change can be queued in a directory now. `None`: a change can be queued.
     fn obstacle(&self, dir: InodeId) -> Option<Decided> {
         match (self.held.get(&dir), self.wanting) {
-            (None | Some(Held { is_closing: true, .. }), _) => Some(Decided::Ask),
+            (None | Some(DelegatedDir { is_closing: true, .. }), _) => Some(Decided::Ask),
             // The reply may bring the directory's listing again, which would lack the change.
             (_, Some(batch)) => Some(Decided::After(batch)),
             _ => self.queue.is_full().then(|| Decided::After(self.queue.ended() + 1)),
@@ -143,13 +143,13 @@ impl<O: Observer> Delegated<O> {
     }
 
     /// Makes a file, a directory or a symbolic link.
-    pub fn make(&mut self, (dir, name): (InodeId, &[u8]), new: New<'_>, now: Now) -> Decided {
+    pub fn make(&mut self, dir: InodeId, name: &[u8], new: New<'_>, now: Now) -> Decided {
         if let Some(obstacle) = self.obstacle(dir) {
             return obstacle;
         }
         let (time, has_room) = (self.time(now), self.has_room());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
-        let fits = |held: &&mut Held| {
+        let fits = |held: &&mut DelegatedDir| {
             name.len() < held.key_headroom
                 && held.open.len() < OPEN_MAX
                 && !held.names.contains_key(name)
@@ -158,18 +158,18 @@ impl<O: Observer> Delegated<O> {
         let Some(held) = self.held.get_mut(&dir).filter(|held| is_valid && fits(held)) else {
             return Decided::Ask;
         };
-        let lane = &mut self.lane;
-        let Some(number) = lane.numbers.first() else {
+        let shard_state = &mut self.shard_state;
+        let Some(number) = shard_state.numbers.first() else {
             let next = self.queue.ended() + 1;
             return if next <= self.queue.begun() { Decided::After(next) } else { Decided::Ask };
         };
-        lane.next = number + 1;
-        lane.numbers.skip_to(lane.next);
+        shard_state.next = number + 1;
+        shard_state.numbers.skip_to(shard_state.next);
         let avoids_memory = self.is_memory_short && kind == FileKind::File;
         let origin = if avoids_memory { origin_on_devices(dir) } else { dir.origin() };
         let inode = InodeId(number).with_origin(origin);
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
-        let awaits_body = kind == FileKind::File && new.body.is_none();
+        let awaits_body = kind == FileKind::File && new.inline_data.is_none();
         held.names.insert(name.to_vec(), Some(inode));
         // The leader compares a directory with the bucket whenever a batch creates a name in it.
         // But a batch doesn't wait for S3. So a create only extends a recent comparison, which a
@@ -179,19 +179,19 @@ impl<O: Observer> Delegated<O> {
         }
         held.open.extend(awaits_body.then(|| (inode, name.to_vec())));
         if is_dir {
-            let below = Held::new(attr.clone(), held.key_headroom - name.len() - 1, now.instant);
+            let below = DelegatedDir::new(attr.clone(), held.key_headroom - name.len() - 1, now.instant);
             self.held.insert(inode, below);
         }
         self.names += 1;
         let (known, since) = (KnownPart::Attrs, now.instant);
-        self.add_node(Node { dir, attr: attr.clone(), known, since, awaits_body });
-        let (name, body) = (name.to_vec(), new.body.map(|body| Body(body.to_vec())));
-        let act = Act::Make { name, at, kind, stat: Stat::from(&attr), body };
+        self.add_node(CachedInode { dir, attr: attr.clone(), known, since, awaits_body });
+        let (name, inline_data) = (name.to_vec(), new.inline_data.map(|inline_data| InlineData(inline_data.to_vec())));
+        let act = Act::Make { name, at, kind, stat: Stat::from(&attr), inline_data };
         self.queue_change(Change { dir, inode, act }, now.instant);
         Decided::Made(attr)
     }
 
-    pub(super) fn add_node(&mut self, node: Node) {
+    pub(super) fn add_node(&mut self, node: CachedInode) {
         if self.nodes.len() >= NODES_MAX {
             self.nodes.retain(|inode, node| node.awaits_body || self.held.contains_key(inode));
         }
@@ -223,23 +223,23 @@ impl<O: Observer> Delegated<O> {
     }
 
     /// Gives a file that [`Self::awaits_body`] its attributes, and its inline data of at most
-    /// [`Body::BYTES_MAX`]. If `body` returns `None`, the file goes on waiting.
+    /// [`InlineData::BYTES_MAX`]. If `inline_data` returns `None`, the file goes on waiting.
     pub fn fill(
         &mut self,
         file: InodeId,
         stat: Stat,
-        body: impl FnOnce() -> Option<Body>,
+        inline_data: impl FnOnce() -> Option<InlineData>,
         now: Now,
     ) -> Decided {
         let stat = Stat { ctime: stat.ctime.min(self.time(now)), ..stat };
-        if self.awaits_body(file) { self.restat(file, stat, body, now) } else { Decided::Ask }
+        if self.awaits_body(file) { self.restat(file, stat, inline_data, now) } else { Decided::Ask }
     }
 
     fn restat(
         &mut self,
         inode: InodeId,
         stat: Stat,
-        body: impl FnOnce() -> Option<Body>,
+        inline_data: impl FnOnce() -> Option<InlineData>,
         now: Now,
     ) -> Decided {
         let Some(dir) = self.nodes.get(&inode).map(|node| node.dir) else { return Decided::Ask };
@@ -247,22 +247,22 @@ impl<O: Observer> Delegated<O> {
         if let Some(obstacle) = self.obstacle(dir).or_else(own) {
             return obstacle;
         }
-        let (Some(node), body) = (self.nodes.get_mut(&inode), body()) else { return Decided::Ask };
+        let (Some(node), inline_data) = (self.nodes.get_mut(&inode), inline_data()) else { return Decided::Ask };
         let attr = self.held.get_mut(&inode).map_or(&mut node.attr, |held| &mut held.attr);
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.dirty) = (stat.atime, stat.mtime, true);
         attr.is_implied = false;
         // A program may have read the ctime of a file that it closes without a change.
-        if body.as_ref().is_none_or(|body| !body.0.is_empty()) || stat.ctime > attr.ctime {
+        if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty()) || stat.ctime > attr.ctime {
             attr.ctime = later(attr.ctime, stat.ctime);
         }
-        if let Some(body) = &body {
-            attr.size = body.0.len() as u64;
+        if let Some(inline_data) = &inline_data {
+            attr.size = inline_data.0.len() as u64;
             attr.etag = Etag::default().next(inode, attr.ctime);
             (node.awaits_body, node.since) = (false, now.instant);
         }
         let attr = attr.clone();
-        let act = Act::Set { lineage: attr.lineage, stat: Stat::from(&attr), body };
+        let act = Act::Set { lineage: attr.lineage, stat: Stat::from(&attr), inline_data };
         self.queue_change(Change { dir, inode, act }, now.instant);
         Decided::Made(attr)
     }
@@ -271,7 +271,7 @@ impl<O: Observer> Delegated<O> {
     /// client has a file open.
     pub fn remove(
         &mut self,
-        (dir, name): (InodeId, &[u8]),
+        dir: InodeId, name: &[u8],
         is_dir: bool,
         is_open: impl FnOnce(InodeId) -> bool,
         now: Now,

@@ -59,7 +59,7 @@ impl Observer for () {
 
 /// An inode whose only name is in a delegated directory, and which no request has touched.
 #[derive(Debug)]
-struct Node {
+struct CachedInode {
     dir: InodeId,
     attr: Attr,
     known: KnownPart,
@@ -71,7 +71,7 @@ struct Node {
 
 /// A delegated directory.
 #[derive(Debug)]
-struct Held {
+struct DelegatedDir {
     attr: Attr,
     /// Whether `attr` is certain. After a request in the directory, only the leader knows its times
     /// and its link count.
@@ -102,7 +102,7 @@ struct Held {
 /// The session's delegation state in one metadata shard. A session has delegations in only one
 /// shard at a time, so a batch for an unreachable shard never delays a return in another shard.
 #[derive(Debug, Default)]
-struct Lane {
+struct ShardState {
     shard: u8,
     numbers: Numbers,
     /// The number after the last used one.
@@ -132,11 +132,11 @@ pub struct Delegated<O = ()> {
     pub observer: O,
     session: SessionId,
     shards: u8,
-    held: BTreeMap<InodeId, Held>,
-    nodes: HashMap<InodeId, Node>,
+    held: BTreeMap<InodeId, DelegatedDir>,
+    nodes: HashMap<InodeId, CachedInode>,
     /// Number of names in all delegated directories.
     names: usize,
-    lane: Lane,
+    shard_state: ShardState,
     /// Requests in flight, and ended requests whose effect may be missing from a listing in flight.
     requests: BTreeMap<u64, Request>,
     last_request: u64,
@@ -172,7 +172,7 @@ impl<O: Observer> Delegated<O> {
             held: BTreeMap::new(),
             nodes: HashMap::default(),
             names: 0,
-            lane: Lane::default(),
+            shard_state: ShardState::default(),
             requests: BTreeMap::new(),
             last_request: 0,
             wanting: None,
@@ -192,7 +192,7 @@ impl<O: Observer> Delegated<O> {
     pub fn in_session(&mut self, session: SessionId, shards: u8) {
         if session != self.session {
             (self.session, self.shards, self.names) = (session, shards, 0);
-            (self.held, self.nodes, self.lane) = Default::default();
+            (self.held, self.nodes, self.shard_state) = Default::default();
         }
     }
 
@@ -213,11 +213,11 @@ impl<O: Observer> Delegated<O> {
 
     /// The metadata shard of all delegated directories, if there are any.
     pub fn shard(&self) -> Option<u8> {
-        (!self.held.is_empty()).then_some(self.lane.shard)
+        (!self.held.is_empty()).then_some(self.shard_state.shard)
     }
 
     fn push(&mut self, change: Change) {
-        self.push_in(self.lane.shard, change);
+        self.push_in(self.shard_state.shard, change);
     }
 
     fn push_in(&mut self, shard: u8, change: Change) {

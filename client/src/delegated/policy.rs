@@ -1,7 +1,7 @@
 //! Decides when a client asks for a delegation, and when it returns one. Both go through the queue,
 //! so a late reply can't bring back a delegation that has ended.
 
-use super::{Delegated, Held, KNOWN_MAX, Lane, Node, Observer};
+use super::{Delegated, DelegatedDir, KNOWN_MAX, ShardState, CachedInode, Observer};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
@@ -26,7 +26,7 @@ const NAMES_PER_CHANGE: u32 = 64;
 /// Maximum number of directories whose changes are counted.
 const STREAKS_MAX: usize = 4_096;
 
-impl Held {
+impl DelegatedDir {
     pub(super) fn new(attr: Attr, key_headroom: usize, now: Instant) -> Self {
         Self {
             attr,
@@ -110,7 +110,7 @@ impl<O: Observer> Delegated<O> {
     fn next_to_remove(&self, first: InodeId) -> Option<Vec<InodeId>> {
         self.held.get(&self.nodes.get(&first)?.dir).filter(|parent| !parent.is_closing)?;
         let is_wanted = |inode: &&InodeId| {
-            let is_dir = |node: &Node| node.attr.kind == FileKind::Directory;
+            let is_dir = |node: &CachedInode| node.attr.kind == FileKind::Directory;
             self.nodes.get(inode).is_some_and(is_dir) && !self.holds(**inode)
         };
         let (mut dirs, mut at) = (vec![first], first);
@@ -126,16 +126,16 @@ impl<O: Observer> Delegated<O> {
     /// Selects the metadata shard for the next batches. Returns `false` if the client still has
     /// delegations or batches in another shard.
     fn enter(&mut self, shard: u8) -> bool {
-        let is_free = !self.lane.may_hold && self.queue.ended() == self.queue.begun();
-        if is_free && shard != self.lane.shard {
-            self.lane = Lane { shard, ..Lane::default() };
+        let is_free = !self.shard_state.may_hold && self.queue.ended() == self.queue.begun();
+        if is_free && shard != self.shard_state.shard {
+            self.shard_state = ShardState { shard, ..ShardState::default() };
         }
-        shard == self.lane.shard
+        shard == self.shard_state.shard
     }
 
     fn want(&mut self, wanted: Wanted) -> Option<u64> {
         let shard = of_inode(*wanted.dirs.first()?, self.shards);
-        let is_busy = self.wanting.is_some() || self.lane.is_recalled || self.is_return_due;
+        let is_busy = self.wanting.is_some() || self.shard_state.is_recalled || self.is_return_due;
         if is_busy || !self.has_room() || !self.enter(shard) {
             return None;
         }
@@ -153,15 +153,15 @@ impl<O: Observer> Delegated<O> {
         match reply {
             _ if batch.session != self.session => {}
             None => self.give_up(),
-            Some(_) if batch.shard != self.lane.shard => {}
+            Some(_) if batch.shard != self.shard_state.shard => {}
             Some(Batched { applied, listings, now: leader, is_delete_denied, is_memory_short }) => {
                 self.is_memory_short = is_memory_short;
                 (self.clock, self.is_delete_denied) = (Some((leader, sent, now)), is_delete_denied);
-                let lane = &mut self.lane;
-                lane.may_hold |= !applied.delegated.is_empty();
-                lane.numbers = applied.numbers;
-                lane.numbers.skip_to(lane.next);
-                let is_recalled = lane.may_hold && applied.is_recalled || lane.is_recalled;
+                let shard_state = &mut self.shard_state;
+                shard_state.may_hold |= !applied.delegated.is_empty();
+                shard_state.numbers = applied.numbers;
+                shard_state.numbers.skip_to(shard_state.next);
+                let is_recalled = shard_state.may_hold && applied.is_recalled || shard_state.is_recalled;
                 listings.into_iter().for_each(|new| self.install(new, batch.wanted.is_deep, now));
                 if is_recalled {
                     self.recall(batch.shard, ALL);
@@ -185,12 +185,12 @@ impl<O: Observer> Delegated<O> {
         expects_removals: bool,
         now: Instant,
     ) {
-        let (dir, mut held) = (attr.inode, Held::new(attr, KEY_ROOM, now));
+        let (dir, mut held) = (attr.inode, DelegatedDir::new(attr, KEY_ROOM, now));
         held.expected_removals = if expects_removals { WANTED_MAX } else { 0 };
-        if let Some(Held { open, kernel_cached_until, is_closing, expected_removals, .. }) =
+        if let Some(DelegatedDir { open, kernel_cached_until, is_closing, expected_removals, .. }) =
             self.take_held(dir)
         {
-            held = Held { open, kernel_cached_until, is_closing, expected_removals, ..held };
+            held = DelegatedDir { open, kernel_cached_until, is_closing, expected_removals, ..held };
         }
         for entry in entries {
             let (attr, known) = (entry.attr, entry.known);
@@ -198,7 +198,7 @@ impl<O: Observer> Delegated<O> {
             let is_covered = attr.nlink == 1 || attr.kind == FileKind::Directory;
             held.names.insert(entry.name, is_covered.then_some(attr.inode));
             if is_covered {
-                self.add_node(Node { dir, attr, known, since: now, awaits_body: false });
+                self.add_node(CachedInode { dir, attr, known, since: now, awaits_body: false });
             }
         }
         self.names += held.names.len();
@@ -207,7 +207,7 @@ impl<O: Observer> Delegated<O> {
         self.worked = Some((now, now));
     }
 
-    fn take_held(&mut self, dir: InodeId) -> Option<Held> {
+    fn take_held(&mut self, dir: InodeId) -> Option<DelegatedDir> {
         let held = self.held.remove(&dir)?;
         self.names -= held.names.len();
         held.names.values().flatten().for_each(|inode| _ = self.nodes.remove(inode));
@@ -221,7 +221,7 @@ impl<O: Observer> Delegated<O> {
             // An earlier process may have had delegations there.
             self.push_in(shard, Change::returns(ALL));
         } else if dir == ALL {
-            (self.lane.may_hold, self.lane.is_recalled) = (true, true);
+            (self.shard_state.may_hold, self.shard_state.is_recalled) = (true, true);
             self.held.values_mut().for_each(|held| held.is_closing = true);
         } else if let Some(held) = self.held.get_mut(&dir) {
             held.is_closing = true;
@@ -238,7 +238,7 @@ impl<O: Observer> Delegated<O> {
 
     /// Returns all delegations, because changes were lost. Only the leader knows what exists.
     fn give_up(&mut self) {
-        self.recall(self.lane.shard, ALL);
+        self.recall(self.shard_state.shard, ALL);
         self.nodes.clear();
         self.held.values_mut().for_each(|held| held.is_exact = false);
     }
@@ -247,7 +247,7 @@ impl<O: Observer> Delegated<O> {
     /// the kernel can't have cached a name in it.
     pub(super) fn return_empty(&mut self, dir: InodeId) {
         let is_empty =
-            |held: &Held| held.names.values().all(Option::is_none) && held.open.is_empty();
+            |held: &DelegatedDir| held.names.values().all(Option::is_none) && held.open.is_empty();
         if self.wanting.is_none() && self.held.get(&dir).is_some_and(is_empty) {
             self.take_held(dir);
             self.push(Change::returns(dir));
@@ -256,7 +256,7 @@ impl<O: Observer> Delegated<O> {
 
     /// Whether [`Self::tend`] has work to do, now or later.
     pub fn needs_tending(&self) -> bool {
-        !self.streaks.is_empty() || self.lane.may_hold
+        !self.streaks.is_empty() || self.shard_state.may_hold
     }
 
     /// If the client is waiting, subtracts the time since the last call from the directories' idle
@@ -308,8 +308,8 @@ impl<O: Observer> Delegated<O> {
         due.iter().for_each(|dir| _ = self.take_held(*dir));
         if !self.held.is_empty() {
             due.into_iter().for_each(|dir| self.push(Change::returns(dir)));
-        } else if self.lane.may_hold {
-            (self.lane.may_hold, self.lane.is_recalled) = (false, false);
+        } else if self.shard_state.may_hold {
+            (self.shard_state.may_hold, self.shard_state.is_recalled) = (false, false);
             self.push(Change::returns(ALL));
         }
         open

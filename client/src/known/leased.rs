@@ -200,11 +200,11 @@ impl MetadataCache {
         if let Query::Lookup { parent, name, .. } = query {
             let exists =
                 matches!(reply, QueryReply::Leased(Some(_), _) | QueryReply::LeasedPage(_));
-            self.cache().looked_up((*parent, name), exists, Instant::now());
+            self.cache().looked_up(*parent, name, exists, Instant::now());
         }
         let (attr, lease) = match reply {
             QueryReply::LeasedPage(page) if let Query::Lookup { parent, name, .. } = query => {
-                self.cache().store_listed(ticket, (*parent, name), &page);
+                self.cache().store_listed(ticket, *parent, name, &page);
                 (page.entries.into_iter().next().map(|own| own.attr), page.lease)
             }
             QueryReply::Leased(attr, lease) => (attr, lease),
@@ -212,7 +212,7 @@ impl MetadataCache {
                 if let Query::ReadDir { inode, after, .. } | Query::ReadNames { inode, after, .. } =
                     query
                 {
-                    self.cache().store_listed(ticket, (*inode, after), &page);
+                    self.cache().store_listed(ticket, *inode, after, &page);
                 }
                 let LeasedPage { entries, end, .. } = page;
                 return Ok(QueryReply::Page { entries, end });
@@ -225,7 +225,7 @@ impl MetadataCache {
         };
         match (query, &attr) {
             (Query::Lookup { parent, name, .. } | Query::FetchName { parent, name }, attr) => {
-                self.cache().store_entry(ticket, lease, (*parent, name), attr.as_ref());
+                self.cache().store_entry(ticket, lease, *parent, name, attr.as_ref());
             }
             (_, Some(attr)) => self.cache().store(ticket, lease, attr),
             (_, None) => {}
@@ -255,7 +255,7 @@ impl MetadataCache {
                 cache.store(ticket, changed.lease, attr);
             }
             if let (Some(place), Some(attr)) = (op.touches().adds, &changed.entry) {
-                cache.store_entry(ticket, changed.lease, (place.dir, place.name), Some(attr));
+                cache.store_entry(ticket, changed.lease, place.dir, place.name, Some(attr));
             }
         });
     }
@@ -294,7 +294,7 @@ impl MetadataCache {
         fetched: &mut Fetched,
     ) -> Option<Borrowed> {
         let mut cache = self.cache();
-        cache.store_entry(ticket, fetched.lease, (dir, name), Some(&fetched.file.attr));
+        cache.store_entry(ticket, fetched.lease, dir, name, Some(&fetched.file.attr));
         let is_full = cache.is_full();
         drop(cache);
         if is_full {
@@ -409,7 +409,7 @@ impl MetadataCache {
         name: &[u8],
         inode: InodeId,
     ) -> Option<Duration> {
-        self.cache().lease_on_name((dir, name), inode, Instant::now())
+        self.cache().lease_on_name(dir, name, inode, Instant::now())
     }
 
     /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
@@ -417,7 +417,7 @@ impl MetadataCache {
         let (cache, now) = (self.cache(), Instant::now());
         path.iter().try_fold(from, |dir, name| {
             let inode = cache.remembers(dir, name)?;
-            cache.lease_on_name((dir, name), inode, now).map(|_| inode)
+            cache.lease_on_name(dir, name, inode, now).map(|_| inode)
         })
     }
 

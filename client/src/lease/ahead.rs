@@ -29,12 +29,12 @@ const STEPS_MAX: usize = 512;
 
 /// Counts consecutive opens in the order of listings, or consecutive lookups in the order of names.
 #[derive(Default)]
-pub(super) struct Run {
+pub(super) struct Streak {
     length: u32,
     last: Option<Instant>,
 }
 
-impl Run {
+impl Streak {
     fn length_at(&self, now: Instant) -> u32 {
         let is_recent = |at| now.saturating_duration_since(at) < PAUSE_MAX;
         if self.last.is_some_and(is_recent) { self.length } else { 0 }
@@ -49,7 +49,7 @@ impl Run {
 
 impl Cache {
     /// Counts a lookup that has needed a request. Must come before its reply is stored.
-    pub fn looked_up(&mut self, (dir, name): (InodeId, &[u8]), exists: bool, now: Instant) {
+    pub fn looked_up(&mut self, dir: InodeId, name: &[u8], exists: bool, now: Instant) {
         let names = self.dirs.get(&dir).map(|dir| &dir.names);
         let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
         let next = next.and_then(|(_, (entry, _))| self.kind_of(entry));

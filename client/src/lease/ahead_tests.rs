@@ -21,7 +21,7 @@ const TOP: InodeId = InodeId(2);
 const FILES: usize = 2_000;
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-pub(super) fn lent(inode: InodeId) -> LentFile {
+pub(super) fn leased_file(inode: InodeId) -> LentFile {
     let grant = SignedGrant { bytes: Vec::new(), mac: Default::default() };
     LentFile { attr: super::tests::attr(inode.0 as usize, 0), grant }
 }
@@ -70,7 +70,7 @@ impl Program {
             assert_eq!(entries, self.tree[&dir]);
         } else {
             let (ticket, lease) = self.request();
-            self.cache.store_listed(ticket, (dir, b""), &self.page(dir, lease));
+            self.cache.store_listed(ticket, dir, b"", &self.page(dir, lease));
         }
         self.tree[&dir].clone()
     }
@@ -87,13 +87,13 @@ impl Program {
                     self.cache.store_listings(ticket, lease, &[(next, entries.clone())]);
                     ahead.next.extend(entries.iter().rev().map(|entry| entry.attr.inode));
                 } else {
-                    assert!(self.cache.store_lent(ticket, lease, &lent(next)));
+                    assert!(self.cache.store_lent(ticket, lease, &leased_file(next)));
                     self.fetched.insert(next);
                     ahead.files -= 1;
                 }
             }
-            assert!(self.cache.store_lent(ticket, lease, &lent(file)));
-            self.cache.borrow_fetched(lent(file), self.now).expect("its open lease is cached");
+            assert!(self.cache.store_lent(ticket, lease, &leased_file(file)));
+            self.cache.borrow_fetched(leased_file(file), self.now).expect("its open lease is cached");
         }
         self.cache.end_loan(file);
     }
@@ -177,7 +177,7 @@ fn a_listing_ends_with_a_change_a_recall_or_its_second() {
         assert!(p.cache.listing(TOP, 1, p.now).is_none(), "it is longer than the page");
         end(&mut p);
         assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}");
-        p.cache.store_listed(ticket, (TOP, b""), &p.page(TOP, lease));
+        p.cache.store_listed(ticket, TOP, b"", &p.page(TOP, lease));
         assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}, with a late reply");
     }
 }
@@ -196,7 +196,7 @@ fn only_a_whole_page_that_was_compared_is_a_listing() {
         let (ticket, lease) = p.request();
         let mut page = p.page(TOP, lease);
         change(&mut page);
-        p.cache.store_listed(ticket, (TOP, after), &page);
+        p.cache.store_listed(ticket, TOP, after, &page);
         assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}");
     }
 }
@@ -229,8 +229,8 @@ fn only_look_ups_in_the_order_of_names_fetch_entries() {
             let fetches = |number: &usize| {
                 let (name, attr) = (number.to_string().into_bytes(), tests::attr(*number, 0));
                 let (ticket, lease) = program.request();
-                program.cache.looked_up((TOP, &name), true, program.now);
-                program.cache.store_entry(ticket, lease, (TOP, &name), Some(&attr));
+                program.cache.looked_up(TOP, &name, true, program.now);
+                program.cache.store_entry(ticket, lease, TOP, &name, Some(&attr));
                 program.cache.entries_ahead(program.now) > 0
             };
             let count = numbers.into_iter().filter(fetches).count();

@@ -1,6 +1,6 @@
 //! The client's cache of attributes, names, listings and open leases.
 
-use super::ahead::Run;
+use super::ahead::Streak;
 use super::open_leases::Loans;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -105,8 +105,8 @@ pub struct Cache {
     pub(super) attrs: HashMap<InodeId, Known>,
     pub(super) dirs: HashMap<InodeId, Dir>,
     pub(super) open_leases: Loans,
-    pub(super) open_streak: Run,
-    pub(super) lookup_streak: Run,
+    pub(super) open_streak: Streak,
+    pub(super) lookup_streak: Streak,
     names: usize,
     /// Number of shards that share the root, if they reported its attributes together.
     root_is_of: u8,
@@ -244,7 +244,7 @@ impl Cache {
     /// How long a cached name is valid, if it belongs to that inode.
     pub fn lease_on_name(
         &self,
-        (dir, name): (InodeId, &[u8]),
+        dir: InodeId, name: &[u8],
         inode: InodeId,
         now: Instant,
     ) -> Option<Duration> {
@@ -351,7 +351,7 @@ impl Cache {
         &mut self,
         ticket: Ticket,
         lease: Lease,
-        (dir, name): (InodeId, &[u8]),
+        dir: InodeId, name: &[u8],
         attr: Option<&Attr>,
     ) {
         if let Some(attr) = attr {
@@ -388,7 +388,7 @@ impl Cache {
             return;
         }
         for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
-            self.store_entry(ticket, lease, (dir, &e.name), Some(&e.attr));
+            self.store_entry(ticket, lease, dir, &e.name, Some(&e.attr));
         }
         if self.accepts(ticket, lease, dir) {
             // An empty directory counts as a name, so that their number is bounded, too.
@@ -408,7 +408,7 @@ impl Cache {
     pub fn store_listed(
         &mut self,
         ticket: Ticket,
-        (dir, after): (InodeId, &[u8]),
+        dir: InodeId, after: &[u8],
         page: &LeasedPage,
     ) {
         let is_all = page.compared && page.end && after.is_empty();

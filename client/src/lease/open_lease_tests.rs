@@ -3,7 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "a test's own settings, and its first `Instant`")]
 
-use super::ahead_tests::lent;
+use super::ahead_tests::leased_file;
 use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
@@ -379,11 +379,11 @@ impl Sim {
                     ticket = c.cache.asks(now);
                 }
                 for file in files {
-                    if !c.cache.store_lent(ticket, lease, &lent(file)) {
+                    if !c.cache.store_lent(ticket, lease, &leased_file(file)) {
                         continue;
                     }
                     if file == own && !c.open.contains_key(&local) {
-                        c.cache.borrow_fetched(lent(file), now).expect("its open lease is cached");
+                        c.cache.borrow_fetched(leased_file(file), now).expect("its open lease is cached");
                         c.open.insert(local, (file, Hold::Leased(lease)));
                         self.counts[0] += 1;
                     }

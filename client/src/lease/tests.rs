@@ -705,7 +705,7 @@ fn keep(cache: &mut Cache, ticket: Ticket, lease: Option<Lease>, saw: &[Version]
             None => cache.store(ticket, lease, &attr(inode, version)),
             Some(name) => {
                 let there = target((item, version));
-                cache.store_entry(ticket, lease, (id(inode), &name), Some(&there));
+                cache.store_entry(ticket, lease, id(inode), &name, Some(&there));
             }
         }
     }

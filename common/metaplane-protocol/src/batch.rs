@@ -4,7 +4,7 @@
 use crate::attr::{Attr, FileKind, Time};
 use crate::op::Name;
 use crate::query::DirEntry;
-use ebb_dataplane_protocol::{Body, InodeId, Lineage, PgCount, SessionId};
+use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of changes in one batch.
@@ -77,7 +77,7 @@ pub enum Act {
         stat: Stat,
         /// The inline data of a file, or the target of a link. `None`: the file is still open, and
         /// a later `Set` may bring its inline data.
-        body: Option<Body>,
+        inline_data: Option<InlineData>,
     },
     /// Sets attributes, unless another tool has replaced the object.
     Set {
@@ -86,7 +86,7 @@ pub enum Act {
         /// The new attributes.
         stat: Stat,
         /// The inline data of a file that was created without any.
-        body: Option<Body>,
+        inline_data: Option<InlineData>,
     },
     /// Removes a name, unless another tool has replaced the object, or added one below it.
     Remove {
@@ -116,16 +116,16 @@ impl Change {
     }
 
     /// The inline data of the change's file, or the target of its link.
-    pub fn body(&self) -> Option<&Body> {
+    pub fn inline_data(&self) -> Option<&InlineData> {
         match &self.act {
-            Act::Make { body, .. } | Act::Set { body, .. } => body.as_ref(),
+            Act::Make { inline_data, .. } | Act::Set { inline_data, .. } => inline_data.as_ref(),
             Act::Remove { .. } | Act::Return => None,
         }
     }
 
     /// An upper bound on the size of the change in a request.
     pub fn bytes(&self) -> usize {
-        CHANGE_BYTES + self.name().map_or(0, <[u8]>::len) + self.body().map_or(0, |b| b.0.len())
+        CHANGE_BYTES + self.name().map_or(0, <[u8]>::len) + self.inline_data().map_or(0, |b| b.0.len())
     }
 }
 
@@ -173,16 +173,16 @@ impl Batch {
     /// Adds a change. If it sets attributes or inline data of the same inode as the last change,
     /// the two are merged where possible.
     pub fn push(&mut self, mut change: Change) {
-        if let Act::Set { stat: new, body: given, .. } = &mut change.act
+        if let Act::Set { stat: new, inline_data: given, .. } = &mut change.act
             && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
             // The etag is derived from the ctime of a `Make`, or of the change that brings inline
             // data. So only such a change may be merged into a `Make`.
             && (given.is_some() || matches!(last.act, Act::Set { .. }))
             && matches!(last.act, Act::Make { kind: FileKind::File, .. } | Act::Set { .. })
-            && let Act::Make { stat, body, .. } | Act::Set { stat, body, .. } = &mut last.act
-            && body.is_none()
+            && let Act::Make { stat, inline_data, .. } | Act::Set { stat, inline_data, .. } = &mut last.act
+            && inline_data.is_none()
         {
-            (*stat, *body) = (*new, given.take());
+            (*stat, *inline_data) = (*new, given.take());
             return;
         }
         self.changes.push(change);

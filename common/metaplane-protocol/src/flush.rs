@@ -86,7 +86,7 @@ pub struct StorePlan {
     /// The nonce of this attempt.
     pub nonce: u128,
     /// The file's layout before this flush, which says where the clean bytes are.
-    pub view: FileView,
+    pub layout: FileView,
     /// Whether the object's bytes are written anew, because data is dirty or the size has changed;
     /// clean stripes may still be copied. False: a server-side copy with new metadata is enough.
     pub has_data: bool,
@@ -139,7 +139,7 @@ impl StorePlan {
         } else if size > RUN_BYTES {
             // Larger objects always have parts. So it is known where their checksums are.
             Way::Multipart
-        } else if !self.has_data && self.view.backing.is_some() {
+        } else if !self.has_data && self.layout.backing.is_some() {
             Way::Copy
         } else {
             Way::Put

@@ -57,9 +57,9 @@ fn publish() -> Op {
 }
 
 fn batch() -> Op {
-    let (name, body) = (b"name".to_vec(), ebb_dataplane_protocol::Body(b"bytes".to_vec()));
+    let (name, inline_data) = (b"name".to_vec(), ebb_dataplane_protocol::InlineData(b"bytes".to_vec()));
     let (kind, stat) = (attr::FileKind::File, batch::Stat::default());
-    let act = batch::Act::Make { name, at: Time(5), kind, stat, body: Some(body) };
+    let act = batch::Act::Make { name, at: Time(5), kind, stat, inline_data: Some(inline_data) };
     let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };
     let changes = vec![made, batch::Change::returns(InodeId(2))];
     let wanted = batch::Wanted { dirs: vec![InodeId(3)], is_deep: true, names_max: 9 };

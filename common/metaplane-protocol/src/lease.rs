@@ -75,7 +75,7 @@ pub struct Watch {
     pub call: u64,
     /// Number of the last recall that the client has carried out.
     pub forgotten: u64,
-    /// Files that were lent under this number or an earlier one, and are returned; at
+    /// Files whose open leases are returned, up to and including the given number; at
     /// most [`RETURNED_MAX`].
     pub returned: Vec<(InodeId, u64)>,
     /// All open leases that are still in use were granted in this epoch. 0: not known.

@@ -6,7 +6,7 @@ use crate::job::{JobHints, JobInfo, Purpose};
 use crate::lock::Lock;
 use crate::object::{Deleted, NewObject};
 use crate::xattr::XattrMode;
-use ebb_dataplane_protocol::{Body, Generation, HandleId, InodeId, Lineage, SignedGrant};
+use ebb_dataplane_protocol::{InlineData, Generation, HandleId, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Rename must not replace an existing target (RENAME_NOREPLACE).
@@ -310,9 +310,9 @@ pub struct Publish {
 /// Where the bytes of a [`Publish`] are.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Source {
-    /// In the request, as inline data (R142). `TooLarge` above [`Body::BYTES_MAX`], and if the
+    /// In the request, as inline data (R142). `TooLarge` above [`InlineData::BYTES_MAX`], and if the
     /// table of inline data is full.
-    Body(Body),
+    InlineData(InlineData),
     /// On the nodes, in a file of [`Op::Reserve`].
     Reserved {
         /// A handle of that file.
@@ -326,9 +326,9 @@ pub enum Source {
 
 impl Op {
     /// The inline data of the file that the operation publishes, if any.
-    pub fn body(&self) -> Option<&Body> {
+    pub fn inline_data(&self) -> Option<&InlineData> {
         match self {
-            Self::Publish(Publish { source: Source::Body(body), .. }) => Some(body),
+            Self::Publish(Publish { source: Source::InlineData(inline_data), .. }) => Some(inline_data),
             _ => None,
         }
     }

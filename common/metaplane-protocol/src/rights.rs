@@ -33,7 +33,7 @@ pub struct Rights {
     /// The user's number.
     pub user: UserId,
     /// The version of the user table.
-    pub roster: u64,
+    pub user_table_version: u64,
     /// What the token may do in the whole tree. Only an admin has this.
     pub everywhere: Option<Right>,
     /// What the token may do with its user's jobs.
@@ -84,7 +84,7 @@ impl Roster {
         volumes.sort_unstable_by_key(|volume| volume.id);
         Ok(Rights {
             user: user.id,
-            roster: self.version,
+            user_table_version: self.version,
             everywhere: (user.is_admin && lists.is_empty()).then_some(most),
             jobs: is_listed(JOBS_PATH).then_some(most),
             volumes,
@@ -94,7 +94,7 @@ impl Roster {
     /// Whether a session's user has lost a right since the session was opened. The session must
     /// then end (R118).
     pub fn has_lost(&self, opener: &Holder) -> bool {
-        self.user_of(opener.user).is_none_or(|user| opener.roster < user.lost_at)
+        self.user_of(opener.user).is_none_or(|user| opener.user_table_version < user.lost_at)
     }
 
     /// Whether a token without an operator's rights may make this change. The owner of a volume may
@@ -163,7 +163,7 @@ pub struct Holder {
     /// [`Claims::until`].
     pub until: u64,
     /// The version of the user table that allowed the session.
-    pub roster: u64,
+    pub user_table_version: u64,
 }
 
 /// Something that a request needs.
@@ -201,7 +201,7 @@ impl Op {
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
             Self::Publish(p) => match &p.source {
-                Source::Body(_) => vec![write(&p.parent)],
+                Source::InlineData(_) => vec![write(&p.parent)],
                 // Otherwise a token could forge an MD5 or a checksum.
                 Source::Reserved { object: Some(_), .. } => {
                     vec![write(&p.parent), Need::Operator("the PUT of a gateway")]

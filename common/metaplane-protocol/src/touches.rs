@@ -117,10 +117,10 @@ impl Op {
                 adds: place(p.parent, &p.name),
                 replaces: p.replace != Replace::Nothing,
                 inode: match &p.source {
-                    Source::Body(_) => None,
+                    Source::InlineData(_) => None,
                     Source::Reserved { commit, .. } => Some(commit.inode),
                 },
-                changes: self.body().is_none(),
+                changes: self.inline_data().is_none(),
                 grows: true,
                 ..none
             },

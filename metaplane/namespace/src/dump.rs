@@ -28,7 +28,7 @@ fn refuse<T>(path: &str, why: &str) -> FsResult<T> {
 }
 
 fn object_of(n: &Inode) -> Option<Object> {
-    n.view.backing.as_ref().filter(|_| !n.base_lost).map(|b| Object {
+    n.layout.backing.as_ref().filter(|_| !n.base_lost).map(|b| Object {
         key: b.key.clone(),
         etag: b.etag.clone(),
         length: b.length,
@@ -217,7 +217,7 @@ impl Loader<'_, '_> {
         let owner = Permissions { mode: d.mode, uid: d.uid, gid: d.gid };
         let mut n = Inode::new(id, d.kind, parent, name.as_bytes(), owner, self.ctx.now);
         self.fill(&mut n, d)?;
-        let key = n.view.backing.as_ref().map(|b| b.key.clone());
+        let key = n.layout.backing.as_ref().map(|b| b.key.clone());
         let listed = d.listed;
         self.ctx.save(Loaded::created(n))?;
         if let Some(key) = key {
@@ -265,7 +265,7 @@ impl Loader<'_, '_> {
         };
         if let Some(o) = object {
             let limit = o.valid.min(o.length);
-            link.view.backing =
+            link.layout.backing =
                 Some(Backing { key: o.key.clone(), etag: o.etag.clone(), length: o.length, limit });
         }
         if !d.dirty && !file.lost {
@@ -328,9 +328,9 @@ impl Loader<'_, '_> {
         if let Some(o) = object {
             // If data nodes had more of the file, it gets the whole object, as it was stored.
             let limit = if d.unstored { o.length } else { o.valid.min(o.length) };
-            n.view.backing =
+            n.layout.backing =
                 Some(Backing { key: o.key.clone(), etag: o.etag.clone(), length: o.length, limit });
-            n.view.content = ContentId(1);
+            n.layout.content = ContentId(1);
             if limit == o.length && n.size == o.length {
                 n.etag = ebb_metaplane_protocol::object::Etag::of_object(&o.etag);
             }

@@ -48,7 +48,7 @@ pub use clients::session::SessionRecords;
 pub use flush::revert::Change;
 pub use flush::walks::Walk;
 pub use nodes::abandon::GivenUp;
-pub use reader::{DirPage, DirtyInode, FlushStage, Left, MachineCounts, Revalidation};
+pub use reader::{DirPage, DirtyInode, FlushStage, PendingWork, MachineCounts, Revalidation};
 pub use shards::transfer::Prepared;
 pub use state::inode_parts::Origin;
 pub use state::kv::{self, Kv, KvRead, MemKv};

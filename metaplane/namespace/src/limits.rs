@@ -38,5 +38,6 @@ pub const RETRY_MS: u32 = 5;
 /// Components of a path in a query.
 pub const PATH_COMPONENTS_MAX: usize = 1_024;
 
-/// Longest prefix of a directory that gets delegated. It leaves room for the suffix of a conflict.
+/// Maximum length of the prefix of a directory that gets delegated. It leaves space for the suffix
+/// of a conflict name.
 pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;

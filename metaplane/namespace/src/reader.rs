@@ -106,7 +106,7 @@ pub struct MachineCounts {
 
 /// Counts of the work that commands have left for the leader's loops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Left {
+pub struct PendingWork {
     /// Pending deletes and lookups.
     pub pending_keys: u64,
     /// Notices that aren't acknowledged yet.
@@ -152,7 +152,7 @@ impl Reader<'_> {
         let d = self.dir_inode(dir)?;
         // A directory in which Ebbtide or s3fs has made a symbolic link has a marker. So in a
         // directory without a marker, every object is a regular file.
-        let is_bare = dir != InodeId::ROOT && d.attrs_complete && d.view.backing.is_none();
+        let is_bare = dir != InodeId::ROOT && d.attrs_complete && d.layout.backing.is_none();
         let limit = limit.clamp(1, PAGE_ENTRIES_MAX) as usize;
         let mut names = self.entries(dir, after, limit + 1)?;
         let end = names.len() <= limit;
@@ -196,7 +196,7 @@ impl Reader<'_> {
         if n.attrs_complete {
             return Ok(None);
         }
-        match &n.view.backing {
+        match &n.layout.backing {
             Some(b) => Ok(Some((b.key.clone(), b.etag.clone()))),
             None => Ok(self.target_key(&n)?.map(|k| (k, String::new()))),
         }
@@ -225,7 +225,7 @@ impl Reader<'_> {
             is_on_nodes: n.may_hold_dirty_data(),
             parent: n.parent,
             volume: n.volume,
-            cuts_pending: !n.view.cuts.is_empty(),
+            cuts_pending: !n.layout.truncates.is_empty(),
         }))
     }
 
@@ -329,7 +329,7 @@ impl Reader<'_> {
     /// Whether the inode is a regular file that has an object at the key of its path.
     pub fn is_file_at_its_key(&self, inode: InodeId) -> FsResult<bool> {
         let n = self.inode(inode)?;
-        let Some(b) = n.view.backing.as_ref().filter(|_| n.is_file()) else { return Ok(false) };
+        let Some(b) = n.layout.backing.as_ref().filter(|_| n.is_file()) else { return Ok(false) };
         Ok(self.target_key(&n)?.as_ref() == Some(&b.key))
     }
 
@@ -344,7 +344,7 @@ impl Reader<'_> {
             key: b.key.clone(),
             etag: b.etag.clone(),
             validated: n.validated,
-            lineage: n.view.lineage,
+            lineage: n.layout.lineage,
         }))
     }
 
@@ -440,8 +440,8 @@ impl Reader<'_> {
     }
 
     /// Counts of the work that commands left for the leader's loops.
-    pub fn left(&self) -> FsResult<Left> {
-        Ok(Left {
+    pub fn pending_work(&self) -> FsResult<PendingWork> {
+        Ok(PendingWork {
             pending_keys: self.counter(Counter::PendingKeys)?,
             notices: self.counter(Counter::Notices)?,
             // One loop of the leader does all three kinds of work.

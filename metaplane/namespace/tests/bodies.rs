@@ -28,7 +28,7 @@ fn a_change_that_breaks_a_rule_is_dropped() {
         (next, theirs, "f", 1),
         (next, ROOT, "f", 1),
         (next, dir, "a/b", 1),
-        (next, dir, "f", Body::BYTES_MAX + 1),
+        (next, dir, "f", InlineData::BYTES_MAX + 1),
     ];
     for (number, parent, name, length) in wrong {
         let (mut w, wrong) = (w.clone(), making(number, parent, name, Some(&vec![7; length])));
@@ -47,7 +47,7 @@ fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_body() {
     let inode = w.make(s, dir, "f", None).expect("made");
     let before = w.attr(inode);
     let stat = Stat { mode: 0, ctime: Time(w.now), ..Stat::from(&before) };
-    let act = Act::Set { lineage: before.lineage, stat, body: None };
+    let act = Act::Set { lineage: before.lineage, stat, inline_data: None };
     assert!(w.queue(s, Change { dir, inode, act }));
     assert_eq!((w.attr(inode).mode, w.attr(inode).etag), (0, before.etag));
 }
@@ -56,13 +56,13 @@ fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_body() {
 #[test]
 fn bodies_are_limited_and_jobs_get_half() {
     let mut w = World::new();
-    let (s, large) = (w.session(), vec![1; Body::BYTES_MAX]);
+    let (s, large) = (w.session(), vec![1; InlineData::BYTES_MAX]);
     let job = crate::jobs::begin(&mut w, s, "job", 0).expect("begun").dir;
     for dir in [job, ROOT] {
         let mut put =
             |name: &str, bytes: &[u8]| w.put(s, dir, name, bytes, Replace::Nothing).map(drop);
         let files = (0..5_000).take_while(|n| put(&n.to_string(), &large).is_ok()).count();
-        assert_eq!((files * (Body::BYTES_MAX - (2 << 10))) >> 20, 127, "MiB beyond 2 KiB of each");
+        assert_eq!((files * (InlineData::BYTES_MAX - (2 << 10))) >> 20, 127, "MiB beyond 2 KiB of each");
         assert_eq!(put("more", &large), Err(FsError::TooLarge));
         assert_eq!(put("small", &large[..2 << 10]), Ok(()));
     }

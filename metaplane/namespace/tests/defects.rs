@@ -217,7 +217,7 @@ fn truncate_then_extend_reads_zeros_not_old_bytes() {
     let f = w.put_file(s, ROOT, "f", b"0123456789");
     w.settle_all();
     w.truncate(s, f, 3).expect("shrink");
-    assert_eq!(w.read().grant_view(f).expect("it lives").view.backing.expect("one").limit, 3);
+    assert_eq!(w.read().grant_view(f).expect("it lives").layout.backing.expect("one").limit, 3);
     w.truncate(s, f, 8).expect("grow");
     w.settle_all();
     w.check_bucket();
@@ -235,7 +235,7 @@ fn truncate_during_an_upload_limits_the_new_object() {
     w.deliver_all();
     // The truncate is acknowledged and removed before the object arrives with all ten bytes.
     w.flight_done(0, Fate::Fine, false);
-    let b = w.read().grant_view(f).expect("it lives").view.backing.expect("one");
+    let b = w.read().grant_view(f).expect("it lives").layout.backing.expect("one");
     assert_eq!((b.length, b.limit), (10, 4));
     assert!(w.attr(f).dirty);
     w.truncate(s, f, 7).expect("grow");
@@ -253,7 +253,7 @@ fn a_late_close_never_regrows_a_truncated_file() {
     w.write(&mut h, 0, &[1; 100]).expect("write");
     w.truncate(b, f, 10).expect("truncate");
     w.deliver_all();
-    assert!(w.read().grant_view(f).expect("it lives").view.cuts.is_empty(), "acked");
+    assert!(w.read().grant_view(f).expect("it lives").layout.truncates.is_empty(), "acked");
     w.close(h).expect("close");
     assert_eq!(w.attr(f).size, 10);
     w.settle_all();

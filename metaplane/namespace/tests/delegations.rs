@@ -200,8 +200,8 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
     let (applied, listing) = (w.batch(a, vec![], &[d]), w.read().listing(a, d).expect("readable"));
     let reply = Batched { applied, listings: Vec::from_iter(listing), ..Batched::default() };
     core.ended(&batch(0, vec![], &[d]), Some(reply), instant, instant);
-    let new = New { kind: FileKind::File, mode: 0, uid: 0, gid: 0, body: None };
-    let Decided::Made(file) = core.make((d, b"f"), new, Now { instant, day }) else {
+    let new = New { kind: FileKind::File, mode: 0, uid: 0, gid: 0, inline_data: None };
+    let Decided::Made(file) = core.make(d, b"f", new, Now { instant, day }) else {
         panic!("asks")
     };
     let unlink = Op::Unlink { parent: d, name: format!("f.conflict-{:x}", file.inode.0).into() };

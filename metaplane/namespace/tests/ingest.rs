@@ -263,7 +263,7 @@ fn an_outside_change_is_adopted_only_when_nothing_is_dirty() {
     w.done(adopt.clone());
     let now = w.attr(id);
     assert_eq!((now.size, now.dirty), (2, false));
-    assert!(now.content > h.grant.view.content && now.lineage > r.lineage);
+    assert!(now.content > h.grant.layout.content && now.lineage > r.lineage);
     let regrant = Op::Regrant { handle: h.handle, write: false, write_end: 0 };
     assert_eq!(w.op(s, regrant), Err(FsError::Stale), "never a mix of two objects");
     let before = w.attr(id);
@@ -375,12 +375,12 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     w.rename(s, (ROOT, "b"), (ROOT, "c")).expect("rename");
     let etag = w.bucket.foreign_put("b", b"also theirs");
     w.expected.insert(b, b"also theirs".to_vec());
-    let view = w.read().grant_view(b).expect("it lives").view;
+    let layout = w.read().grant_view(b).expect("it lives").layout;
     let object = Some(ForeignObject { etag, size: 11, attrs: attrs(FileKind::File, true) });
     w.done(Command::Adopt(vec![Adopt {
         inode: b,
-        lineage: view.lineage,
-        old_etag: view.backing.map(|b| b.etag),
+        lineage: layout.lineage,
+        old_etag: layout.backing.map(|b| b.etag),
         object,
     }]));
     w.settle_all();

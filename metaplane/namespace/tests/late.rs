@@ -1,7 +1,7 @@
 //! Batches that arrive after the end of their session (PROTOCOL R143).
 
 use crate::common::*;
-use ebb_dataplane_protocol::{Body, InodeId, Lineage, SessionId};
+use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Change, Stat};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
@@ -77,9 +77,9 @@ impl Paused {
         Ok(matches!(outcome, OpOutcome::Applied(applied) if applied.dropped_in.is_empty()))
     }
 
-    fn set(&self, inode: InodeId, mode: u32, body: Option<&[u8]>) -> Change {
+    fn set(&self, inode: InodeId, mode: u32, inline_data: Option<&[u8]>) -> Change {
         let stat = Stat { mode, ctime: self.at, ..Stat::default() };
-        let act = Act::Set { lineage: Lineage(1), stat, body: body.map(|b| Body(b.to_vec())) };
+        let act = Act::Set { lineage: Lineage(1), stat, inline_data: inline_data.map(|b| InlineData(b.to_vec())) };
         Change { dir: self.dir, inode, act }
     }
 

@@ -143,7 +143,7 @@ fn the_body_is_uploaded_once() {
     let ticket = w.begun.pop().expect("dirty");
     assert!(!ticket.needs_seal, "no node is asked");
     let FlushPlan::Store(plan) = w.seal(&ticket) else { panic!("the name has no object yet") };
-    let from = plan.view.backing.as_ref().map(|b| b.key.as_str());
+    let from = plan.layout.backing.as_ref().map(|b| b.key.as_str());
     assert_eq!((plan.key.as_str(), plan.has_data, from), ("b", false, Some("a")));
     w.take_plan(link, FlushPlan::Store(plan));
     w.settle_all();

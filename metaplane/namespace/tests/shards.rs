@@ -633,7 +633,7 @@ impl World {
         let condition = there.map_or(PutCondition::IfAbsent, PutCondition::IfMatch);
         assert_eq!(condition, plan.condition, "two shards wrote to {}", plan.key);
         let length = plan.attr.size;
-        let body = match (&plan.target, &plan.view.backing) {
+        let body = match (&plan.target, &plan.layout.backing) {
             (Some(target), _) => String::from_utf8(target.clone()).expect("text"),
             _ if plan.attr.kind == FileKind::Directory => String::new(),
             _ if plan.has_data || length == 0 => format!("data-{}", plan.inode),

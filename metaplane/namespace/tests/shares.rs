@@ -14,9 +14,9 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 const ROOT: InodeId = InodeId::ROOT;
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
-static LARGE: [u8; Body::BYTES_MAX] = [1; Body::BYTES_MAX];
+static LARGE: [u8; InlineData::BYTES_MAX] = [1; InlineData::BYTES_MAX];
 /// The weight of such a file's inline data.
-const WEIGHT: usize = Body::BYTES_MAX - (2 << 10);
+const WEIGHT: usize = InlineData::BYTES_MAX - (2 << 10);
 
 /// Ada has the volumes `ada` and `more`, and Bob has `bob`. Each volume, and each user's jobs, may
 /// have this many names.
@@ -38,8 +38,8 @@ fn team(names: u64) -> World {
 
 impl World {
     fn session_of(&mut self, user: UserId) -> SessionId {
-        let (client, roster) = (1_000 + self.nonce(), self.read().roster_version().expect("read"));
-        let holder = Some(Holder { user, principal: user.0.into(), until: u64::MAX, roster });
+        let (client, version) = (1_000 + self.nonce(), self.read().roster_version().expect("read"));
+        let holder = Some(Holder { user, principal: user.0.into(), until: u64::MAX, user_table_version: version });
         match self.apply(Command::OpenSession { client, label: String::new(), holder }) {
             CommandReply::Session(Ok(session)) => session,
             other => panic!("{other:?}"),

@@ -162,7 +162,7 @@ impl Flusher {
         self.hurry_keys();
         while !stop.wait(&self.wakes.keys, pause).await {
             let is_awaited = self.flushes.keys_are_awaited.swap(false, Ordering::AcqRel);
-            let Ok(Ok(left)) = self.voter.peek(|_, r| r.left()) else { continue };
+            let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
             let held = removals.hold(left.pending_keys, is_awaited, Instant::now());
             pause = held.unwrap_or(tick);
             if held.is_some() || !self.objects.owns_bucket() {

@@ -218,7 +218,7 @@ impl Service {
             if stop.sleep(WAKE_DELAY).await {
                 return;
             }
-            let Ok(Ok(left)) = self.voter.peek(|_, r| r.left()) else { continue };
+            let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
             let wakes = &self.wakes;
             for (left, wake) in [
                 (left.notices, &wakes.notices),

@@ -158,7 +158,7 @@ impl Service {
             let mut caller = self.caller_in(r, claims, principal)?;
             if let Some(Request::Query { session, query }) = request {
                 let is_own =
-                    |opener: Holder| caller.owns(&opener) && opener.roster <= caller.holder.roster;
+                    |opener: Holder| caller.owns(&opener) && opener.user_table_version <= caller.holder.user_table_version;
                 caller.is_query_checked = r.holder_of(*session)?.is_some_and(is_own)
                     && query
                         .needs()
@@ -180,7 +180,7 @@ impl Service {
         if !self.shard.is_first() && known.followed.is_none_or(|at| at.elapsed() > ROSTER_AGE_MAX) {
             return Err(crate::base::again("this metadata shard may have an old user table"));
         }
-        let rights = match known.rights.get(&principal).filter(|r| r.roster == table.version) {
+        let rights = match known.rights.get(&principal).filter(|r| r.user_table_version == table.version) {
             Some(rights) => Arc::clone(rights),
             None => {
                 let rights = Arc::new(table.rights(claims)?);
@@ -194,7 +194,7 @@ impl Service {
         Ok(Caller {
             is_query_checked: false,
             is_restricted: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
-            holder: Holder { user: rights.user, principal, until, roster: table.version },
+            holder: Holder { user: rights.user, principal, until, user_table_version: table.version },
             rights,
             user_table: table,
         })
@@ -210,7 +210,7 @@ impl Service {
         match opener.filter(|opener| caller.owns(opener)) {
             // This shard's user table is older than the session. It may allow more than the newer
             // table, and no later change would end this session (R118).
-            Some(opener) if opener.roster > caller.holder.roster => {
+            Some(opener) if opener.user_table_version > caller.holder.user_table_version => {
                 Err(ebb_namespace::again("this metadata shard has an old user table"))
             }
             opener => Ok(opener.is_some()),

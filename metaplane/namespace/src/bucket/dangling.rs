@@ -253,9 +253,9 @@ impl Ctx<'_> {
             return Ok(());
         }
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
-        let Some(b) = n.view.backing.clone().filter(|b| b.key == s3_key) else { return Ok(()) };
-        n.view.version = ViewVersion(n.view.version.0 + 1);
-        n.view.backing = Some(Backing {
+        let Some(b) = n.layout.backing.clone().filter(|b| b.key == s3_key) else { return Ok(()) };
+        n.layout.version = ViewVersion(n.layout.version.0 + 1);
+        n.layout.backing = Some(Backing {
             key: b.key.clone(),
             etag: found.etag.clone(),
             length: found.length,
@@ -270,6 +270,6 @@ impl Ctx<'_> {
 
 /// The object at `target`, if its clean bytes go into a store there.
 pub(crate) fn base_at<'a>(n: &'a Inode, target: &str) -> Option<(InodeId, &'a str)> {
-    let b = n.view.backing.as_ref().filter(|b| b.key == target && b.valid_bytes() > 0)?;
+    let b = n.layout.backing.as_ref().filter(|b| b.key == target && b.valid_bytes() > 0)?;
     Some((n.id, b.etag.as_str()))
 }

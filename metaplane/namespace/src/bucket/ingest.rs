@@ -177,13 +177,13 @@ impl Ctx<'_> {
         }
         n.attrs_complete = false;
         if let Some(o) = object {
-            n.view.backing = Some(Backing {
+            n.layout.backing = Some(Backing {
                 key: o.key.clone(),
                 etag: o.etag.clone(),
                 length: o.size,
                 limit: o.size,
             });
-            n.view.content = ContentId(1);
+            n.layout.content = ContentId(1);
             n.etag = Etag::of_object(&o.etag);
             n.size = if is_dir { 0 } else { o.size };
         }
@@ -220,7 +220,7 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         let id = self.read().file_of(id)?;
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
-        let same = match &n.view.backing {
+        let same = match &n.layout.backing {
             Some(b) => b.etag == etag,
             None => n.is_dir(),
         };
@@ -236,12 +236,12 @@ impl Ctx<'_> {
         n.kind = attrs.kind;
         self.set_attrs(&mut n, attrs);
         self.inherit(&mut n, etag.is_empty())?;
-        let marker = (n.is_dir() && n.view.backing.is_none() && !etag.is_empty())
+        let marker = (n.is_dir() && n.layout.backing.is_none() && !etag.is_empty())
             .then(|| self.read().target_key(&n))
             .transpose()?
             .flatten();
         if let Some(k) = &marker {
-            n.view.backing =
+            n.layout.backing =
                 Some(Backing { key: k.clone(), etag: etag.to_owned(), length: 0, limit: 0 });
         }
         self.save(n)?;
@@ -259,7 +259,7 @@ impl Ctx<'_> {
     /// dirty, which then stay dirty.
     pub(crate) fn adopt(&mut self, a: &Adopt) -> FsResult<bool> {
         let Some(mut n) = self.read().find_inode(a.inode)? else { return Ok(false) };
-        let Some(backing) = n.view.backing.clone() else { return Ok(false) };
+        let Some(backing) = n.layout.backing.clone() else { return Ok(false) };
         let untouched = match n.phase {
             Phase::Clean => true,
             Phase::Dirty => !n.may_hold_dirty_data(),
@@ -267,7 +267,7 @@ impl Ctx<'_> {
         };
         if !untouched
             || n.nlink == 0
-            || n.view.lineage != a.lineage
+            || n.layout.lineage != a.lineage
             || a.old_etag.as_ref() != Some(&backing.etag)
             || self.read().owner_of(&backing.key)? != Some(a.inode)
         {
@@ -289,10 +289,10 @@ impl Ctx<'_> {
                 self.set_found_attrs(a.inode, &o.etag, &o.attrs)?;
             }
             Some(o) => {
-                n.view.content = ContentId(n.view.content.0 + 1);
-                n.view.lineage = Lineage(n.view.lineage.0 + 1);
-                n.view.version = ViewVersion(n.view.version.0 + 1);
-                n.view.backing = Some(Backing {
+                n.layout.content = ContentId(n.layout.content.0 + 1);
+                n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
+                n.layout.version = ViewVersion(n.layout.version.0 + 1);
+                n.layout.backing = Some(Backing {
                     key: backing.key.clone(),
                     etag: o.etag.clone(),
                     length: o.size,
@@ -304,7 +304,7 @@ impl Ctx<'_> {
                 n.clip_all_at(o.size);
                 n.generation = n.generation.next();
                 n.sealed_up_to = n.generation;
-                n.view.clean_generation = n.generation;
+                n.layout.clean_generation = n.generation;
                 n.size = if n.is_dir() { 0 } else { o.size };
                 let ours = n.meta_version != n.stored_meta;
                 let kind_fits =
@@ -330,7 +330,7 @@ impl Ctx<'_> {
                 }
             }
             None if n.is_dir() => {
-                n.view.backing = None;
+                n.layout.backing = None;
                 self.save(n)?;
                 self.disown(&backing.key, a.inode)?;
             }
@@ -339,7 +339,7 @@ impl Ctx<'_> {
                 if !n.has_links() {
                     // The inode stays while it is open, but its object is gone.
                     n.base_lost = true;
-                    n.view.lineage = Lineage(n.view.lineage.0 + 1);
+                    n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
                 }
                 let named = self.read().target_key(&n)?;
                 self.save(n)?;

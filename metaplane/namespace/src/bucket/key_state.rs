@@ -133,7 +133,7 @@ impl Reader<'_> {
 
     fn owner_etag(&self, s3_key: &str) -> FsResult<Expected> {
         let Some(owner) = self.owner_of(s3_key)? else { return Ok(Expected::Absent) };
-        let backing = self.find_inode(owner)?.and_then(|n| n.view.backing.clone());
+        let backing = self.find_inode(owner)?.and_then(|n| n.layout.backing.clone());
         Ok(backing.map_or(Expected::Absent, |b| Expected::Etag(b.etag)))
     }
 
@@ -420,7 +420,7 @@ impl Ctx<'_> {
     fn expected_length(&self, s3_key: &str, state: &KeyState) -> FsResult<Option<u64>> {
         let Expected::Etag(etag) = &state.expected else { return Ok(None) };
         let Some(owner) = self.read().owner_of(s3_key)? else { return Ok(None) };
-        let backing = self.read().find_inode(owner)?.and_then(|n| n.view.backing.clone());
+        let backing = self.read().find_inode(owner)?.and_then(|n| n.layout.backing.clone());
         Ok(backing.filter(|b| b.etag == *etag).map(|b| b.length))
     }
 
@@ -479,7 +479,7 @@ impl Ctx<'_> {
     /// Deletes an inode without name and handle, with its object and its data on the nodes.
     pub(crate) fn remove_inode(&mut self, n: Loaded) -> FsResult<()> {
         let (inode, alloc_limit, file) = (n.id, n.reach(), n.is_file());
-        if let Some(b) = &n.view.backing {
+        if let Some(b) = &n.layout.backing {
             // Must come before the record with the etag is deleted.
             let s3_key = b.key.clone();
             self.retire(&s3_key, inode)?;

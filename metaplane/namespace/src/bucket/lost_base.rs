@@ -26,7 +26,7 @@ impl Ctx<'_> {
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
         let same = |b: &Backing| b.key == c.key && b.etag == c.etag;
         let busy = self.read().key_state(&c.key)?.is_some_and(|k| k.attempt.is_some());
-        if busy || !n.view.backing.as_ref().is_some_and(same) {
+        if busy || !n.layout.backing.as_ref().is_some_and(same) {
             // The next flush finds the change again, when the request in flight is settled.
             return Ok(());
         }
@@ -36,7 +36,7 @@ impl Ctx<'_> {
             BaseFound::Foreign(object) => Some(object.clone()),
             BaseFound::Gone => None,
         };
-        let (lineage, old_etag) = (n.view.lineage, Some(c.etag.clone()));
+        let (lineage, old_etag) = (n.layout.lineage, Some(c.etag.clone()));
         let change = Adopt { inode: id, lineage, old_etag, object };
         // The file was renamed: the change is at its old name, and doesn't concern the new one.
         let renamed = self.read().target_key(&n)?.as_deref() != Some(c.key.as_str());
@@ -140,7 +140,7 @@ impl Ctx<'_> {
         let replaced = n.is_base_replaced();
         if named {
             // Later writes to the inode would be in no file, so clients get ESTALE.
-            n.view.lineage = Lineage(n.view.lineage.0 + 1);
+            n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
         }
         self.give_up(n, f)?;
         if !named {
@@ -170,7 +170,7 @@ impl Ctx<'_> {
 
 /// Whether the file needs clean bytes that are lost.
 pub(crate) fn needs_lost_base(n: &crate::state::inode::Inode) -> bool {
-    n.base_lost && n.view.backing.as_ref().is_some_and(|b| b.valid_bytes() > 0)
+    n.base_lost && n.layout.backing.as_ref().is_some_and(|b| b.valid_bytes() > 0)
 }
 
 /// Whether the name comes from a conflict.

@@ -25,7 +25,7 @@ impl Reader<'_> {
                 missing.push((Rule::Held, format!("group {pg} has it, but doesn't list it")));
             }
         }
-        if let Some(b) = n.view.backing.as_ref()
+        if let Some(b) = n.layout.backing.as_ref()
             && self.should_own(n)?
             && self.owner_of(&b.key)? != Some(n.id)
         {
@@ -51,7 +51,7 @@ impl Reader<'_> {
     /// Whether an inode certainly owns the object of its backing. If it isn't clean and was
     /// renamed, its next store may find that another program replaced the object.
     pub(crate) fn should_own(&self, n: &Inode) -> FsResult<bool> {
-        let Some(b) = n.view.backing.as_ref().filter(|_| !n.base_lost) else { return Ok(false) };
+        let Some(b) = n.layout.backing.as_ref().filter(|_| !n.base_lost) else { return Ok(false) };
         Ok(n.phase == Phase::Clean || self.target_key(n)?.as_ref() == Some(&b.key))
     }
 
@@ -95,7 +95,7 @@ impl Reader<'_> {
             OWNER => {
                 let id = InodeId(u64_at(v, 0)?);
                 let n = self.find_inode(id)?;
-                let backing = n.as_ref().and_then(|n| n.view.backing.as_ref());
+                let backing = n.as_ref().and_then(|n| n.layout.backing.as_ref());
                 // An inode that moved to another metadata shard owns its object until it is stored
                 // there.
                 let went = n.is_none() && (id == LOADED || self.gone_to(id).is_some());

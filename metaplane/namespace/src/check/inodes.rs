@@ -92,11 +92,11 @@ impl Reader<'_> {
         if n.phase != Phase::Clean || !n.has_key() || n.lost {
             return Ok(true);
         }
-        if n.is_dir() && n.view.backing.is_none() {
+        if n.is_dir() && n.layout.backing.is_none() {
             // Known only from the keys below it, or from a marker that was deleted outside.
             return Ok(n.meta_version == n.stored_meta);
         }
-        match (&n.view.backing, self.target_key(n)?) {
+        match (&n.layout.backing, self.target_key(n)?) {
             (Some(b), Some(key)) => Ok(n.is_settled_at(if moving { &b.key } else { &key })),
             _ => Ok(false),
         }
@@ -211,10 +211,10 @@ impl Check {
         for (rule, what) in r.missing(&n)? {
             found(finding(rule, format!("inode {id} {name}: {what}"), derive.clone()));
         }
-        if n.generation < n.view.clean_generation {
+        if n.generation < n.layout.clean_generation {
             let what = format!(
                 "inode {id}: generation {} below clean {}",
-                n.generation, n.view.clean_generation
+                n.generation, n.layout.clean_generation
             );
             found(finding(Rule::Clean, what, None));
         }
@@ -227,7 +227,7 @@ impl Check {
             found(finding(Rule::Flush, what, Repair::Flush(id)));
         }
         let told = self.truncate_notices.as_ref().is_none_or(|told| told.contains(&id));
-        if !n.view.cuts.is_empty() && !told {
+        if !n.layout.truncates.is_empty() && !told {
             let what = format!("inode {id} {name} was truncated, but has no notice");
             found(finding(Rule::Truncate, what, derive));
         }

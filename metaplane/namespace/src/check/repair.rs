@@ -83,17 +83,17 @@ impl Repairer<'_, '_> {
             return self.ctx.mark_inline_data_lost(n);
         }
         let own = self.ctx.read().should_own(&n)?;
-        if let Some(b) = n.view.backing.as_ref().filter(|_| own) {
+        if let Some(b) = n.layout.backing.as_ref().filter(|_| own) {
             let other = self.ctx.read().owner_of(&b.key)?.filter(|o| *o != id);
             let theirs = other.map(|o| self.ctx.read().find_inode(o)).transpose()?.flatten();
-            let theirs = theirs.and_then(|o| o.view.backing.clone());
+            let theirs = theirs.and_then(|o| o.layout.backing.clone());
             if theirs.is_none_or(|t| t.key != b.key) {
                 self.ctx.set_owner(&b.key, id);
             }
         }
-        if !n.view.cuts.is_empty() {
+        if !n.layout.truncates.is_empty() {
             let alloc_limit = n.reach();
-            let generation = n.view.cuts.iter().map(|c| c.generation).max().unwrap_or_default();
+            let generation = n.layout.truncates.iter().map(|c| c.generation).max().unwrap_or_default();
             self.ctx.notify(Notice::ApplyView { inode: id, generation, alloc_limit })?;
         }
         if let Some(file) = n.link_of() {
@@ -372,7 +372,8 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    /// Changes since the check have altered the wrong and the right count equally.
+    /// Corrects a counter by a difference. That is still right, because commands since the check
+    /// have changed the wrong count and the right count equally.
     fn mend_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
         let Some(counter) = Counter::of(number).filter(|c| COUNTED.contains(c)) else {
             return Ok(());

@@ -70,9 +70,9 @@ impl Check {
         let volume = VolumeId(u64_at(k, 1)?);
         let right = self.used.get(&volume).copied().unwrap_or_default();
         if let Some(account) = r.account(volume)?.filter(|account| account.used != right) {
-            let text = |Usage { names, bytes, nameless_bytes, nameless_files, body_bytes }| {
+            let text = |Usage { names, bytes, nameless_bytes, nameless_files, inline_bytes }| {
                 format!(
-                    "{names} names and {bytes} bytes ({nameless_bytes} in {nameless_files} unlinked files, {body_bytes} inline)"
+                    "{names} names and {bytes} bytes ({nameless_bytes} in {nameless_files} unlinked files, {inline_bytes} inline)"
                 )
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));

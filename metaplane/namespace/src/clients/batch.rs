@@ -13,7 +13,7 @@ use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
 use crate::users::quota::quota_account;
-use ebb_dataplane_protocol::{Body, Incarnation, InodeId, SessionId, ViewVersion};
+use ebb_dataplane_protocol::{InlineData, Incarnation, InodeId, SessionId, ViewVersion};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
     ALL, Act, Applied, BYTES_MAX, Batch, CHANGES_MAX, Change, Stat, TOKEN_BYTES_MAX,
@@ -45,10 +45,10 @@ struct DirectoryBatch<'t> {
     longest: usize,
 }
 
-fn is_valid(kind: FileKind, body: Option<&Body>) -> bool {
-    match (kind, body) {
+fn is_valid(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
+    match (kind, inline_data) {
         (FileKind::File | FileKind::Directory, None) => true,
-        (FileKind::File, Some(body)) => body.0.len() <= Body::BYTES_MAX,
+        (FileKind::File, Some(inline_data)) => inline_data.0.len() <= InlineData::BYTES_MAX,
         (FileKind::Symlink, Some(to)) => kind.may_hold(&to.0) && to.0.len() <= SYMLINK_BYTES_MAX,
         _ => false,
     }
@@ -64,7 +64,7 @@ impl Ctx<'_> {
             return self.late_batch(session, batch).map(OpOutcome::Applied);
         }
         let mut delegation_state =
-            self.read().session(session)?.ok_or(FsError::SessionExpired)?.tenure;
+            self.read().session(session)?.ok_or(FsError::SessionExpired)?.delegation_state;
         let mut applied = Applied::default();
         if batch.number > delegation_state.batch {
             delegation_state.batch = batch.number;
@@ -119,7 +119,7 @@ impl Ctx<'_> {
         }
         (applied.numbers, applied.is_recalled) =
             (delegation_state.numbers.clone(), delegation_state.recalled_bytes.is_some());
-        self.update_session(session, |s| s.tenure = delegation_state)?;
+        self.update_session(session, |s| s.delegation_state = delegation_state)?;
         Ok(OpOutcome::Applied(applied))
     }
 
@@ -191,9 +191,9 @@ impl Ctx<'_> {
     fn change(&mut self, pending: &mut DirectoryBatch<'_>, change: &Change) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
         let lineage = match &change.act {
-            Act::Make { name, at, kind, stat, body } => {
+            Act::Make { name, at, kind, stat, inline_data } => {
                 pending.touched = Some(*at);
-                return self.make_queued(pending, id, name, *kind, stat, body.as_ref());
+                return self.make_queued(pending, id, name, *kind, stat, inline_data.as_ref());
             }
             Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
             Act::Return => return Ok(false),
@@ -206,13 +206,13 @@ impl Ctx<'_> {
                 }
                 None => n.nlink > 0 && n.link_of().is_none() && !n.is_moving(),
             };
-            is_covered && n.parent == dir && n.view.lineage == lineage
+            is_covered && n.parent == dir && n.layout.lineage == lineage
         };
         let named = self.read().find_inode(id)?.filter(|n| n.nlink > 0);
         let (is_gone, mut found) = (named.is_none(), named.filter(is_same));
-        let mut body = change.body();
+        let mut inline_data = change.inline_data();
         if let Some(late) = pending.late.as_deref_mut() {
-            body = body.filter(|body| !body.0.is_empty());
+            inline_data = inline_data.filter(|inline_data| !inline_data.0.is_empty());
             let is_removal = matches!(change.act, Act::Remove { .. });
             match &found {
                 // A removal by another client counts as the later change.
@@ -221,8 +221,8 @@ impl Ctx<'_> {
                 Some(n) if is_removal && (late.is_used(n) || self.read().is_open(id)) => {
                     return Ok(true);
                 }
-                Some(n) if body.is_none() && late.is_changed(n) => return Ok(true),
-                Some(n) if body.is_some() && (late.is_used(n) || !n.awaits_body()) => {
+                Some(n) if inline_data.is_none() && late.is_changed(n) => return Ok(true),
+                Some(n) if inline_data.is_some() && (late.is_used(n) || !n.awaits_body()) => {
                     found = self.new_file_for_inline_data(late, n)?;
                 }
                 _ => {}
@@ -231,7 +231,7 @@ impl Ctx<'_> {
         let r = self.read();
         match (&change.act, found) {
             (Act::Set { stat, .. }, Some(n)) if n.attrs_complete => {
-                return self.set_queued(n, stat, body);
+                return self.set_queued(n, stat, inline_data);
             }
             (Act::Remove { name, at, .. }, Some(n))
                 if n.name == *name
@@ -248,7 +248,7 @@ impl Ctx<'_> {
             // Another tool has changed the bucket, and its change counts as the later one (I13).
             _ => pending.delegation_state.recall(),
         }
-        Ok(body.is_none())
+        Ok(inline_data.is_none())
     }
 
     fn make_queued(
@@ -258,13 +258,13 @@ impl Ctx<'_> {
         name: &[u8],
         kind: FileKind,
         stat: &Stat,
-        body: Option<&Body>,
+        inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         let (dir, is_dir) = (pending.dir.id, kind == FileKind::Directory);
         let is_on_devices = kind == FileKind::File && id.origin() == origin_on_devices(dir);
         if id.origin() != dir.origin() && !is_on_devices
             || !pending.delegation_state.numbers.take(id.with_origin(0).0)
-            || !is_valid(kind, body)
+            || !is_valid(kind, inline_data)
             || check_name(dir, name).is_err()
         {
             return Ok(false);
@@ -287,9 +287,9 @@ impl Ctx<'_> {
         n.mark_dirty(self.now);
         n.set_delegation(Some((pending.session, pending.delegation_state.stamp)));
         if kind == FileKind::File {
-            self.set_inline_data(&mut n, body.unwrap_or(&Body::default()));
-            n.set_awaits_inline_data(body.is_none());
-        } else if let Some(Body(target)) = body {
+            self.set_inline_data(&mut n, inline_data.unwrap_or(&InlineData::default()));
+            n.set_awaits_inline_data(inline_data.is_none());
+        } else if let Some(InlineData(target)) = inline_data {
             (n.size, n.target) = (target.len() as u64, target.clone());
         }
         (pending.subdirs, pending.longest) =
@@ -298,15 +298,15 @@ impl Ctx<'_> {
         self.save(Loaded::created(n)).map(|()| true)
     }
 
-    fn set_queued(&mut self, mut n: Loaded, stat: &Stat, body: Option<&Body>) -> FsResult<bool> {
-        if let Some(body) = body {
-            if !n.awaits_body() || !is_valid(n.kind, Some(body)) {
+    fn set_queued(&mut self, mut n: Loaded, stat: &Stat, inline_data: Option<&InlineData>) -> FsResult<bool> {
+        if let Some(inline_data) = inline_data {
+            if !n.awaits_body() || !is_valid(n.kind, Some(inline_data)) {
                 return Ok(false);
             }
-            self.set_inline_data(&mut n, body);
+            self.set_inline_data(&mut n, inline_data);
             n.set_awaits_inline_data(false);
             n.etag = Etag::default().next(n.id, stat.ctime);
-            n.view.version = ViewVersion(n.view.version.0 + 1);
+            n.layout.version = ViewVersion(n.layout.version.0 + 1);
         }
         if *stat != Stat::from(&n.attr()) {
             n.take_stat(stat);

@@ -29,7 +29,7 @@ impl Reader<'_> {
         let Some((holder, stamp)) = dir.dir.as_ref().and_then(|d| d.delegation) else {
             return Ok(None);
         };
-        Ok(self.session(holder)?.filter(|s| s.tenure.stamp == stamp).map(|_| holder))
+        Ok(self.session(holder)?.filter(|s| s.delegation_state.stamp == stamp).map(|_| holder))
     }
 
     pub(crate) fn holder_besides(
@@ -77,7 +77,7 @@ impl Reader<'_> {
     /// The stamp of a session's delegation of a directory, or of any ([`ALL`]).
     pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
         let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
-        let delegation_state = self.session(session)?.map(|s| s.tenure);
+        let delegation_state = self.session(session)?.map(|s| s.delegation_state);
         Ok(delegation_state.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
     }
 
@@ -90,8 +90,8 @@ impl Reader<'_> {
         let all = self
             .all_sessions()?
             .into_iter()
-            .filter(|s| s.1.tenure.volumes.iter().copied().any(meets));
-        Ok(all.map(|(id, s)| (id, s.tenure.stamp)).collect())
+            .filter(|s| s.1.delegation_state.volumes.iter().copied().any(meets));
+        Ok(all.map(|(id, s)| (id, s.delegation_state.stamp)).collect())
     }
 
     /// Returns `Again` if the directory is delegated to any session.
@@ -282,7 +282,7 @@ impl Ctx<'_> {
     /// doesn't know the name, so the reply to its next batch has a recall.
     pub(crate) fn note_outside_name(&mut self, dir: InodeId) -> FsResult<()> {
         match self.read().delegated_to_another(dir, SessionId(0))? {
-            Some(holder) => self.update_session(holder, |s| s.tenure.recall()),
+            Some(holder) => self.update_session(holder, |s| s.delegation_state.recall()),
             None => Ok(()),
         }
     }
@@ -295,10 +295,10 @@ impl Tenure {
     pub(crate) fn reservation(&self, session: SessionId) -> Reservation {
         let volumes = self.volumes.iter().filter(|volume| **volume != VolumeId::NONE);
         let batches = if session.is_of_token() { RECALLED_BATCHES_MAX + 1 } else { 0 };
-        let body_bytes = (batches * TOKEN_BYTES_MAX) as u64;
+        let inline_bytes = (batches * TOKEN_BYTES_MAX) as u64;
         Reservation {
             accounts: volumes.copied().map(quota_account).collect(),
-            each: Reserved { names: self.numbers.count(), body_bytes },
+            each: Reserved { names: self.numbers.count(), inline_bytes },
         }
     }
 

@@ -46,7 +46,7 @@ impl Reader<'_> {
             mode,
             generation: n.generation,
             session,
-            view: n.view.clone(),
+            layout: n.layout.clone(),
             least_map_version: self.map_version()?,
             alloc_limit: n.alloc_limit,
         })
@@ -55,7 +55,7 @@ impl Reader<'_> {
     /// A read grant with the file's inline data. Only for replies that the state machine doesn't
     /// remember.
     pub(crate) fn read_grant(&self, n: &Inode, session: SessionId) -> FsResult<Grant> {
-        Ok(Grant { view: self.layout_of(n)?, ..self.make_grant(n, session, GrantMode::Read)? })
+        Ok(Grant { layout: self.layout_of(n)?, ..self.make_grant(n, session, GrantMode::Read)? })
     }
 
     /// The cluster's identity.
@@ -69,7 +69,7 @@ impl Reader<'_> {
     /// reply to its truncate only after that. Until then, a write under an older grant counts as
     /// before the truncate.
     pub fn cuts_pending(&self, inode: InodeId) -> FsResult<bool> {
-        Ok(self.find_inode(inode)?.is_some_and(|n| !n.view.cuts.is_empty()))
+        Ok(self.find_inode(inode)?.is_some_and(|n| !n.layout.truncates.is_empty()))
     }
 
     /// An unsigned read grant with the current layout, for the leader's control requests. It is

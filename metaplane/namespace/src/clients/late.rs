@@ -14,7 +14,7 @@ use crate::state::client_records::{Session, Tenure};
 use crate::state::inode::{Inode, Loaded};
 use crate::state::inode_parts::weight_of;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Body, InodeId, SessionId, UserId, VolumeId, codec};
+use ebb_dataplane_protocol::{InlineData, InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::batch::{Act, Applied, Batch, CHANGES_MAX, Change};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
@@ -74,7 +74,7 @@ fn names(changes: &[Change]) -> u64 {
 }
 
 fn weight(changes: &[Change]) -> u64 {
-    changes.iter().filter_map(Change::body).map(|body| weight_of(body.0.len())).sum()
+    changes.iter().filter_map(Change::inline_data).map(|inline_data| weight_of(inline_data.0.len())).sum()
 }
 
 impl Reader<'_> {
@@ -82,7 +82,7 @@ impl Reader<'_> {
     /// a little. Without this check, a token could collect ended sessions, and use their batches to
     /// bypass both limits.
     fn has_room_for(&self, of: SessionId, dir: &Inode, changes: &[Change]) -> bool {
-        let bytes = changes.iter().filter_map(Change::body).map(|body| body.0.len() as u64).sum();
+        let bytes = changes.iter().filter_map(Change::inline_data).map(|inline_data| inline_data.0.len() as u64).sum();
         self.check_quota(dir, names(changes), bytes) != Err(FsError::QuotaExceeded)
             && (!of.is_of_token()
                 || self.has_space_for_late_inline_data(weight(changes), dir) == Ok(true))
@@ -161,7 +161,7 @@ impl Ctx<'_> {
     /// Keeps the delegation state of a session that ends. At the limit, it replaces the oldest one
     /// of the same user.
     pub(crate) fn keep_delegation_state(&mut self, id: SessionId, s: Session) -> FsResult<()> {
-        if s.tenure.batch == 0 {
+        if s.delegation_state.batch == 0 {
             return Ok(());
         }
         let user = be(s.holder.map_or(UserId::OPERATOR, |holder| holder.user).0.into());
@@ -180,7 +180,7 @@ impl Ctx<'_> {
             dropped_in: None,
             replaced: Vec::new(),
         };
-        let mut ended = Ended { delegation_state: s.tenure, late };
+        let mut ended = Ended { delegation_state: s.delegation_state, late };
         ended.delegation_state.recall();
         self.kv.put(&key(ENDED, &[&be(id.0)]), &codec::encode(&ended));
         Ok(())
@@ -245,7 +245,7 @@ impl Ctx<'_> {
             true => old.name.clone(),
             false => self.conflict_name(old.parent, &old.name, old.id)?,
         };
-        let (parent, source) = (old.parent, Source::Body(Body::default()));
+        let (parent, source) = (old.parent, Source::InlineData(InlineData::default()));
         let file = Publish { replace: Replace::Any, parent, name, mode: 0, uid: 0, gid: 0, source };
         let before = self.read().inode(parent)?;
         let Ok(OpOutcome::Attr(made)) = self.publish(SessionId(0), &file) else { return Ok(None) };

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 
 /// A locked range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub(crate) struct Held {
+pub(crate) struct LockedRange {
     pub(crate) start: u64,
     /// The last byte.
     pub(crate) end: u64,
@@ -35,14 +35,14 @@ pub(crate) struct Held {
     pub(crate) pid: u32,
 }
 
-impl Held {
+impl LockedRange {
     fn is_of(&self, session: SessionId, owner: u64) -> bool {
         self.session == session && self.owner == owner
     }
 }
 
 /// The locks that conflict with `lock`.
-fn all_conflicts(held: &[Held], session: SessionId, lock: Lock) -> impl Iterator<Item = &Held> {
+fn all_conflicts(held: &[LockedRange], session: SessionId, lock: Lock) -> impl Iterator<Item = &LockedRange> {
     let exclusive = lock.mode == LockMode::Exclusive;
     held.iter().filter(move |h| {
         lock.mode != LockMode::Unlock
@@ -55,14 +55,14 @@ fn all_conflicts(held: &[Held], session: SessionId, lock: Lock) -> impl Iterator
 }
 
 /// The first conflicting lock.
-fn first_conflict<'h>(held: &'h [Held], session: SessionId, lock: &Lock) -> Option<&'h Held> {
+fn first_conflict<'h>(held: &'h [LockedRange], session: SessionId, lock: &Lock) -> Option<&'h LockedRange> {
     all_conflicts(held, session, *lock).next()
 }
 
 /// A range as programs see it: joined with the adjacent ones of the same owner and kind, which were
 /// locked through other open files.
-fn joined(held: &[Held], mut range: Held) -> Held {
-    let Held { session, owner, exclusive, .. } = range;
+fn joined(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
+    let LockedRange { session, owner, exclusive, .. } = range;
     let alike = held.iter().filter(|h| h.is_of(session, owner) && h.exclusive == exclusive);
     for h in alike.clone() {
         if range.end.checked_add(1) == Some(h.start) {
@@ -79,8 +79,8 @@ fn joined(held: &[Held], mut range: Held) -> Held {
 
 /// Applies `lock` to a file's locks. They stay sorted. Adjacent ranges of an owner are joined if
 /// they were locked through the same open file.
-fn change(held: &mut Vec<Held>, session: SessionId, file: u64, lock: &Lock) {
-    let (own, mut rest): (Vec<Held>, Vec<Held>) =
+fn change(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Lock) {
+    let (own, mut rest): (Vec<LockedRange>, Vec<LockedRange>) =
         held.iter().partition(|h| h.is_of(session, lock.owner));
     let mut after = Vec::with_capacity(own.len() + 2);
     for h in own {
@@ -89,16 +89,16 @@ fn change(held: &mut Vec<Held>, session: SessionId, file: u64, lock: &Lock) {
             continue;
         }
         if let Some(end) = lock.start.checked_sub(1).filter(|end| h.start <= *end) {
-            after.push(Held { end, ..h });
+            after.push(LockedRange { end, ..h });
         }
         if let Some(start) = lock.end.checked_add(1).filter(|start| *start <= h.end) {
-            after.push(Held { start, ..h });
+            after.push(LockedRange { start, ..h });
         }
     }
     let exclusive = lock.mode == LockMode::Exclusive;
     let (Lock { start, end, owner, pid, .. }, mode) = (*lock, lock.mode);
     if mode != LockMode::Unlock {
-        after.push(Held { start, end, session, owner, file, exclusive, pid });
+        after.push(LockedRange { start, end, session, owner, file, exclusive, pid });
     }
     after.sort_unstable();
     for h in after {
@@ -118,7 +118,7 @@ fn change(held: &mut Vec<Held>, session: SessionId, file: u64, lock: &Lock) {
 }
 
 impl Reader<'_> {
-    pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<Held>> {
+    pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<LockedRange>> {
         match self.0.get(&key(LOCK, &[&be(inode.0)])) {
             None => Ok(Vec::new()),
             Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt("locks")),
@@ -218,7 +218,7 @@ impl Ctx<'_> {
     }
 
     /// Stores a file's locks after a change by `session`.
-    fn put_locks_of(&mut self, session: SessionId, inode: InodeId, held: &[Held]) -> FsResult<()> {
+    fn put_locks_of(&mut self, session: SessionId, inode: InodeId, held: &[LockedRange]) -> FsResult<()> {
         self.put_locks(inode, held)?;
         let place = key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]);
         match held.iter().any(|h| h.session == session) {
@@ -251,7 +251,7 @@ impl Ctx<'_> {
     }
 
     /// Replaces a file's locks, and updates the counts of their sessions.
-    pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[Held]) -> FsResult<()> {
+    pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[LockedRange]) -> FsResult<()> {
         let mut added: BTreeMap<SessionId, i32> = BTreeMap::new();
         // A repair replaces a record that can't be read.
         for (locks, each) in [(&self.read().locks(inode).unwrap_or_default()[..], -1), (held, 1)] {
@@ -348,18 +348,18 @@ mod tests {
                 assert!(held.len() <= most && held.is_sorted(), "seed {seed}: {held:?}");
                 let is_joined = held.iter().all(|a| {
                     let a = joined(&held, *a);
-                    let next = |b: &&Held| {
+                    let next = |b: &&LockedRange| {
                         a.end.checked_add(1) == Some(b.start)
                             || b.end.checked_add(1) == Some(a.start)
                     };
                     let alike =
-                        |b: &Held| b.is_of(a.session, a.owner) && b.exclusive == a.exclusive;
+                        |b: &LockedRange| b.is_of(a.session, a.owner) && b.exclusive == a.exclusive;
                     !held.iter().filter(next).any(alike)
                 });
                 assert!(is_joined, "seed {seed}: as shown, {held:?}");
                 let is_joined = held.iter().all(|a| {
-                    let next = |b: &&Held| a.end.checked_add(1) == Some(b.start);
-                    let alike = |b: &Held| *b == Held { start: b.start, end: b.end, ..*a };
+                    let next = |b: &&LockedRange| a.end.checked_add(1) == Some(b.start);
+                    let alike = |b: &LockedRange| *b == LockedRange { start: b.start, end: b.end, ..*a };
                     !held.iter().filter(next).any(alike)
                 });
                 assert!(is_joined, "seed {seed}: {held:?}");

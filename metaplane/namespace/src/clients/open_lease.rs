@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 impl Inode {
     /// The key outside `.ebb/` at which this inode has an object, or is getting one.
     fn old_key(&self) -> Option<&str> {
-        let stored = self.view.backing.as_ref().filter(|_| !self.base_lost).map(|b| &b.key);
+        let stored = self.layout.backing.as_ref().filter(|_| !self.base_lost).map(|b| &b.key);
         let coming = match &self.phase {
             Phase::Flushing(flush) => Some(&flush.key),
             _ => None,
@@ -50,7 +50,7 @@ impl Reader<'_> {
     pub fn holders_of_unlinked(&self) -> FsResult<Vec<SessionId>> {
         let mut holders = BTreeSet::new();
         self.each_unlinked(OPEN, |n, holder| {
-            if n.view.backing.is_some() {
+            if n.layout.backing.is_some() {
                 holders.insert(SessionId(u64_at(holder, 0)?));
             }
             Ok(())

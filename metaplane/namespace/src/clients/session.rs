@@ -216,7 +216,7 @@ impl Ctx<'_> {
             replies: 0,
             handles: 0,
             locks: 0,
-            tenure: Tenure::default(),
+            delegation_state: Tenure::default(),
         };
         self.put_session(id, &session);
         self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));
@@ -353,7 +353,7 @@ impl Ctx<'_> {
             self.kv.delete(&key(SESSION, &[&be(id.0)]));
             self.kv.add(Counter::Sessions, -1)?;
             self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
-            self.accounts().reserve(&s.tenure.reservation(id), &Default::default())?;
+            self.accounts().reserve(&s.delegation_state.reservation(id), &Default::default())?;
             self.keep_delegation_state(id, s)?;
         }
         Ok(())

@@ -63,10 +63,10 @@ impl Ctx<'_> {
                 // The flush only changed attributes, over a base at this key. No bytes of ours need
                 // saving, so this is an outside change and no conflict.
                 let outside = flush.as_ref().and_then(|(f, n)| {
-                    let base = n.view.backing.as_ref().filter(|b| b.key == s3_key)?;
+                    let base = n.layout.backing.as_ref().filter(|b| b.key == s3_key)?;
                     (f.copies_base && n.generation == f.generation).then(|| Adopt {
                         inode,
-                        lineage: n.view.lineage,
+                        lineage: n.layout.lineage,
                         old_etag: Some(base.etag.clone()),
                         object: Some(object.clone()),
                     })
@@ -119,7 +119,7 @@ impl Ctx<'_> {
     fn take_marker(&mut self, dir: InodeId, s3_key: &str, etag: &str) -> FsResult<()> {
         let mut n = self.read().inode(dir)?;
         let (etag, key) = (etag.to_owned(), s3_key.to_owned());
-        let old = n.view.backing.replace(Backing { key, etag, length: 0, limit: 0 });
+        let old = n.layout.backing.replace(Backing { key, etag, length: 0, limit: 0 });
         n.set_foreign(true);
         // Its metadata doesn't have the directory's attributes.
         n.stored_meta = 0;
@@ -133,14 +133,14 @@ impl Ctx<'_> {
 
     /// Makes the stored object the inode's backing, and deletes the old object (I6).
     fn commit(&mut self, mut n: Loaded, f: Flush, etag: &str, length: u64) -> FsResult<()> {
-        let old = n.view.backing.take();
-        let old_content = n.view.content;
-        n.view.body_bytes = 0;
-        n.view.content = n.next_content();
-        n.view.version = ViewVersion(n.view.version.0 + 1);
-        n.view.clean_generation = n.view.clean_generation.max(f.generation);
+        let old = n.layout.backing.take();
+        let old_content = n.layout.content;
+        n.layout.inline_bytes = 0;
+        n.layout.content = n.next_content();
+        n.layout.version = ViewVersion(n.layout.version.0 + 1);
+        n.layout.clean_generation = n.layout.clean_generation.max(f.generation);
         let limit = length.min(f.limit);
-        n.view.backing = Some(Backing { key: f.key.clone(), etag: etag.to_owned(), length, limit });
+        n.layout.backing = Some(Backing { key: f.key.clone(), etag: etag.to_owned(), length, limit });
         n.base_lost = false;
         n.set_base_replaced(false);
         let links_since = n.has_links().then_some(n.dirty_since);
@@ -154,7 +154,7 @@ impl Ctx<'_> {
         let notice = Notice::FlushDone {
             inode: id,
             generation: f.generation,
-            content: n.view.content,
+            content: n.layout.content,
             old_content,
             valid_bytes: limit,
             old_valid_bytes: f.old_valid_bytes,

@@ -18,7 +18,7 @@ pub(crate) struct Content {
     pub(crate) attr: Attr,
     pub(crate) xattrs: Xattrs,
     /// Where the clean bytes are.
-    pub(crate) view: FileView,
+    pub(crate) layout: FileView,
     /// All bytes, if the state has them.
     pub(crate) target: Option<Vec<u8>>,
     pub(crate) length: u64,
@@ -42,16 +42,16 @@ impl Content {
         // The leader itself writes empty files, symbolic links and markers. Data nodes upload a
         // file if some of it is dirty, or if the base isn't exactly the file.
         let whole_base =
-            n.view.backing.as_ref().is_some_and(|b| b.length == n.size && b.limit >= b.length);
+            n.layout.backing.as_ref().is_some_and(|b| b.length == n.size && b.limit >= b.length);
         let is_long = n.is_file() && n.size > 0;
         let from_nodes = is_long && (has_data || !whole_base);
-        let foreign = n.is_foreign() && n.view.backing.is_some();
+        let foreign = n.is_foreign() && n.layout.backing.is_some();
         Self {
             attr: n.attr(),
             xattrs,
             link: (n.is_file() && n.has_links())
                 .then(|| n.link_version(n.next_content(), n.meta_version)),
-            view: n.view.clone(),
+            layout: n.layout.clone(),
             target: n.kind.is_inline().then(|| n.target.clone()),
             length,
             from_nodes,
@@ -64,7 +64,7 @@ impl Content {
 
 /// The source for the object of a further name.
 enum Source {
-    /// The file's object, or a body that the leader writes.
+    /// The file's object, or bytes that the leader writes.
     Stored(Box<Content>),
     /// The file must be stored first.
     Unstored(InodeId),
@@ -79,17 +79,17 @@ impl Reader<'_> {
         if n.lost {
             return Ok(Source::Lost);
         }
-        let mut body = Content::of(&n, false, self.xattrs(&n)?);
-        (body.from_nodes, body.copied) = (false, false);
+        let mut content = Content::of(&n, false, self.xattrs(&n)?);
+        (content.from_nodes, content.copied) = (false, false);
         if n.kind.is_inline() {
-            return Ok(Source::Stored(Box::new(body)));
+            return Ok(Source::Stored(Box::new(content)));
         }
-        match n.view.backing.as_ref().filter(|_| !n.base_lost) {
+        match n.layout.backing.as_ref().filter(|_| !n.base_lost) {
             Some(b) if n.attrs_complete => {
-                // As last stored: later writes come with the next store.
-                (body.attr.size, body.length, body.copied) = (b.length, b.length, b.length > 0);
-                body.link = Some(n.link_version(n.view.content, n.stored_meta));
-                Ok(Source::Stored(Box::new(body)))
+                // The copy has the file as last stored. Later writes come with the next store.
+                (content.attr.size, content.length, content.copied) = (b.length, b.length, b.length > 0);
+                content.link = Some(n.link_version(n.layout.content, n.stored_meta));
+                Ok(Source::Stored(Box::new(content)))
             }
             _ => Ok(Source::Unstored(file)),
         }
@@ -112,14 +112,14 @@ impl Ctx<'_> {
             let wanted = match n.phase {
                 _ if n.is_in_job() && !n.may_hold_dirty_data() => false,
                 Phase::Dirty => n.queued().is_some() || via_temporary,
-                Phase::Clean => n.nlink == 0 && via_temporary && n.view.backing.is_some(),
+                Phase::Clean => n.nlink == 0 && via_temporary && n.layout.backing.is_some(),
                 _ => false,
             };
             if !wanted
                 || n.is_moving()
                 || id == InodeId::ROOT
                 || !n.attrs_complete
-                || !n.view.cuts.is_empty()
+                || !n.layout.truncates.is_empty()
                 // The file's inline data is still to come, and an empty object would take its
                 // place.
                 || n.awaits_body() && self.read().covering_of(&n, Default::default())?.is_some()
@@ -184,7 +184,7 @@ impl Ctx<'_> {
         let has_data = f.needs_seal && (s.has_data || n.is_base_replaced());
         if !has_data && !f.via_temporary && n.is_settled_at(&target) {
             self.release_pins(&n, &f)?;
-            n.view.clean_generation = f.generation;
+            n.layout.clean_generation = f.generation;
             n.phase = Phase::Clean;
             self.save(n)?;
             return Ok(FlushPlan::Clean);
@@ -198,7 +198,7 @@ impl Ctx<'_> {
                 key: target,
                 condition: PutCondition::None,
                 nonce: s.nonce,
-                view: n.view.clone(),
+                layout: n.layout.clone(),
                 has_data,
                 target: None,
                 xattrs: self.read().xattrs(&n)?,
@@ -214,10 +214,10 @@ impl Ctx<'_> {
         let content = match n.link_of() {
             None if n.has_inline_data() => {
                 let mut all = Content::of(&n, has_data, self.read().xattrs(&n)?);
-                all.view = self.read().layout_of(&n)?;
+                all.layout = self.read().layout_of(&n)?;
                 // R142: without a write or a truncate, the inline data is the whole file.
                 all.from_nodes = f.needs_seal;
-                all.target = (!f.needs_seal).then(|| all.view.body.0.clone());
+                all.target = (!f.needs_seal).then(|| all.layout.inline_data.0.clone());
                 all
             }
             None => Content::of(&n, has_data, self.read().xattrs(&n)?),
@@ -243,7 +243,7 @@ impl Ctx<'_> {
             length: content.length,
             meta_version: n.meta_version,
         };
-        let copied = content.view.backing.as_ref().filter(|_| content.copied);
+        let copied = content.layout.backing.as_ref().filter(|_| content.copied);
         let intent = Intent {
             what: &store,
             length: content.length,
@@ -264,7 +264,7 @@ impl Ctx<'_> {
         f.key.clone_from(&target);
         f.meta_version = n.meta_version;
         f.copies_base = content.copied;
-        f.old_valid_bytes = n.view.valid_bytes();
+        f.old_valid_bytes = n.layout.valid_bytes();
         let mut plan = StorePlan {
             inode: n.id,
             generation: f.generation,
@@ -272,7 +272,7 @@ impl Ctx<'_> {
             key: target,
             condition: state.expected.condition(),
             nonce: s.nonce,
-            view: content.view,
+            layout: content.layout,
             has_data: content.from_nodes,
             target: content.target,
             xattrs: content.xattrs,

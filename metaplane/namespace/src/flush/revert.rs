@@ -26,7 +26,7 @@ pub struct Change {
 
 fn can_revert(n: &Inode) -> bool {
     let is_whole =
-        n.view.backing.as_ref().is_some_and(|b| b.limit >= b.length && b.length == n.size);
+        n.layout.backing.as_ref().is_some_and(|b| b.limit >= b.length && b.length == n.size);
     n.nlink > 0 && (n.is_dir() || is_whole && !n.may_hold_dirty_data())
 }
 
@@ -53,13 +53,13 @@ impl Ctx<'_> {
             return Ok(());
         }
         let wanted = self.read().target_key(&n)?;
-        let old = n.view.backing.clone();
+        let old = n.layout.backing.clone();
         if n.is_dir() {
             // The directory stays for its files, without a marker of its own.
             let left = old.as_ref().filter(|b| Some(&b.key) != wanted.as_ref());
             if let Some(left) = left {
                 self.disown(&left.key, inode)?;
-                n.view.backing = None;
+                n.layout.backing = None;
             }
             n.stored_meta = n.meta_version;
             n.phase = Phase::Clean;
@@ -67,7 +67,7 @@ impl Ctx<'_> {
         } else {
             // As if another program had removed the object: the name goes, and no delete follows.
             let old_etag = old.as_ref().map(|b| b.etag.clone());
-            self.adopt(&Adopt { inode, lineage: n.view.lineage, old_etag, object: None })?;
+            self.adopt(&Adopt { inode, lineage: n.layout.lineage, old_etag, object: None })?;
         }
         // A file that the rename has replaced still has its object, too.
         wanted.into_iter().chain(old.map(|b| b.key)).try_for_each(|key| self.leave_object(&key))

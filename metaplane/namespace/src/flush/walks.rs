@@ -114,7 +114,7 @@ impl Ctx<'_> {
         } else {
             for id in self.read().walk_on(&mut m.walk, limit)? {
                 let Some(mut n) = self.read().find_inode(id)? else { continue };
-                let Some(b) = &n.view.backing else { continue };
+                let Some(b) = &n.layout.backing else { continue };
                 if self.read().target_key(&n)?.as_ref() != Some(&b.key) {
                     let now = self.now;
                     n.mark_dirty(now);

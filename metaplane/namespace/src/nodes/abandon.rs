@@ -41,7 +41,7 @@ pub(crate) fn lost() -> FsError {
 
 /// The object that a file goes back to. A job's file never goes back to an older version (R91).
 fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
-    n.view.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
+    n.layout.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
 }
 
 fn reverts_to_inline_data(n: &Inode) -> bool {
@@ -57,7 +57,7 @@ impl Reader<'_> {
             size: n.size,
             stored: base_of(&n)
                 .map(|b| b.length)
-                .or(reverts_to_inline_data(&n).then(|| n.view.valid_bytes())),
+                .or(reverts_to_inline_data(&n).then(|| n.layout.valid_bytes())),
         }))
     }
 
@@ -120,7 +120,7 @@ impl Ctx<'_> {
         let alloc_limit = n.reach();
         let linked = n.has_links();
         let elsewhere = self.take_object_elsewhere(id)?;
-        match n.view.backing.take() {
+        match n.layout.backing.take() {
             Some(b) if n.is_in_job() => self.retire(&b.key, id)?,
             // The object stays: it belongs to the new inode, or another program wrote it.
             Some(b) => self.disown(&b.key, id)?,
@@ -155,8 +155,8 @@ impl Ctx<'_> {
                 let mut n = Inode::new(new, FileKind::File, parent, &name, owner, self.now);
                 (n.size, n.atime, n.mtime) = (size, atime, mtime);
                 n.lost = inline_layout.is_none();
-                if let Some(view) = inline_layout {
-                    self.set_inline_data(&mut n, &view.body);
+                if let Some(layout) = inline_layout {
+                    self.set_inline_data(&mut n, &layout.inline_data);
                     n.mark_dirty(self.now);
                 }
                 self.put_xattrs(&mut n, &xattrs);

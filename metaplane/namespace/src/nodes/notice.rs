@@ -20,7 +20,7 @@ impl Reader<'_> {
             for (k, v) in page {
                 let notice: Notice = codec::decode(&v).map_err(|_| corrupt("notice"))?;
                 if let Notice::Fence { inode, .. } = &notice
-                    && self.find_inode(*inode)?.is_some_and(|n| !n.view.cuts.is_empty())
+                    && self.find_inode(*inode)?.is_some_and(|n| !n.layout.truncates.is_empty())
                 {
                     continue;
                 }
@@ -64,7 +64,7 @@ impl Ctx<'_> {
             if let Notice::ApplyView { inode, generation, .. } = notice
                 && let Some(mut n) = self.read().find_inode(inode)?
             {
-                n.view.cuts.retain(|c| c.generation > generation);
+                n.layout.truncates.retain(|c| c.generation > generation);
                 self.save(n)?;
             }
         }

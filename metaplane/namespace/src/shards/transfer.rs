@@ -21,7 +21,7 @@
 
 use crate::Reader;
 use crate::bucket::key_state::{Expected, KeyState};
-use crate::clients::lock::Held;
+use crate::clients::lock::LockedRange;
 use crate::flush::walks::Walk;
 use crate::nodes::map::refused;
 use crate::state::client_records::Handle;
@@ -92,7 +92,7 @@ struct MovedInode {
     inode: Inode,
     xattrs: Xattrs,
     handles: Vec<(HandleId, Handle)>,
-    locks: Vec<Held>,
+    locks: Vec<LockedRange>,
     origin: Provenance,
 }
 
@@ -321,13 +321,13 @@ impl Reader<'_> {
         let mut payload = Payload { from, map, inodes: Vec::new(), sessions: Vec::new() };
         for id in all {
             let n = self.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
-            if !n.view.cuts.is_empty() {
+            if !n.layout.truncates.is_empty() {
                 return Err(crate::again(crate::why::CUTS));
             }
             let mut origin = self.provenance(id)?.unwrap_or_default();
             if origin.object.is_none() {
                 let remote = |b: &Backing| Remote { key: b.key.clone(), known_as: id, tx };
-                origin.object = n.view.backing.as_ref().map(remote);
+                origin.object = n.layout.backing.as_ref().map(remote);
             }
             let mut handles = Vec::new();
             for (k, v) in self.scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
@@ -341,7 +341,7 @@ impl Reader<'_> {
             }
             let (xattrs, locks) = (self.xattrs(&n)?, self.locks(id)?);
             let mut inode = (*n).clone();
-            inode.view = self.layout_of(&n)?;
+            inode.layout = self.layout_of(&n)?;
             payload.inodes.push(MovedInode { inode, xattrs, handles, locks, origin });
         }
         let payload = codec::encode(&payload);
@@ -378,7 +378,7 @@ impl Ctx<'_> {
         let mut inline_bytes = 0;
         for id in &all {
             let n = self.read().inode(*id)?;
-            inline_bytes += u64::from(n.view.body_bytes);
+            inline_bytes += u64::from(n.layout.inline_bytes);
             if n.link_of().is_some() || n.has_links() {
                 return Err(FsError::CrossDevice);
             }
@@ -452,7 +452,7 @@ impl Ctx<'_> {
         }
         self.put_locks(id, &[])?;
         // Must come before the record with the etag is deleted.
-        let owned = n.view.backing.as_ref().map(|b| b.key.clone());
+        let owned = n.layout.backing.as_ref().map(|b| b.key.clone());
         let mut state = None;
         if let Some(at) = owned
             && self.read().owner_of(&at)? == Some(id)
@@ -580,7 +580,7 @@ impl Ctx<'_> {
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
-        self.put_inline_data(id, &std::mem::take(&mut n.view.body));
+        self.put_inline_data(id, &std::mem::take(&mut n.layout.inline_data));
         self.put_entry(n.parent, &n.name, id);
         // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
         // (R24).
@@ -620,7 +620,7 @@ impl Ctx<'_> {
             self.kv.put(&key(OPEN, &[&be(id.0), &be(handle.0)]), &be(h.session.0));
             self.update_session(h.session, |s| s.handles += 1)?;
         }
-        let locks: Vec<Held> =
+        let locks: Vec<LockedRange> =
             t.locks.into_iter().filter(|l| self.read().session_has_open(l.session, id)).collect();
         for lock in &locks {
             self.kv.put(&key(SESSION_LOCK, &[&be(lock.session.0), &be(id.0)]), &[]);
@@ -652,7 +652,7 @@ impl Ctx<'_> {
     /// Gives the object from [`Self::take_object_elsewhere`] to another inode, or releases it.
     pub(crate) fn inherit_object(&mut self, inode: InodeId, object: Remote) -> FsResult<()> {
         let n = self.read().inode(inode)?;
-        if n.view.backing.as_ref().is_none_or(|b| b.key != object.key) {
+        if n.layout.backing.as_ref().is_none_or(|b| b.key != object.key) {
             let to = of_key(&object.key, self.read().shard()?.count);
             return self.send(to, object.released());
         }
@@ -733,7 +733,7 @@ impl Ctx<'_> {
                         continue;
                     }
                     let backing =
-                        self.read().find_inode(*inode)?.and_then(|n| n.view.backing.clone());
+                        self.read().find_inode(*inode)?.and_then(|n| n.layout.backing.clone());
                     if backing.is_none_or(|b| b.key != *s3_key) {
                         self.retire(s3_key, *inode)?;
                     }

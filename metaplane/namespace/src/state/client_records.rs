@@ -20,17 +20,17 @@ pub(crate) struct Session {
     pub(crate) handles: u32,
     /// Number of locked ranges.
     pub(crate) locks: u32,
-    pub(crate) tenure: Tenure,
+    pub(crate) delegation_state: Tenure,
 }
 
-/// What a session has for its batches.
+/// A session's state for its delegations and batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Tenure {
-    /// Only delegations with this stamp count, so a step of it ends all of them.
+    /// Only delegations that carry this stamp are valid. So incrementing it ends all of them.
     pub(crate) stamp: u64,
-    /// The volumes in which directories have got that stamp. [`VolumeId::NONE`] stands for any.
+    /// The volumes with directories that carry the present stamp. [`VolumeId::NONE`] means any.
     pub(crate) volumes: Vec<VolumeId>,
-    /// All are recalled, and batches of so many bytes have come since.
+    /// `Some`: all delegations are recalled, and batches with this many bytes have arrived since.
     pub(crate) recalled_bytes: Option<u64>,
     /// The number of the last batch.
     pub(crate) batch: u64,

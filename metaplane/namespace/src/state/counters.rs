@@ -56,7 +56,7 @@ pub(crate) enum Counter {
     OpenPools = 33,
     /// Volumes of the user table.
     Volumes = 34,
-    /// The next inode of the pass ([`crate::users::volume`]); 0: no pass runs.
+    /// The next inode of the volume pass ([`crate::users::volume`]); 0: no pass runs.
     StampFrom = 35,
     /// Number of this metadata shard; the next byte is the number of shards. 0: the only one.
     Shard = 36,
@@ -77,10 +77,10 @@ pub(crate) enum Counter {
     SessionsEnded = 44,
     /// Lines of the bill.
     Lines = 45,
-    /// The weight of all bodies ([`crate::tree::inline_data`]), and of those in jobs.
+    /// The weight of all inline data ([`crate::tree::inline_data`]), and of that in jobs.
     BodyBytes = 46,
     JobBodyBytes = 47,
-    /// The weight of bodies that all accounts have reserved ([`crate::users::quota`]).
+    /// The weight of inline data that all accounts have reserved ([`crate::users::quota`]).
     ReservedBodyBytes = 48,
 }
 

@@ -93,7 +93,7 @@ impl Inode {
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
             _ => Generation(0),
         };
-        self.sealed_up_to.max(self.view.clean_generation).max(flushing)
+        self.sealed_up_to.max(self.layout.clean_generation).max(flushing)
     }
 
     /// Advances to a generation that is still open, so that a running flush notices the write or
@@ -104,7 +104,7 @@ impl Inode {
 
     /// Whether nodes may have data that S3 doesn't have.
     pub(crate) fn may_hold_dirty_data(&self) -> bool {
-        self.is_file() && self.alloc_limit > 0 && self.generation > self.view.clean_generation
+        self.is_file() && self.alloc_limit > 0 && self.generation > self.layout.clean_generation
     }
 
     /// Whether a fence, or a flush that was given up, has ended an earlier generation while its
@@ -116,12 +116,12 @@ impl Inode {
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
             Phase::Clean | Phase::Dirty => Generation(0),
         };
-        self.sealed_up_to > self.view.clean_generation.max(sealed)
+        self.sealed_up_to > self.layout.clean_generation.max(sealed)
     }
 
     /// Whether S3 has exactly this inode at `key`.
     pub(crate) fn is_settled_at(&self, key: &str) -> bool {
-        let Some(b) = &self.view.backing else { return false };
+        let Some(b) = &self.layout.backing else { return false };
         b.key == key
             && self.meta_version == self.stored_meta
             && (!self.is_file() || (b.length == self.size && b.limit >= b.length))

@@ -8,7 +8,7 @@
 use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
-use crate::state::inode_parts::{Charge, Directory, Kept, LastUse};
+use crate::state::inode_parts::{Charge, Directory, InlineCharge, LastUse};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{codec, *};
 use ebb_metaplane_protocol::attr::{Permissions, made_in};
@@ -65,15 +65,15 @@ pub(crate) struct Inode {
     pub(crate) phase: Phase,
     /// When the inode became dirty.
     pub(crate) dirty_since: Time,
-    pub(crate) view: FileView,
+    pub(crate) layout: FileView,
     /// Upper bound of writes. 0: never opened for writing, so no node has dirty data of it.
     pub(crate) alloc_limit: u64,
     /// Truncates that clip the ends in late commits, including truncates that are no longer
     /// pending.
-    pub(crate) clips: Vec<Cut>,
+    pub(crate) clips: Vec<PendingTruncate>,
     /// When the inode was last compared with S3.
     pub(crate) validated: Time,
-    /// The object in `view.backing` is gone, and some of its bytes are needed (R36).
+    /// The object in `layout.backing` is gone, and some of its bytes are needed (R36).
     pub(crate) base_lost: bool,
     /// Its data was lost with an abandoned node: it can't be opened (see
     /// [`crate::nodes::abandon`]).
@@ -121,7 +121,7 @@ impl Inode {
             sealed_up_to: Generation(0),
             phase: Phase::Clean,
             dirty_since: now,
-            view: FileView {
+            layout: FileView {
                 version: ViewVersion(1),
                 content: ContentId(0),
                 lineage: Lineage(1),
@@ -141,7 +141,7 @@ impl Inode {
     /// The object that has the whole inode, even if it is still at an old key. `None`: the inode is
     /// dirty, or has no object or no name.
     pub(crate) fn stored(&self) -> Option<&Backing> {
-        self.view.backing.as_ref().filter(|_| self.phase == Phase::Clean && self.nlink > 0)
+        self.layout.backing.as_ref().filter(|_| self.phase == Phase::Clean && self.nlink > 0)
     }
     /// Whether the inode's path is a key in S3.
     pub(crate) fn has_key(&self) -> bool {
@@ -234,8 +234,8 @@ impl Inode {
             etag: self.etag,
             is_implied: self.is_implied(),
             generation: self.generation,
-            content: self.view.content,
-            lineage: self.view.lineage,
+            content: self.layout.content,
+            lineage: self.layout.lineage,
             dirty: self.queued().is_some() || self.is_in_job(),
             xattrs: self.has_xattrs(),
             in_job: self.is_in_job(),
@@ -245,7 +245,7 @@ impl Inode {
 
     /// Content id of the next object.
     pub(crate) fn next_content(&self) -> ContentId {
-        ContentId(self.view.content.0 + 1)
+        ContentId(self.layout.content.0 + 1)
     }
 
     /// The inode's place in the dirty queue.
@@ -254,7 +254,7 @@ impl Inode {
         // After its first spill, a job's file is flushed like others. A store that lands late may
         // replace its base, and only the next flush finds that (R89).
         let is_flushed =
-            !self.is_in_job() || self.view.backing.is_some() && self.may_hold_dirty_data();
+            !self.is_in_job() || self.layout.backing.is_some() && self.may_hold_dirty_data();
         let waiting = self.nlink > 0 && self.phase == Phase::Dirty && is_flushed;
         (flushing || waiting).then(|| (self.dirty_since, self.phase.stage()))
     }
@@ -263,7 +263,7 @@ impl Inode {
     /// that range.
     pub(crate) fn reach(&self) -> u64 {
         self.alloc_limit
-            .max(self.view.backing.as_ref().map_or(self.view.body_bytes.into(), |b| b.length))
+            .max(self.layout.backing.as_ref().map_or(self.layout.inline_bytes.into(), |b| b.length))
     }
 
     /// Bytes that count as used: those of regular files.
@@ -282,7 +282,7 @@ pub(crate) struct Loaded {
     held: Option<u64>,
     lost: bool,
     charge: Charge,
-    body: Kept,
+    inline_data: InlineCharge,
     /// The directory of its name, if it had one.
     named_in: Option<InodeId>,
     saved_ctime: Time,
@@ -300,7 +300,7 @@ impl Loaded {
             held: None,
             lost: false,
             charge,
-            body: Kept::default(),
+            inline_data: InlineCharge::default(),
             named_in,
             is_new: true,
         }
@@ -343,7 +343,7 @@ impl Reader<'_> {
             held: inode.held(),
             lost: inode.lost,
             charge: inode.charge(),
-            body: inode.inline_charge(),
+            inline_data: inode.inline_charge(),
             named_in: (inode.nlink > 0).then_some(inode.parent),
             saved_ctime: inode.ctime,
             is_new: false,
@@ -423,8 +423,8 @@ impl Ctx<'_> {
                 self.begin_pass();
             }
         }
-        let Loaded { inode, queued, used, held, lost, charge, body, is_new, .. } = n;
-        debug_assert!(inode.generation >= inode.view.clean_generation);
+        let Loaded { inode, queued, used, held, lost, charge, inline_data, is_new, .. } = n;
+        debug_assert!(inode.generation >= inode.layout.clean_generation);
         let id = be(inode.id.0);
         let now_queued = inode.queued();
         if queued != now_queued {
@@ -441,10 +441,10 @@ impl Ctx<'_> {
         }
         self.note_held(inode.id, held, inode.held())?;
         debug_assert!(
-            inode.view.body.0.is_empty()
-                && !(inode.has_inline_data() && inode.view.backing.is_some())
+            inode.layout.inline_data.0.is_empty()
+                && !(inode.has_inline_data() && inode.layout.backing.is_some())
         );
-        self.update_inline_table(inode.id, body, inode.inline_charge())?;
+        self.update_inline_table(inode.id, inline_data, inode.inline_charge())?;
         if inode.lost != lost {
             self.kv.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
         }
@@ -473,7 +473,7 @@ impl Ctx<'_> {
             self.kv.add(Counter::DirtyInodes, -1)?;
         }
         self.note_held(n.inode.id, n.held, None)?;
-        self.update_inline_table(n.inode.id, n.body, Kept::default())?;
+        self.update_inline_table(n.inode.id, n.inline_data, InlineCharge::default())?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
         self.accounts().recharge(n.charge, Charge::NONE)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;

@@ -84,23 +84,24 @@ impl LastUse {
     }
 }
 
-/// So many bytes of each body don't count: the other records of its file are no smaller.
+/// The *weight* of a file's inline data is its size less this many bytes: the file's other records
+/// take that much space anyway.
 const FREE_BYTES: u64 = 2 << 10;
 
-/// What a body adds to the limit.
+/// How much inline data of this size counts toward the limit.
 pub(crate) fn weight_of(bytes: usize) -> u64 {
     (bytes as u64).saturating_sub(FREE_BYTES)
 }
 
-/// What the table and the counters have of an inode's body.
+/// An inode's inline data, as the table and the counters account for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct InlineCharge {
     pub(crate) bytes: u32,
     pub(crate) in_job: bool,
 }
 
-impl Kept {
-    /// What it adds to each counter.
+impl InlineCharge {
+    /// What the inline data adds to each counter.
     pub(crate) fn counts(self) -> [(Counter, i64); 2] {
         let weight = weight_of(self.bytes as usize) as i64;
         [(Counter::BodyBytes, weight), (Counter::JobBodyBytes, weight * i64::from(self.in_job))]
@@ -118,7 +119,7 @@ impl Charge {
     /// The charge of an inode that doesn't exist.
     pub(crate) const NONE: Self = Self {
         volume: VolumeId::NONE,
-        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0, body_bytes: 0 },
+        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0, inline_bytes: 0 },
     };
 }
 
@@ -127,14 +128,14 @@ impl Charge {
 pub(crate) struct Usage {
     pub(crate) names: u64,
     pub(crate) bytes: u64,
-    /// The part of `bytes` that files without a name have.
+    /// The part of `bytes` that belongs to unlinked files.
     pub(crate) nameless_bytes: u64,
     pub(crate) nameless_files: u64,
-    /// The weight of its bodies ([`crate::tree::inline_data`]).
-    pub(crate) body_bytes: u64,
+    /// The weight of its inline data ([`crate::tree::inline_data`]).
+    pub(crate) inline_bytes: u64,
 }
 
-/// Rounds `end` up to whole runs, at least one.
+/// Rounds `end` up to whole stripes, at least one.
 pub(crate) fn whole_runs(end: u64) -> u64 {
     end.max(1).div_ceil(RUN_BYTES) * RUN_BYTES
 }

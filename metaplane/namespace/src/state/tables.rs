@@ -11,7 +11,7 @@
 //! | `D` | dirty since, inode | stage byte |
 //! | `S` | session | [`crate::state::client_records::Session`] |
 //! | `C` | client | session |
-//! | `e` | ended session | its tenure: see [`crate::clients::late`] |
+//! | `e` | ended session | its delegation state: see [`crate::clients::late`] |
 //! | `s` | user, slot of a ring | such a session; without a slot, their number |
 //! | `R` | session, sequence | the remembered reply |
 //! | `H` | handle | [`crate::state::client_records::Handle`] |
@@ -20,7 +20,7 @@
 //! | `L` | inode | its locks: see [`crate::clients::lock`] |
 //! | `l` | session, inode | – : the session has locks on the inode |
 //! | `x` | inode | its extended attributes: see [`crate::tree::xattr`] |
-//! | `y` | inode | its body: see [`crate::tree::inline_data`] |
+//! | `y` | inode | its inline data: see [`crate::tree::inline_data`] |
 //! | `Y` | session | – : the session may have files open without a handle: see [`crate::clients::open_lease`] |
 //! | `U` | inode | – : it has no name, and may be open without a handle |
 //! | `B` | S3 key | the inode whose bytes are there |
@@ -35,7 +35,7 @@
 //! | `n` | node | boot id |
 //! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::held`] |
 //! | `j` | job | [`crate::users::job::Job`] |
-//! | `r` | – | the roster: users and volumes |
+//! | `r` | – | the user table: users and volumes |
 //! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |
 //! | `Q` | volume | its quota, and how much is used: see [`crate::users::quota`] |
 //! | `b` | hour, volume | a line of the bill: see [`crate::users::bill`] |

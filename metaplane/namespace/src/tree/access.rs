@@ -55,7 +55,7 @@ impl Reader<'_> {
         let Some(Ok(n)) = named else { return false };
         // A key has a record while it gets an object, or has that of a file that was replaced.
         let has_record = |s3_key: String| matches!(self.key_state(&s3_key), Ok(Some(_)));
-        let is_stored = n.view.backing.is_some()
+        let is_stored = n.layout.backing.is_some()
             || self.target_key(&n).is_ok_and(|s3_key| s3_key.is_some_and(has_record));
         let has_objects_below = || {
             let Some(dir) = &n.dir else { return false };

@@ -85,7 +85,7 @@ impl Reader<'_> {
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
         let shown = |v: &[u8]| u64_at(v, 0).map(InodeId);
         let is_root = dir == InodeId::ROOT;
-        let mut found = self.entries_by(dir, (after_name, limit + usize::from(is_root)), shown)?;
+        let mut found = self.entries_by(dir, after_name, limit + usize::from(is_root), shown)?;
         found.retain(|(name, _)| !is_root || name != RESERVED);
         found.truncate(limit);
         Ok(found)
@@ -99,13 +99,13 @@ impl Reader<'_> {
         after_name: &[u8],
         limit: usize,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
-        self.entries_by(dir, (after_name, limit), crate::tree::link::holder_in)
+        self.entries_by(dir, after_name, limit, crate::tree::link::holder_in)
     }
 
     fn entries_by(
         &self,
         dir: InodeId,
-        (after_name, limit): (&[u8], usize),
+        after_name: &[u8], limit: usize,
         inode: impl Fn(&[u8]) -> FsResult<InodeId>,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
         let prefix = key(ENTRY, &[&be(dir.0)]);
@@ -224,7 +224,7 @@ impl Reader<'_> {
     pub(crate) fn is_left_over(&self, id: InodeId) -> FsResult<bool> {
         let Some(n) = self.find_inode(id)? else { return Ok(false) };
         let Some(d) = &n.dir else { return Ok(false) };
-        let is_bare = n.view.backing.is_none() && n.phase == Phase::Clean && id != InodeId::ROOT;
+        let is_bare = n.layout.backing.is_none() && n.phase == Phase::Clean && id != InodeId::ROOT;
         Ok(is_bare && d.is_complete() && self.delegate_of(&n)?.is_none() && !self.has_entries(id))
     }
 

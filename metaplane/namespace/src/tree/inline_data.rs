@@ -10,16 +10,16 @@ use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::{Kept, weight_of};
+use crate::state::inode_parts::{InlineCharge, weight_of};
 use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::share::has_room;
-use ebb_dataplane_protocol::{Body, ContentId, FileView, InodeId, Lineage, UserId, VolumeId};
+use ebb_dataplane_protocol::{InlineData, ContentId, FileView, InodeId, Lineage, UserId, VolumeId};
 use ebb_metaplane_protocol::roster::Roster;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-/// Limit of all bodies of a metadata shard. Those of jobs may have half of it.
-const BODIES_BYTES_MAX: u64 = 256 << 20;
+/// Maximum weight of all inline data of a metadata shard. Files of jobs may use half of it.
+const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 
 /// The state of a table of inline data that is so full that it refuses some files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +42,8 @@ impl Weight {
     fn with(self, account: Option<Account>) -> Self {
         let Account { used, reserved, .. } = account.unwrap_or_default();
         Self {
-            stored: self.stored + used.body_bytes,
-            reserved: self.reserved + reserved.body_bytes,
+            stored: self.stored + used.inline_bytes,
+            reserved: self.reserved + reserved.inline_bytes,
         }
     }
 
@@ -56,31 +56,31 @@ impl Weight {
 }
 
 impl Inode {
-    pub(crate) fn inline_charge(&self) -> Kept {
-        Kept { bytes: self.view.body_bytes, in_job: self.has_inline_data() && self.is_in_job() }
+    pub(crate) fn inline_charge(&self) -> InlineCharge {
+        InlineCharge { bytes: self.layout.inline_bytes, in_job: self.has_inline_data() && self.is_in_job() }
     }
 
     pub(crate) fn has_inline_data(&self) -> bool {
-        self.view.body_bytes > 0
+        self.layout.inline_bytes > 0
     }
 }
 
 impl Reader<'_> {
     /// Adds an inode's inline data to a layout of that inode. If the data has changed since the
     /// layout was made, the layout stays without it: a newer layout exists then.
-    pub fn fill_view(&self, inode: InodeId, view: &mut FileView) {
-        if view.body_bytes > 0 {
-            let body = self.0.get(&key(INLINE_DATA, &[&be(inode.0)]));
-            view.body =
-                Body(body.filter(|b| b.len() == view.body_bytes as usize).unwrap_or_default());
+    pub fn fill_view(&self, inode: InodeId, layout: &mut FileView) {
+        if layout.inline_bytes > 0 {
+            let inline_data = self.0.get(&key(INLINE_DATA, &[&be(inode.0)]));
+            layout.inline_data =
+                InlineData(inline_data.filter(|b| b.len() == layout.inline_bytes as usize).unwrap_or_default());
         }
     }
 
     /// The layout of an inode, with its inline data.
     pub(crate) fn layout_of(&self, n: &Inode) -> FsResult<FileView> {
-        let mut view = n.view.clone();
-        self.fill_view(n.id, &mut view);
-        if view.lacks_body() { Err(corrupt("inline data")) } else { Ok(view) }
+        let mut layout = n.layout.clone();
+        self.fill_view(n.id, &mut layout);
+        if layout.lacks_body() { Err(corrupt("inline data")) } else { Ok(layout) }
     }
 
     /// The weight of the inline data in a user's jobs.
@@ -115,13 +115,13 @@ impl Reader<'_> {
 
     fn has_space_for_inline_data(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
         if dir.is_in_job() {
-            let (used, size) = (self.counter(Counter::JobBodyBytes)?, BODIES_BYTES_MAX / 2);
+            let (used, size) = (self.counter(Counter::JobBodyBytes)?, INLINE_TABLE_BYTES_MAX / 2);
             let own = self.inline_weight_in_jobs_of(dir.volume.job_owner().unwrap_or_default())?;
             if used + weight > size || !own.has_share(weight, used, size) {
                 return Ok(false);
             }
         }
-        let (used, size) = (self.counter(Counter::BodyBytes)?, BODIES_BYTES_MAX);
+        let (used, size) = (self.counter(Counter::BodyBytes)?, INLINE_TABLE_BYTES_MAX);
         // The user table may be large. It isn't read if the data would fit even if one user owned
         // all inline data.
         let all = Weight { stored: used, reserved: self.counter(Counter::ReservedBodyBytes)? };
@@ -143,19 +143,19 @@ impl Reader<'_> {
             return Ok(true);
         }
         if let Some(owner) = dir.volume.job_owner()
-            && !fits(self.inline_weight_in_jobs_of(owner)?, BODIES_BYTES_MAX / 2)
+            && !fits(self.inline_weight_in_jobs_of(owner)?, INLINE_TABLE_BYTES_MAX / 2)
         {
             return Ok(false);
         }
         let all = Weight { stored: self.counter(Counter::BodyBytes)?, reserved: 0 };
-        Ok(fits(all, BODIES_BYTES_MAX)
-            || fits(self.inline_weight_of_owner(dir.volume)?, BODIES_BYTES_MAX))
+        Ok(fits(all, INLINE_TABLE_BYTES_MAX)
+            || fits(self.inline_weight_of_owner(dir.volume)?, INLINE_TABLE_BYTES_MAX))
     }
 
     /// The state of the table, if it would refuse inline data of the maximum size in some
     /// directory.
     pub fn crowded_bodies(&self) -> FsResult<Option<CrowdedBodies>> {
-        let (more, size) = (weight_of(Body::BYTES_MAX), BODIES_BYTES_MAX);
+        let (more, size) = (weight_of(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
         let bytes = self.counter(Counter::BodyBytes)?;
         let in_jobs = self.counter(Counter::JobBodyBytes)?;
         if bytes < size / 4 {
@@ -176,15 +176,15 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Gives a new inode its inline data. The caller saves the inode.
-    pub(crate) fn set_inline_data(&mut self, n: &mut Inode, body: &Body) {
-        (n.size, n.view.content) = (body.0.len() as u64, ContentId(1));
-        n.view.body_bytes = body.0.len() as u32;
-        self.put_inline_data(n.id, body);
+    pub(crate) fn set_inline_data(&mut self, n: &mut Inode, inline_data: &InlineData) {
+        (n.size, n.layout.content) = (inline_data.0.len() as u64, ContentId(1));
+        n.layout.inline_bytes = inline_data.0.len() as u32;
+        self.put_inline_data(n.id, inline_data);
     }
 
-    pub(crate) fn put_inline_data(&mut self, inode: InodeId, body: &Body) {
-        if !body.0.is_empty() {
-            self.kv.put_new(&key(INLINE_DATA, &[&be(inode.0)]), &body.0);
+    pub(crate) fn put_inline_data(&mut self, inode: InodeId, inline_data: &InlineData) {
+        if !inline_data.0.is_empty() {
+            self.kv.put_new(&key(INLINE_DATA, &[&be(inode.0)]), &inline_data.0);
         }
     }
 
@@ -193,7 +193,7 @@ impl Ctx<'_> {
         if n.may_hold_dirty_data() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_)) {
             return self.give_up_inode(n.id);
         }
-        (n.view.body_bytes, n.view.lineage) = (0, Lineage(n.view.lineage.0 + 1));
+        (n.layout.inline_bytes, n.layout.lineage) = (0, Lineage(n.layout.lineage.0 + 1));
         (n.lost, n.phase) = (true, Phase::Clean);
         self.save(n)
     }
@@ -202,8 +202,8 @@ impl Ctx<'_> {
     pub(crate) fn update_inline_table(
         &mut self,
         inode: InodeId,
-        was: Kept,
-        is: Kept,
+        was: InlineCharge,
+        is: InlineCharge,
     ) -> FsResult<()> {
         if was == is {
             return Ok(());
@@ -212,10 +212,10 @@ impl Ctx<'_> {
         if is.bytes == 0 {
             self.kv.delete(&place);
         } else if is.bytes < was.bytes
-            && let Some(mut body) = self.kv.get(&place)
+            && let Some(mut inline_data) = self.kv.get(&place)
         {
-            body.truncate(is.bytes as usize);
-            self.kv.put(&place, &body);
+            inline_data.truncate(is.bytes as usize);
+            self.kv.put(&place, &inline_data);
         }
         for ((counter, was), (_, is)) in was.counts().into_iter().zip(is.counts()) {
             self.kv.add(counter, is - was)?;

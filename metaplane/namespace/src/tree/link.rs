@@ -44,7 +44,7 @@ impl Inode {
 
     /// Whether it is clean and its object is current (for a further name: the file's last one).
     pub(crate) fn is_clean_copy(&self) -> bool {
-        let at = self.view.backing.as_ref().map(|b| b.key.as_str());
+        let at = self.layout.backing.as_ref().map(|b| b.key.as_str());
         self.phase == Phase::Clean && at.is_some_and(|key| self.is_settled_at(key))
     }
 }
@@ -209,15 +209,15 @@ impl Ctx<'_> {
         (n.parent, n.name) = (parent, name.clone());
         self.put_entry(parent, &name, n.id);
         let idle = matches!(n.phase, Phase::Clean | Phase::Dirty) && !n.base_lost;
-        let same = link.view.backing.clone().filter(|_| idle && link.is_clean_copy());
-        match (same, n.view.backing.clone()) {
+        let same = link.layout.backing.clone().filter(|_| idle && link.is_clean_copy());
+        match (same, n.layout.backing.clone()) {
             (Some(theirs), Some(mine)) => {
                 // Must come before the record with the etag changes.
                 self.retire(&mine.key, n.id)?;
                 let limit = mine.limit.min(theirs.length);
                 let at = theirs.key.clone();
-                n.view.backing = Some(Backing { limit, ..theirs });
-                n.view.version = ViewVersion(n.view.version.0 + 1);
+                n.layout.backing = Some(Backing { limit, ..theirs });
+                n.layout.version = ViewVersion(n.layout.version.0 + 1);
                 let file = n.id;
                 self.save(n)?;
                 self.erase(link)?;
@@ -270,7 +270,7 @@ impl Ctx<'_> {
         }
         let Some(mut file) = first.filter(|f| may(f) && !f.lost) else {
             self.unjoin(&mut n);
-            self.kv.put(&place, &[be(id.0), be(n.view.content.0)].concat());
+            self.kv.put(&place, &[be(id.0), be(n.layout.content.0)].concat());
             // The file needs the tag to find its record in the join table. Regular files have no
             // other use for `target`.
             n.target = tag.0.to_vec();
@@ -280,7 +280,7 @@ impl Ctx<'_> {
         self.put_xattrs(&mut n, &[]);
         (n.kind, n.target, n.size) = (FileKind::HardLink, be(file.id.0).to_vec(), 0);
         n.stored_meta = n.meta_version;
-        if file.phase != Phase::Clean || file.view.content.0 != content {
+        if file.phase != Phase::Clean || file.layout.content.0 != content {
             n.meta_version += 1;
             n.mark_dirty(self.now);
         }
@@ -325,7 +325,7 @@ impl Ctx<'_> {
             let Some(mut link) = self.read().find_inode(id)? else { continue };
             self.kv.delete(&key(LINK, &[&be(file.0), &be(id.0)]));
             let (parent, name) = (link.parent, link.name.clone());
-            match link.view.backing.clone() {
+            match link.layout.backing.clone() {
                 Some(b) => {
                     (link.kind, link.size) = (FileKind::File, b.length);
                     link.target.clear();

@@ -15,7 +15,7 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 impl Inode {
     pub(crate) fn is_implied(&self) -> bool {
-        let is_bare = self.phase == Phase::Clean && self.view.backing.is_none();
+        let is_bare = self.phase == Phase::Clean && self.layout.backing.is_none();
         is_bare && self.is_dir() && self.id != InodeId::ROOT
     }
 
@@ -116,7 +116,7 @@ impl Ctx<'_> {
         }
         let (id, key) = (n.id, self.read().target_key(&n)?);
         // The key's state follows from the inode's record, so it is written first.
-        let old = n.view.backing.take();
+        let old = n.layout.backing.take();
         if let Some(old) = &old {
             self.retire(&old.key, id)?;
         }

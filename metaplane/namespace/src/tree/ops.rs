@@ -267,7 +267,7 @@ impl Ctx<'_> {
         }
         let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
         let grant = self.read().make_grant(&n, session, mode)?;
-        let (lineage, attr) = (n.view.lineage, n.attr());
+        let (lineage, attr) = (n.layout.lineage, n.attr());
         self.place(n)?;
         let handle = Handle { session, inode: id, lineage, write: open.write };
         let handle = self.open_handle(&handle)?;
@@ -319,7 +319,7 @@ impl Ctx<'_> {
         }
         let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
         let grant = self.read().grant_up_to(&n, session, mode, 0)?;
-        let lineage = n.view.lineage;
+        let lineage = n.layout.lineage;
         let attr = n.attr();
         self.save(n)?;
         if let Some(notice) = notice {
@@ -339,7 +339,7 @@ impl Ctx<'_> {
         self.read().check_handle_here(session, handle)?;
         let mut h = self.read().handle(session, handle)?.ok_or(FsError::Stale)?;
         let mut n = self.read().file_inode(h.inode)?;
-        if n.view.lineage != h.lineage {
+        if n.layout.lineage != h.lineage {
             return Err(FsError::Stale);
         }
         if write {

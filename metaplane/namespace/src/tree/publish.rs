@@ -10,7 +10,7 @@ use crate::state::inode::{Inode, Loaded};
 use crate::state::inode_parts::weight_of;
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{Body, GrantMode, HandleId, InodeId, SessionId};
+use ebb_dataplane_protocol::{InlineData, GrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
@@ -100,7 +100,7 @@ impl Ctx<'_> {
         n.set_in_job(purpose != Purpose::Bucket);
         n.grant_write(0, self.now)?;
         let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
-        let (attr, lineage) = (n.attr(), n.view.lineage);
+        let (attr, lineage) = (n.attr(), n.layout.lineage);
         self.save(Loaded::created(n))?;
         let handle = self.open_handle(&Handle { session, inode: id, lineage, write: true })?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
@@ -120,12 +120,12 @@ impl Ctx<'_> {
         let replaced = r.check_replacing(&dir, &p.name, p.replace)?;
         let s3_key = replaced.as_ref().map(|old| r.target_key(old)).transpose()?.flatten();
         let attr = match &p.source {
-            Source::Body(body) if body.0.len() > Body::BYTES_MAX => return Err(FsError::TooLarge),
-            Source::Body(body) => {
-                r.check_quota(&dir, 0, body.0.len() as u64)?;
-                r.check_space_for_inline_data(weight_of(body.0.len()), &dir)?;
+            Source::InlineData(inline_data) if inline_data.0.len() > InlineData::BYTES_MAX => return Err(FsError::TooLarge),
+            Source::InlineData(inline_data) => {
+                r.check_quota(&dir, 0, inline_data.0.len() as u64)?;
+                r.check_space_for_inline_data(weight_of(inline_data.0.len()), &dir)?;
                 let mut n = self.new_inode(p.parent, &p.name, FileKind::File, owner)?;
-                self.set_inline_data(&mut n, body);
+                self.set_inline_data(&mut n, inline_data);
                 let attr = n.attr();
                 self.place(n)?;
                 attr
@@ -171,7 +171,7 @@ impl Ctx<'_> {
         n.set_in_job(in_job);
         n.changed_at(at, self.now);
         n.dirty_since = self.now;
-        let (id, attr, backed) = (n.id, n.attr(), n.view.backing.is_some());
+        let (id, attr, backed) = (n.id, n.attr(), n.layout.backing.is_some());
         self.save(n)?;
         self.put_entry(parent, &name, id);
         match is_object {

@@ -10,7 +10,7 @@ use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::whole_runs;
 use ebb_dataplane_protocol::grant::CUTS_MAX;
-use ebb_dataplane_protocol::{Cut, FILE_BYTES_MAX, Generation, ViewVersion};
+use ebb_dataplane_protocol::{PendingTruncate, FILE_BYTES_MAX, Generation, ViewVersion};
 use ebb_metaplane_protocol::flush::Notice;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 
@@ -21,7 +21,7 @@ impl Inode {
         if size > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }
-        if self.may_hold_dirty_data() && self.view.cuts.len() >= CUTS_MAX {
+        if self.may_hold_dirty_data() && self.layout.truncates.len() >= CUTS_MAX {
             return Err(crate::again(crate::why::CUTS));
         }
         Ok(())
@@ -37,20 +37,20 @@ impl Inode {
         if size == self.size && !dirty_data {
             return Ok(None);
         }
-        let truncate = Cut { generation: self.generation, at: size };
+        let truncate = PendingTruncate { generation: self.generation, at: size };
         // The new generation must be above that of a running flush, and above that of all writes
         // before the truncate.
         self.advance_to_open_generation();
         self.generation = self.generation.max(truncate.generation.next());
         if size < self.size || dirty_data {
-            if let Some(b) = &mut self.view.backing {
+            if let Some(b) = &mut self.layout.backing {
                 b.limit = b.limit.min(size);
             }
-            self.view.body_bytes = u64::from(self.view.body_bytes).min(size) as u32;
+            self.layout.inline_bytes = u64::from(self.layout.inline_bytes).min(size) as u32;
             if let Phase::Flushing(f) = &mut self.phase {
                 f.limit = f.limit.min(size);
             }
-            self.view.version = ViewVersion(self.view.version.0 + 1);
+            self.layout.version = ViewVersion(self.layout.version.0 + 1);
         }
         let notice = dirty_data || (size < self.size && self.alloc_limit > 0);
         self.size = size;
@@ -61,7 +61,7 @@ impl Inode {
             return Ok(None);
         }
         self.remember_clip(truncate);
-        self.view.cuts.push(truncate);
+        self.layout.truncates.push(truncate);
         Ok(Some(Notice::ApplyView {
             inode: self.id,
             generation: truncate.generation,
@@ -84,7 +84,7 @@ impl Inode {
 
     /// Remembers a truncate for clipping late commits. Keeps only the truncates that still have an
     /// effect, in order of generation and of `at`.
-    fn remember_clip(&mut self, truncate: Cut) {
+    fn remember_clip(&mut self, truncate: PendingTruncate) {
         self.clips.retain(|c| c.at < truncate.at);
         self.clips.push(truncate);
         if self.clips.len() > CLIPS_MAX {
@@ -96,7 +96,7 @@ impl Inode {
 
     /// Clips all writes so far at `at`, whichever client or node reports them.
     pub(crate) fn clip_all_at(&mut self, at: u64) {
-        self.remember_clip(Cut { generation: self.generation, at });
+        self.remember_clip(PendingTruncate { generation: self.generation, at });
     }
 
     /// The end of a write at `generation`, clipped by later truncates.
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn a_late_end_is_clipped_by_every_later_cut_and_by_none_before() {
         let mut n = file();
-        let truncate = |generation, at| Cut { generation: Generation(generation), at };
+        let truncate = |generation, at| PendingTruncate { generation: Generation(generation), at };
         for c in [truncate(1, 50), truncate(3, 20), truncate(5, 30)] {
             n.remember_clip(c);
         }
@@ -144,7 +144,7 @@ mod tests {
     fn remembered_cuts_are_bounded_and_forgetting_loses_no_bytes() {
         let mut n = file();
         for i in 0..1000 {
-            n.remember_clip(Cut { generation: Generation(i), at: i });
+            n.remember_clip(PendingTruncate { generation: Generation(i), at: i });
         }
         assert_eq!(n.clips.len(), CLIPS_MAX);
         assert!(n.clip(Generation(0), 5000) >= n.clips[0].at);
@@ -154,11 +154,11 @@ mod tests {
     fn a_truncate_steps_the_generation_and_the_view() {
         let mut n = file();
         n.grant_write(100, Time(1)).expect("a grant");
-        let (g, v) = (n.generation, n.view.version);
+        let (g, v) = (n.generation, n.layout.version);
         n.merge_end(g, 100);
         let notice = n.resize(10, Time(2)).expect("a truncate").expect("nodes must know");
         assert!(matches!(notice, Notice::ApplyView { generation, .. } if generation == g));
-        assert!(n.generation > g && n.view.version > v);
+        assert!(n.generation > g && n.layout.version > v);
         n.merge_end(g, 100);
         assert_eq!(n.size, 10, "the close came late");
         n.merge_end(n.generation, 100);

@@ -105,7 +105,7 @@ impl Ctx<'_> {
             return Ok(());
         }
         n.set_has_xattrs(false);
-        if n.phase == crate::state::dirtiness::Phase::Clean && n.view.backing.is_some() {
+        if n.phase == crate::state::dirtiness::Phase::Clean && n.layout.backing.is_some() {
             n.attrs_complete = false;
         }
         self.save(n)

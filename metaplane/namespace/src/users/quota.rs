@@ -33,7 +33,7 @@ pub const FAR_BYTES: u64 = 1 << 30;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Reserved {
     pub(crate) names: u64,
-    pub(crate) body_bytes: u64,
+    pub(crate) inline_bytes: u64,
 }
 
 /// What one session has reserved in each of some accounts.
@@ -45,7 +45,7 @@ pub(crate) struct Reservation {
 
 impl Usage {
     pub(crate) fn parts(self) -> [u64; 5] {
-        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.body_bytes]
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.inline_bytes]
     }
 
     /// What has to be added to `before` to get this.
@@ -55,7 +55,7 @@ impl Usage {
 
     pub(crate) fn add(&mut self, by: [i64; 5]) {
         let sums = std::array::from_fn(|i| self.parts()[i].saturating_add_signed(by[i]));
-        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.body_bytes] = sums;
+        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.inline_bytes] = sums;
     }
 }
 
@@ -95,7 +95,7 @@ impl Inode {
                 bytes,
                 nameless_bytes,
                 nameless_files: (!is_named).into(),
-                body_bytes: weight_of(self.view.body_bytes as usize),
+                inline_bytes: weight_of(self.layout.inline_bytes as usize),
             },
         }
     }
@@ -268,13 +268,13 @@ impl Accounts<'_> {
             if old != new
                 && let Some(mut account) = self.read().account(*id)?
             {
-                let Reserved { names, body_bytes } = &mut account.reserved;
+                let Reserved { names, inline_bytes } = &mut account.reserved;
                 *names = names.saturating_sub(old.names) + new.names;
-                *body_bytes = body_bytes.saturating_sub(old.body_bytes) + new.body_bytes;
+                *inline_bytes = inline_bytes.saturating_sub(old.inline_bytes) + new.inline_bytes;
                 self.put(*id, &account);
             }
         }
-        let sum = |r: &Reservation| (r.each.body_bytes * r.accounts.len() as u64) as i64;
+        let sum = |r: &Reservation| (r.each.inline_bytes * r.accounts.len() as u64) as i64;
         self.kv.add(Counter::ReservedBodyBytes, sum(new) - sum(old)).map(drop)
     }
 

@@ -255,12 +255,12 @@ impl Sim {
         core.learn(subject, || Some(self.w.read().attr(subject).ok().filter(|_| is_cached)?.0));
         let has_handle = matches!(client.files.get(&subject), Some(Some(_)));
         let decided = match call {
-            Call::Make((dir, name), kind, body) => {
-                let new = New { kind: *kind, mode: MODE, uid: 0, gid: 0, body: body.as_deref() };
-                core.make((*dir, name.as_bytes()), new, now)
+            Call::Make((dir, name), kind, inline_data) => {
+                let new = New { kind: *kind, mode: MODE, uid: 0, gid: 0, inline_data: inline_data.as_deref() };
+                core.make(*dir, name.as_bytes(), new, now)
             }
             Call::Remove((dir, name), is_dir) => core.remove(
-                (*dir, name.as_bytes()),
+                *dir, name.as_bytes(),
                 *is_dir,
                 |f| client.files.contains_key(&f),
                 now,
@@ -273,7 +273,7 @@ impl Sim {
                 if !bytes.is_empty() {
                     (stat.mtime, stat.ctime) = (now.day, now.day);
                 }
-                core.fill(*file, stat, || Some(Body(bytes.clone())), now)
+                core.fill(*file, stat, || Some(InlineData(bytes.clone())), now)
             }
             _ => Decided::Ask,
         };

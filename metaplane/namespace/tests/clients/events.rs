@@ -20,7 +20,7 @@ impl Sim {
             let mut plan = w.seal(&ticket);
             if let (Some(Break::InlineDataStays), FlushPlan::Store(plan)) = (self.broken, &mut plan)
             {
-                plan.view.body = Body::default();
+                plan.layout.inline_data = InlineData::default();
             }
             w.take_plan(ticket.inode, plan);
         }
@@ -143,7 +143,7 @@ impl Sim {
         for ((theirs, name), inode) in tree.names().choose_multiple(&mut self.rng, 4) {
             let (lineage, dir) =
                 (tree.0[&inode].lineage, if self.rng.random() { own } else { theirs });
-            let set = Act::Set { lineage, stat: Default::default(), body: None };
+            let set = Act::Set { lineage, stat: Default::default(), inline_data: None };
             let remove = Act::Remove { name: name.into(), at: Time(i64::MAX), lineage };
             changes.extend([set, remove].map(|act| Change { dir, inode, act }));
             changes.push(making(inode.with_origin(0).0, own, "stolen", None));

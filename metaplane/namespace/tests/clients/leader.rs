@@ -15,16 +15,16 @@ const BATCHES_MAX: u32 = 3;
 /// The first request of a call that is no query.
 pub(super) fn op_of(call: &Call) -> Option<Op> {
     Some(match call.clone() {
-        Call::Make((parent, name), kind, body) => {
+        Call::Make((parent, name), kind, inline_data) => {
             let (name, mode, uid, gid) = (name.into(), MODE, 0, 0);
-            match (kind, body) {
+            match (kind, inline_data) {
                 (FileKind::Directory, _) => Op::Mkdir { parent, name, mode, uid, gid },
                 (FileKind::Symlink, to) => crate::common::symlink(parent, name, to?, uid, gid),
                 (_, None) => {
                     Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
                 }
                 (_, Some(bytes)) => {
-                    let (replace, source) = (Replace::Nothing, Source::Body(Body(bytes)));
+                    let (replace, source) = (Replace::Nothing, Source::InlineData(InlineData(bytes)));
                     Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
                 }
             }

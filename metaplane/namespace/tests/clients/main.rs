@@ -15,7 +15,7 @@ mod model;
 use crate::common::{OpenFile, World, seeds_by_form};
 use client::Client;
 use ebb_client::delegated::WAIT_MAX;
-use ebb_dataplane_protocol::{Backing, Body, HandleId, InodeId, Sequence, SessionId, VolumeId};
+use ebb_dataplane_protocol::{Backing, InlineData, HandleId, InodeId, Sequence, SessionId, VolumeId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Batched, Change};
 use ebb_metaplane_protocol::job::HOLD_MS_MAX;

@@ -64,7 +64,7 @@ impl World {
     /// Handles a changed source of a copy: an outside change, unless the file has dirty data.
     pub fn look_at_base(&mut self, plan: &StorePlan) {
         let inode = plan.inode;
-        let Some(b) = plan.view.backing.clone() else { return };
+        let Some(b) = plan.layout.backing.clone() else { return };
         let found = match self.bucket.objects.get(&b.key) {
             Some(o) if o.etag == b.etag => return,
             Some(o) if self.is_given_up(&b.key, o) => BaseFound::LeftOver(left_over(o)),

@@ -230,22 +230,22 @@ impl World {
         };
         match self.op(s, op)? {
             OpOutcome::Opened { attr, handle, grant, .. } => {
-                self.expect_known(attr.inode, &grant.view);
+                self.expect_known(attr.inode, &grant.layout);
                 Ok(OpenFile { session: s, handle, inode: attr.inode, grant, ends: Vec::new() })
             }
             other => panic!("{other:?}"),
         }
     }
     /// Expects the content of S3 for a file that came from the bucket.
-    fn expect_known(&mut self, inode: InodeId, view: &FileView) {
-        let found = view.backing.as_ref().and_then(|b| self.bucket.objects.get(&b.key));
+    fn expect_known(&mut self, inode: InodeId, layout: &FileView) {
+        let found = layout.backing.as_ref().and_then(|b| self.bucket.objects.get(&b.key));
         let body = found.map_or(Vec::new(), |o| o.body.clone());
         self.expected.entry(inode).or_insert(body);
     }
     pub fn open(&mut self, s: SessionId, inode: InodeId, open: OpenMode) -> FsResult<OpenFile> {
         match self.op(s, Op::Open { inode, open })? {
             OpOutcome::Opened { attr, handle, grant, .. } => {
-                self.expect_known(inode, &grant.view);
+                self.expect_known(inode, &grant.layout);
                 if open.truncate {
                     self.expected.insert(inode, Vec::new());
                 }
@@ -292,8 +292,8 @@ impl World {
         f.ends.push((f.grant.generation, end));
         // A write under a grant from before a truncate counts as before it, as long as this node
         // hasn't journaled the truncate, which is answered only after every primary has.
-        let cuts = self.read().grant_view(f.inode).map_or(Vec::new(), |g| g.view.cuts);
-        let end = cuts
+        let truncates = self.read().grant_view(f.inode).map_or(Vec::new(), |g| g.layout.truncates);
+        let end = truncates
             .iter()
             .filter(|c| c.generation >= f.grant.generation)
             .fold(end, |e, c| e.min(c.at));
@@ -428,7 +428,7 @@ impl World {
             None => return ObjectBytes::NotSealed,
         };
         for (g, start, bytes) in pins {
-            if *g <= plan.view.clean_generation.0 {
+            if *g <= plan.layout.clean_generation.0 {
                 continue;
             }
             for (i, b) in bytes.iter().enumerate() {
@@ -439,10 +439,10 @@ impl World {
                 }
             }
         }
-        for (at, byte) in plan.view.body.0.iter().enumerate().take(size) {
+        for (at, byte) in plan.layout.inline_data.0.iter().enumerate().take(size) {
             body[at] = if covered[at] { body[at] } else { *byte };
         }
-        if let Some(b) = &plan.view.backing {
+        if let Some(b) = &plan.layout.backing {
             let valid = (b.valid_bytes() as usize).min(size);
             if covered[..valid].iter().any(|c| !c) {
                 let Some(o) = self.bucket.objects.get(&b.key).filter(|o| o.etag == b.etag) else {
@@ -458,7 +458,7 @@ impl World {
         ObjectBytes::Bytes(body)
     }
     fn object(&self, plan: &StorePlan) -> Result<Object, AttemptResult> {
-        let body = match (plan.attr.kind, &plan.view.backing) {
+        let body = match (plan.attr.kind, &plan.layout.backing) {
             (FileKind::Directory | FileKind::HardLink, _) => Vec::new(),
             (FileKind::File, _) if plan.attr.size == 0 => Vec::new(),
             (FileKind::File, Some(b)) if !plan.has_data => {
@@ -631,7 +631,7 @@ impl World {
             }
             Notice::ApplyView { inode, .. } => {
                 if let Ok(grant) = self.read().grant_view(*inode) {
-                    self.node.entry(*inode).or_default().install(&grant.view);
+                    self.node.entry(*inode).or_default().install(&grant.layout);
                 }
             }
             Notice::Drop { inode, .. } => {

@@ -10,17 +10,17 @@ pub type Extents = Vec<(u64, u64, Vec<u8>)>;
 #[derive(Clone, Debug, Default)]
 pub struct Held {
     pub min_generation: u64,
-    pub view: FileView,
+    pub layout: FileView,
     pub extents: Extents,
     pub pins: BTreeMap<u64, Extents>,
 }
 
 impl Held {
-    pub fn install(&mut self, view: &FileView) {
-        if view.version < self.view.version {
+    pub fn install(&mut self, layout: &FileView) {
+        if layout.version < self.layout.version {
             return;
         }
-        for c in &view.cuts {
+        for c in &layout.truncates {
             for (g, start, bytes) in &mut self.extents {
                 if *g <= c.generation.0 {
                     bytes.truncate(c.at.saturating_sub(*start) as usize);
@@ -28,15 +28,15 @@ impl Held {
             }
         }
         // The object has these bytes.
-        self.extents.retain(|e| e.0 > view.clean_generation.0 && !e.2.is_empty());
-        self.view = view.clone();
+        self.extents.retain(|e| e.0 > layout.clean_generation.0 && !e.2.is_empty());
+        self.layout = layout.clone();
     }
     pub fn write(&mut self, grant: &Grant, start: u64, bytes: &[u8]) -> Result<(), ()> {
-        if grant.view.version < self.view.version || grant.generation.0 < self.min_generation {
+        if grant.layout.version < self.layout.version || grant.generation.0 < self.min_generation {
             return Err(());
         }
         assert!(start + bytes.len() as u64 <= grant.alloc_limit);
-        self.install(&grant.view);
+        self.install(&grant.layout);
         self.extents.push((grant.generation.0, start, bytes.to_vec()));
         Ok(())
     }

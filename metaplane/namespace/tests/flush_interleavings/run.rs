@@ -365,15 +365,15 @@ impl Run {
         }
         self.w.delegate(s, d);
         let before = self.w.read().delegated_to_another(d, SessionId(0)).expect("readable");
-        let body = self.rng.random_bool(0.3).then_some(&bytes[..]);
-        let Some(inode) = self.w.make(s, d, n, body) else { return };
+        let inline_data = self.rng.random_bool(0.3).then_some(&bytes[..]);
+        let Some(inode) = self.w.make(s, d, n, inline_data) else { return };
         assert_eq!(before, Some(s), "another session has the delegation");
         // Under that name, or under a conflict name if the name existed.
         let path = self.w.read().path_of(inode).expect("it has a name");
         let name = std::str::from_utf8(path.last().expect("a name")).expect("text");
         assert!(name == n || name.starts_with(&format!("{n}.conflict-")), "{name}");
         assert_eq!(self.w.lookup(d, name).map(|attr| (attr.inode, attr.nlink)), Ok((inode, 1)));
-        self.empty.extend(body.is_none().then_some((s, (d, inode))));
+        self.empty.extend(inline_data.is_none().then_some((s, (d, inode))));
         if self.rng.random_bool(0.3) {
             self.open.extend(self.w.open(s, inode, WRITE));
         }
@@ -517,15 +517,15 @@ impl Run {
             let Ok(grant) = r.grant_view(*inode) else { continue };
             let pg = PgId::of(*inode, RunIndex(0), PgCount::new(64));
             let held = r.held_in(pg, u64::MAX, None, usize::MAX).expect("readable");
-            let may = grant.alloc_limit > 0 && grant.generation > grant.view.clean_generation;
+            let may = grant.alloc_limit > 0 && grant.generation > grant.layout.clean_generation;
             assert_eq!(held.contains(inode), may, "{inode}: the table is wrong");
             assert_eq!(r.may_stand_in(pg, u64::MAX), Ok(held.is_empty()));
             if held.contains(inode) {
                 continue;
             }
             self.clean += 1;
-            let mut seen = match &grant.view.backing {
-                None => grant.view.body.0.clone(),
+            let mut seen = match &grant.layout.backing {
+                None => grant.layout.inline_data.0.clone(),
                 Some(b) => {
                     let o = self.w.bucket.objects.get(&b.key).filter(|o| o.etag == b.etag);
                     let o = o.unwrap_or_else(|| panic!("{inode}: its object is missing"));
@@ -559,12 +559,12 @@ impl Run {
             let refused = w.apply(Command::RemoveNode { node, cut_off });
             assert!(matches!(refused, CommandReply::Refused(_)), "{inodes:?} would be lost");
             for id in &inodes {
-                let FileView { backing: base, body, .. } =
-                    w.read().grant_view(*id).expect("there").view;
+                let FileView { backing: base, inline_data, .. } =
+                    w.read().grant_view(*id).expect("there").layout;
                 let told = w.read().given_up(*id).expect("readable").expect("there");
-                let inline_bytes = Some(body.0.len() as u64).filter(|bytes| *bytes > 0);
+                let inline_bytes = Some(inline_data.0.len() as u64).filter(|bytes| *bytes > 0);
                 assert_eq!(told.stored, base.as_ref().map(|b| b.length).or(inline_bytes));
-                given_up.insert(*id, (base, body.0));
+                given_up.insert(*id, (base, inline_data.0));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
             w.done(Command::AbandonInodes { node, cut_off, inodes });
@@ -579,7 +579,7 @@ impl Run {
             w.zombie_acts(0, false);
         }
         given_up.retain(|id, _| w.read().attr(*id).is_err());
-        for (id, (base, body)) in given_up {
+        for (id, (base, inline_data)) in given_up {
             w.expected.remove(&id);
             let Some(key) = names.get(&id) else { continue };
             let (new, _) = w.tree().into_iter().find(|(_, k)| k == key).expect("the name stays");
@@ -601,7 +601,7 @@ impl Run {
                     assert_eq!(w.attr(new).size, o.body.len() as u64);
                     w.expected.insert(new, o.body);
                 }
-                None if !body.is_empty() => drop(w.expected.insert(new, body)),
+                None if !inline_data.is_empty() => drop(w.expected.insert(new, inline_data)),
                 None => {
                     let s = self.sessions[0];
                     for mode in [READ, WRITE] {
