@@ -310,7 +310,7 @@ pub struct Publish {
 /// Where the bytes of a [`Publish`] are.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Source {
-    /// In the request, as inline data (R142). `TooLarge` above [`Body::BYTES_MAX`], and if the
+    /// In the request, as inline data (R142). `TooLarge` above [`InlineData::BYTES_MAX`], and if the
     /// table of inline data is full.
     InlineData(InlineData),
     /// On the nodes, in a file of [`Op::Reserve`].
@@ -328,7 +328,7 @@ impl Op {
     /// The inline data of the file that the operation publishes, if any.
     pub fn inline_data(&self) -> Option<&InlineData> {
         match self {
-            Self::Publish(Publish { source: Source::InlineData(body), .. }) => Some(body),
+            Self::Publish(Publish { source: Source::InlineData(inline_data), .. }) => Some(inline_data),
             _ => None,
         }
     }

@@ -47,7 +47,7 @@ fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_body() {
     let inode = w.make(s, dir, "f", None).expect("made");
     let before = w.attr(inode);
     let stat = Stat { mode: 0, ctime: Time(w.now), ..Stat::from(&before) };
-    let act = Act::Set { lineage: before.lineage, stat, body: None };
+    let act = Act::Set { lineage: before.lineage, stat, inline_data: None };
     assert!(w.queue(s, Change { dir, inode, act }));
     assert_eq!((w.attr(inode).mode, w.attr(inode).etag), (0, before.etag));
 }

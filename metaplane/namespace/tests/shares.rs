@@ -38,8 +38,8 @@ fn team(names: u64) -> World {
 
 impl World {
     fn session_of(&mut self, user: UserId) -> SessionId {
-        let (client, roster) = (1_000 + self.nonce(), self.read().roster_version().expect("read"));
-        let holder = Some(Holder { user, principal: user.0.into(), until: u64::MAX, roster });
+        let (client, version) = (1_000 + self.nonce(), self.read().roster_version().expect("read"));
+        let holder = Some(Holder { user, principal: user.0.into(), until: u64::MAX, user_table_version: version });
         match self.apply(Command::OpenSession { client, label: String::new(), holder }) {
             CommandReply::Session(Ok(session)) => session,
             other => panic!("{other:?}"),

@@ -45,10 +45,10 @@ struct DirectoryBatch<'t> {
     longest: usize,
 }
 
-fn is_valid(kind: FileKind, body: Option<&InlineData>) -> bool {
-    match (kind, body) {
+fn is_valid(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
+    match (kind, inline_data) {
         (FileKind::File | FileKind::Directory, None) => true,
-        (FileKind::File, Some(body)) => body.0.len() <= InlineData::BYTES_MAX,
+        (FileKind::File, Some(inline_data)) => inline_data.0.len() <= InlineData::BYTES_MAX,
         (FileKind::Symlink, Some(to)) => kind.may_hold(&to.0) && to.0.len() <= SYMLINK_BYTES_MAX,
         _ => false,
     }
@@ -64,7 +64,7 @@ impl Ctx<'_> {
             return self.late_batch(session, batch).map(OpOutcome::Applied);
         }
         let mut delegation_state =
-            self.read().session(session)?.ok_or(FsError::SessionExpired)?.tenure;
+            self.read().session(session)?.ok_or(FsError::SessionExpired)?.delegation_state;
         let mut applied = Applied::default();
         if batch.number > delegation_state.batch {
             delegation_state.batch = batch.number;
@@ -119,7 +119,7 @@ impl Ctx<'_> {
         }
         (applied.numbers, applied.is_recalled) =
             (delegation_state.numbers.clone(), delegation_state.recalled_bytes.is_some());
-        self.update_session(session, |s| s.tenure = delegation_state)?;
+        self.update_session(session, |s| s.delegation_state = delegation_state)?;
         Ok(OpOutcome::Applied(applied))
     }
 
@@ -206,7 +206,7 @@ impl Ctx<'_> {
                 }
                 None => n.nlink > 0 && n.link_of().is_none() && !n.is_moving(),
             };
-            is_covered && n.parent == dir && n.view.lineage == lineage
+            is_covered && n.parent == dir && n.layout.lineage == lineage
         };
         let named = self.read().find_inode(id)?.filter(|n| n.nlink > 0);
         let (is_gone, mut found) = (named.is_none(), named.filter(is_same));
@@ -258,13 +258,13 @@ impl Ctx<'_> {
         name: &[u8],
         kind: FileKind,
         stat: &Stat,
-        body: Option<&InlineData>,
+        inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         let (dir, is_dir) = (pending.dir.id, kind == FileKind::Directory);
         let is_on_devices = kind == FileKind::File && id.origin() == origin_on_devices(dir);
         if id.origin() != dir.origin() && !is_on_devices
             || !pending.delegation_state.numbers.take(id.with_origin(0).0)
-            || !is_valid(kind, body)
+            || !is_valid(kind, inline_data)
             || check_name(dir, name).is_err()
         {
             return Ok(false);
@@ -287,9 +287,9 @@ impl Ctx<'_> {
         n.mark_dirty(self.now);
         n.set_delegation(Some((pending.session, pending.delegation_state.stamp)));
         if kind == FileKind::File {
-            self.set_inline_data(&mut n, body.unwrap_or(&InlineData::default()));
-            n.set_awaits_inline_data(body.is_none());
-        } else if let Some(InlineData(target)) = body {
+            self.set_inline_data(&mut n, inline_data.unwrap_or(&InlineData::default()));
+            n.set_awaits_inline_data(inline_data.is_none());
+        } else if let Some(InlineData(target)) = inline_data {
             (n.size, n.target) = (target.len() as u64, target.clone());
         }
         (pending.subdirs, pending.longest) =
@@ -298,15 +298,15 @@ impl Ctx<'_> {
         self.save(Loaded::created(n)).map(|()| true)
     }
 
-    fn set_queued(&mut self, mut n: Loaded, stat: &Stat, body: Option<&InlineData>) -> FsResult<bool> {
-        if let Some(body) = body {
-            if !n.awaits_body() || !is_valid(n.kind, Some(body)) {
+    fn set_queued(&mut self, mut n: Loaded, stat: &Stat, inline_data: Option<&InlineData>) -> FsResult<bool> {
+        if let Some(inline_data) = inline_data {
+            if !n.awaits_body() || !is_valid(n.kind, Some(inline_data)) {
                 return Ok(false);
             }
-            self.set_inline_data(&mut n, body);
+            self.set_inline_data(&mut n, inline_data);
             n.set_awaits_inline_data(false);
             n.etag = Etag::default().next(n.id, stat.ctime);
-            n.view.version = ViewVersion(n.view.version.0 + 1);
+            n.layout.version = ViewVersion(n.layout.version.0 + 1);
         }
         if *stat != Stat::from(&n.attr()) {
             n.take_stat(stat);

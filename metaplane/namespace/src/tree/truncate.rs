@@ -21,7 +21,7 @@ impl Inode {
         if size > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }
-        if self.may_hold_dirty_data() && self.view.truncates.len() >= CUTS_MAX {
+        if self.may_hold_dirty_data() && self.layout.truncates.len() >= CUTS_MAX {
             return Err(crate::again(crate::why::CUTS));
         }
         Ok(())
@@ -43,14 +43,14 @@ impl Inode {
         self.advance_to_open_generation();
         self.generation = self.generation.max(truncate.generation.next());
         if size < self.size || dirty_data {
-            if let Some(b) = &mut self.view.backing {
+            if let Some(b) = &mut self.layout.backing {
                 b.limit = b.limit.min(size);
             }
-            self.view.inline_bytes = u64::from(self.view.inline_bytes).min(size) as u32;
+            self.layout.inline_bytes = u64::from(self.layout.inline_bytes).min(size) as u32;
             if let Phase::Flushing(f) = &mut self.phase {
                 f.limit = f.limit.min(size);
             }
-            self.view.version = ViewVersion(self.view.version.0 + 1);
+            self.layout.version = ViewVersion(self.layout.version.0 + 1);
         }
         let notice = dirty_data || (size < self.size && self.alloc_limit > 0);
         self.size = size;
@@ -61,7 +61,7 @@ impl Inode {
             return Ok(None);
         }
         self.remember_clip(truncate);
-        self.view.truncates.push(truncate);
+        self.layout.truncates.push(truncate);
         Ok(Some(Notice::ApplyView {
             inode: self.id,
             generation: truncate.generation,
@@ -154,11 +154,11 @@ mod tests {
     fn a_truncate_steps_the_generation_and_the_view() {
         let mut n = file();
         n.grant_write(100, Time(1)).expect("a grant");
-        let (g, v) = (n.generation, n.view.version);
+        let (g, v) = (n.generation, n.layout.version);
         n.merge_end(g, 100);
         let notice = n.resize(10, Time(2)).expect("a truncate").expect("nodes must know");
         assert!(matches!(notice, Notice::ApplyView { generation, .. } if generation == g));
-        assert!(n.generation > g && n.view.version > v);
+        assert!(n.generation > g && n.layout.version > v);
         n.merge_end(g, 100);
         assert_eq!(n.size, 10, "the close came late");
         n.merge_end(n.generation, 100);

@@ -237,8 +237,8 @@ impl World {
         }
     }
     /// Expects the content of S3 for a file that came from the bucket.
-    fn expect_known(&mut self, inode: InodeId, view: &FileView) {
-        let found = view.backing.as_ref().and_then(|b| self.bucket.objects.get(&b.key));
+    fn expect_known(&mut self, inode: InodeId, layout: &FileView) {
+        let found = layout.backing.as_ref().and_then(|b| self.bucket.objects.get(&b.key));
         let body = found.map_or(Vec::new(), |o| o.body.clone());
         self.expected.entry(inode).or_insert(body);
     }
@@ -292,8 +292,8 @@ impl World {
         f.ends.push((f.grant.generation, end));
         // A write under a grant from before a truncate counts as before it, as long as this node
         // hasn't journaled the truncate, which is answered only after every primary has.
-        let cuts = self.read().grant_view(f.inode).map_or(Vec::new(), |g| g.layout.truncates);
-        let end = cuts
+        let truncates = self.read().grant_view(f.inode).map_or(Vec::new(), |g| g.layout.truncates);
+        let end = truncates
             .iter()
             .filter(|c| c.generation >= f.grant.generation)
             .fold(end, |e, c| e.min(c.at));

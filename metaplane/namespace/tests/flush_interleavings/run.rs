@@ -365,15 +365,15 @@ impl Run {
         }
         self.w.delegate(s, d);
         let before = self.w.read().delegated_to_another(d, SessionId(0)).expect("readable");
-        let body = self.rng.random_bool(0.3).then_some(&bytes[..]);
-        let Some(inode) = self.w.make(s, d, n, body) else { return };
+        let inline_data = self.rng.random_bool(0.3).then_some(&bytes[..]);
+        let Some(inode) = self.w.make(s, d, n, inline_data) else { return };
         assert_eq!(before, Some(s), "another session has the delegation");
         // Under that name, or under a conflict name if the name existed.
         let path = self.w.read().path_of(inode).expect("it has a name");
         let name = std::str::from_utf8(path.last().expect("a name")).expect("text");
         assert!(name == n || name.starts_with(&format!("{n}.conflict-")), "{name}");
         assert_eq!(self.w.lookup(d, name).map(|attr| (attr.inode, attr.nlink)), Ok((inode, 1)));
-        self.empty.extend(body.is_none().then_some((s, (d, inode))));
+        self.empty.extend(inline_data.is_none().then_some((s, (d, inode))));
         if self.rng.random_bool(0.3) {
             self.open.extend(self.w.open(s, inode, WRITE));
         }
