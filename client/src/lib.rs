@@ -26,7 +26,7 @@
 //! sequence number, and a retry has the same), I9 ([`Config`] limits buffers, readahead and
 //! retries), I10 (payloads carry a checksum per block, and the client checks those of replies).
 //!
-//! `docs/SEMANTICS.md` says what POSIX keeps here, and what it doesn't.
+//! `docs/use/SEMANTICS.md` says what POSIX keeps here, and what it doesn't.
 
 mod base;
 mod calls;

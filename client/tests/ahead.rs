@@ -1,4 +1,4 @@
-//! Files that are fetched ahead (docs/PROTOCOL.md, R169 and R170): few round trips, no old byte,
+//! Files that are fetched ahead (docs/change/PROTOCOL.md, R169 and R170): few round trips, no old byte,
 //! and nothing of another user.
 
 use crate::common::{TestCluster, until};

@@ -1,4 +1,4 @@
-//! Writes at the end of a file (docs/PROTOCOL.md, R71).
+//! Writes at the end of a file (docs/change/PROTOCOL.md, R71).
 
 use crate::common::TestCluster;
 use ebb_client::{FileSystem, InodeId, OpenFlags, OpenedFile, Owner};

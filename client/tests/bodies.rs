@@ -1,4 +1,4 @@
-//! Small files whose bytes are sent with their names, as inline data (docs/PROTOCOL.md, R142 and
+//! Small files whose bytes are sent with their names, as inline data (docs/change/PROTOCOL.md, R142 and
 //! R143).
 
 use crate::common::{TestCluster, new_file};

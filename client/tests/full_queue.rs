@@ -1,4 +1,4 @@
-//! What may happen while a client has changes that the log lacks (docs/PROTOCOL.md, R143). A relay
+//! What may happen while a client has changes that the log lacks (docs/change/PROTOCOL.md, R143). A relay
 //! keeps them in the queue.
 
 use crate::bodies::{bytes, check, flush, put};

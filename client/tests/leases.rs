@@ -1,4 +1,4 @@
-//! Clients that cache metadata under leases (docs/PROTOCOL.md, R52 to R55): look-ups need no
+//! Clients that cache metadata under leases (docs/change/PROTOCOL.md, R52 to R55): look-ups need no
 //! request, are never wrong, and delay other clients only briefly.
 
 use crate::common::{TestCluster, until};

@@ -1,4 +1,4 @@
-//! Files that are open without a handle in the metadata plane's log (docs/PROTOCOL.md, R59): an
+//! Files that are open without a handle in the metadata plane's log (docs/change/PROTOCOL.md, R59): an
 //! open needs no log entry, and an open file is never removed.
 
 use crate::common::{TestCluster, until};

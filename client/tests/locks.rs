@@ -1,4 +1,4 @@
-//! Locks on ranges of files among clients (docs/PROTOCOL.md, R57).
+//! Locks on ranges of files among clients (docs/change/PROTOCOL.md, R57).
 
 use crate::common::{TestCluster, until};
 use ebb_client::{

@@ -1,4 +1,4 @@
-//! Files that a client creates without a request (docs/PROTOCOL.md, R49 and R143). Neither its own
+//! Files that a client creates without a request (docs/change/PROTOCOL.md, R49 and R143). Neither its own
 //! user nor other clients may notice that.
 
 use crate::common::{TestCluster, new_file, queueing, until};

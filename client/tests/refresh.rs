@@ -1,4 +1,4 @@
-//! Open files show the changes of other clients (docs/PROTOCOL.md, R153), although their reader
+//! Open files show the changes of other clients (docs/change/PROTOCOL.md, R153), although their reader
 //! asks for no attributes.
 
 use crate::common::{TestCluster, new_file, until};

@@ -1,5 +1,5 @@
 //! Data nodes on other machines, which a program of the operator starts and stops (`exec` in
-//! docs/CONFIG.md).
+//! docs/run/CONFIG.md).
 //!
 //! This module decides which calls the program gets, and does no I/O; [`crate::exec`] makes the
 //! calls. The program may fail, hang, or report something that isn't true. These rules keep the

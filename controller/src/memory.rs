@@ -1,4 +1,4 @@
-//! The memory node of this machine (docs/JOBS.md): when it should run, and its directory.
+//! The memory node of this machine (docs/use/JOBS.md): when it should run, and its directory.
 //!
 //! The node's directory in the cluster is a symbolic link to a directory on tmpfs. So its data
 //! survives a restart of its process, but not a reboot. The planner starts and stops the node.

@@ -1,4 +1,4 @@
-//! Data nodes that are the pods of a StatefulSet (docs/PROTOCOL.md, R138). This module decides, and
+//! Data nodes that are the pods of a StatefulSet (docs/change/PROTOCOL.md, R138). This module decides, and
 //! does no I/O; the program `ebb-kubernetes` reads the StatefulSet and carries the steps out.
 //!
 //! A StatefulSet has the pods `NAME-0` to `NAME-(replicas - 1)`, and each node has its pod's name.

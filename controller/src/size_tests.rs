@@ -1,5 +1,5 @@
 //! The rule on random histories, and on a toy cluster that does what the rule recommends. The first
-//! seven tests are the properties in docs/SIZING.md, in that order.
+//! seven tests are the properties in docs/run/SIZING.md, in that order.
 
 use super::*;
 use ebb_dataplane_protocol::seeds::seeds;

@@ -1,4 +1,4 @@
-//! The settings of a local cluster that `ebb up --config` reads from a file. docs/CONFIG.md says
+//! The settings of a local cluster that `ebb up --config` reads from a file. docs/run/CONFIG.md says
 //! when to change each one.
 
 use crate::error::ControllerError as Error;

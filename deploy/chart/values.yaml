@@ -1,4 +1,4 @@
-# Only `bucket` has to be set. docs/KUBERNETES.md is the guide.
+# Only `bucket` has to be set. docs/run/KUBERNETES.md is the guide.
 
 # s3://BUCKET or s3://BUCKET/PREFIX
 bucket: ""
@@ -26,7 +26,7 @@ meta:
   voters: 3
   size: 10Gi
   storageClass: ""
-  # Further keys of meta.toml (docs/OPERATIONS.md), such as `timings: {flush_after_ms: 1000}`.
+  # Further keys of meta.toml (docs/run/OPERATIONS.md), such as `timings: {flush_after_ms: 1000}`.
   config: {}
   pod:
     resources: {requests: {cpu: 100m, memory: 512Mi}, limits: {memory: 1Gi}}
@@ -82,7 +82,7 @@ driver:
 gateway:
   # The gateway also serves the web page. With 0 there is no gateway and no page.
   replicas: 1
-  # Further keys of gateway.toml (docs/GATEWAY.md).
+  # Further keys of gateway.toml (docs/use/GATEWAY.md).
   config: {}
   pod:
     resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 1Gi}}

@@ -162,7 +162,7 @@ impl MetaError {
                 "If these credentials may only read, use `ebb up --read-only`. If the bucket's \
                  policy demands encryption or a storage class, use --sse or --storage-class"
             }
-            (ErrorKind::Denied, false) => "docs/BUCKETS.md has the rights that a cluster needs",
+            (ErrorKind::Denied, false) => "docs/run/BUCKETS.md has the rights that a cluster needs",
             _ => "Check --sse, --sse-kms-key-id and --storage-class",
         };
         let why = format!("{e}. {advice}");

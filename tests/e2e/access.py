@@ -1,4 +1,4 @@
-"""The access that people have to a bucket: few rights, none, keys that expire (docs/BUCKETS.md)."""
+"""The access that people have to a bucket: few rights, none, keys that expire (docs/run/BUCKETS.md)."""
 
 import base64
 import errno

@@ -1,4 +1,4 @@
-"""What an attacker can do with an object, a presigned URL or a connection (docs/PROTOCOL.md, R58,
+"""What an attacker can do with an object, a presigned URL or a connection (docs/change/PROTOCOL.md, R58,
 R103 and R104)."""
 
 import contextlib

@@ -1,5 +1,5 @@
 """What somebody on the network can read or change, and what a program that can't join is told
-(docs/PROTOCOL.md, R110 to R112)."""
+(docs/change/PROTOCOL.md, R110 to R112)."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""Mounts and clients that remember names and attributes under leases (docs/PROTOCOL.md, R52 to
+"""Mounts and clients that remember names and attributes under leases (docs/change/PROTOCOL.md, R52 to
 R55)."""
 
 import errno

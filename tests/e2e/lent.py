@@ -1,4 +1,4 @@
-"""Files that are open under a lease, without a handle in the log (docs/PROTOCOL.md, R59)."""
+"""Files that are open under a lease, without a handle in the log (docs/change/PROTOCOL.md, R59)."""
 
 import contextlib
 import os

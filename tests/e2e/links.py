@@ -1,4 +1,4 @@
-"""Files with several names through real mounts and the bucket (docs/PROTOCOL.md, R58)."""
+"""Files with several names through real mounts and the bucket (docs/change/PROTOCOL.md, R58)."""
 
 import errno
 import json

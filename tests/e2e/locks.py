@@ -1,4 +1,4 @@
-"""Locks on files, fcntl's and flock's, among programs on several mounts (docs/PROTOCOL.md, R57)."""
+"""Locks on files, fcntl's and flock's, among programs on several mounts (docs/change/PROTOCOL.md, R57)."""
 
 import errno
 import fcntl

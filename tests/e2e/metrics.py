@@ -94,7 +94,7 @@ def test_each_process_answers_and_the_page_has_every_metric():
             twin = exported[name.replace("core", "node", 1)]
             check(exported.pop(name) == ("core", twin[1]), f"{name} is like its node's metric")
         differ = sorted(set(listed.items()) ^ set(exported.items()))
-        check(not differ, f"docs/METRICS.md and the processes differ in {differ}")
+        check(not differ, f"docs/run/METRICS.md and the processes differ in {differ}")
         for file in ("grafana-dashboard.json", "prometheus-alerts.yml"):
             used = set(re.findall(r"\b(?:ebb|process)_\w+", (ROOT / "deploy" / file).read_text()))
             unknown = {name for name in used if name.removesuffix("_bucket") not in exported}

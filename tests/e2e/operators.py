@@ -207,7 +207,7 @@ def test_a_silent_s3_server_is_named_in_bounded_time():
         check((m / "g").read_text() == "dirty", "the cluster goes on")
 
 
-# -- docs/OPERATIONS.md ------------------------------------------------------
+# -- docs/run/OPERATIONS.md ------------------------------------------------------
 
 # Replacements for the commands that would change this machine. Like systemd, `systemctl` starts a
 # unit again after a failure.

@@ -1,4 +1,4 @@
-"""The web page, in a real Chromium, and `ebb top` (docs/WATCH.md)."""
+"""The web page, in a real Chromium, and `ebb top` (docs/run/WATCH.md)."""
 
 import contextlib
 import fcntl

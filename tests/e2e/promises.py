@@ -1,4 +1,4 @@
-"""The times and the durability that docs/SEMANTICS.md and docs/SECURITY.md promise, where no other
+"""The times and the durability that docs/use/SEMANTICS.md and docs/run/SECURITY.md promise, where no other
 module tests them. Each test with a mount also runs in a delegated directory.
 
 A busy machine makes single rounds late. So a test that has several rounds checks their median.

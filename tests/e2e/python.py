@@ -1,4 +1,4 @@
-"""The Python package (docs/PYTHON.md): its own tests on a real cluster, faults, and the examples.
+"""The Python package (docs/use/PYTHON.md): its own tests on a real cluster, faults, and the examples.
 
 The short form uses the module that cargo has built beside `ebb`. The long form installs a wheel.
 """

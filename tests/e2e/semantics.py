@@ -1,4 +1,4 @@
-"""The promises of POSIX that docs/SEMANTICS.md lists as kept, through real mounts."""
+"""The promises of POSIX that docs/use/SEMANTICS.md lists as kept, through real mounts."""
 
 import ctypes
 import errno

@@ -1,4 +1,4 @@
-"""One tree over several metadata shards (docs/PROTOCOL.md, R63 to R70). All promises of a file
+"""One tree over several metadata shards (docs/change/PROTOCOL.md, R63 to R70). All promises of a file
 system hold here, too."""
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Users, volumes and tokens, with the commands and mounts that people use (docs/USERS.md)."""
+"""Users, volumes and tokens, with the commands and mounts that people use (docs/run/USERS.md)."""
 
 import errno
 import json

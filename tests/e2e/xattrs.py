@@ -1,5 +1,5 @@
 """Extended attributes through mounts, and wherever a file goes: S3, zero nodes, a dump, a new
-cluster (docs/SEMANTICS.md)."""
+cluster (docs/use/SEMANTICS.md)."""
 
 import errno
 import json

@@ -28,7 +28,7 @@
 //! before, and the reads from memory are counted. Reads of 1 MiB are compared with `iperf3`.
 //! Smaller ones are compared with GETs of the same size from a Redis server, with 8 connections and
 //! as many requests in flight in total. A plain `read` should read the device. If the nodes keep
-//! copies in memory (`dram_bytes` in docs/CONFIG.md, on by default), it doesn't, and a note says
+//! copies in memory (`dram_bytes` in docs/run/CONFIG.md, on by default), it doesn't, and a note says
 //! so.
 //!
 //! Between two measurements the file is flushed to S3, so that no upload slows the next one. If a
@@ -291,11 +291,11 @@ fn from_memory(job: Job, turn: Turn, notes: &[String]) -> Option<String> {
     let percent = turn.dram_share * 100.0;
     let note = match job.operation {
         Operation::Read if percent >= 1.0 => format!(
-            "reads of {} bytes: {percent:.0} % came from the nodes' memory; with `dram_bytes = 0` (docs/CONFIG.md) they come from the device",
+            "reads of {} bytes: {percent:.0} % came from the nodes' memory; with `dram_bytes = 0` (docs/run/CONFIG.md) they come from the device",
             job.size
         ),
         Operation::ReadDram if percent < 99.0 => format!(
-            "reads of {} bytes from memory: only {percent:.0} % came from there; raise `dram_bytes` (docs/CONFIG.md) or use a smaller --file",
+            "reads of {} bytes from memory: only {percent:.0} % came from there; raise `dram_bytes` (docs/run/CONFIG.md) or use a smaller --file",
             job.size
         ),
         _ => return None,

@@ -98,7 +98,7 @@ impl Client {
     async fn close_all(&mut self, recorder: &Recorder) {
         for (handle, tree, made) in std::mem::take(&mut self.open) {
             let Err(e) = self.fs.release(handle).await else { continue };
-            // If the last close of a new file fails, the file may be lost, as docs/SEMANTICS.md
+            // If the last close of a new file fails, the file may be lost, as docs/use/SEMANTICS.md
             // says.
             if let Operation::Create { parent, name, .. } = made {
                 let why = format!("a close: {}", kind_of(&e));

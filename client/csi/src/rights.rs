@@ -1,4 +1,4 @@
-//! Maps a pod to a user, and checks which volumes it may use (docs/PROTOCOL-USERS.md, R140).
+//! Maps a pod to a user, and checks which volumes it may use (docs/change/PROTOCOL-USERS.md, R140).
 //!
 //! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that were
 //! created for a namespace's claims. If a PersistentVolume lists namespaces, pods of these

@@ -1,5 +1,5 @@
 //! The mounts of one machine: their descriptors, and the processes that serve them
-//! (docs/PROTOCOL-CLIENTS.md, R139). The plugin and the mounter each have such a table.
+//! (docs/change/PROTOCOL-CLIENTS.md, R139). The plugin and the mounter each have such a table.
 
 use ebb_fuse::driver::{Link, UNSEEN_IS_DEAD, is_connected};
 use nix::sys::signal::{Signal, killpg};

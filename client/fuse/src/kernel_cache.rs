@@ -1,4 +1,4 @@
-//! Decides how long the kernel may cache the attributes and names in replies (docs/PROTOCOL.md, R52
+//! Decides how long the kernel may cache the attributes and names in replies (docs/change/PROTOCOL.md, R52
 //! to R54).
 //!
 //! The kernel may use attributes for a moment, or until the leader recalls them; then it is

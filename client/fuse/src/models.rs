@@ -1,4 +1,4 @@
-//! Reads models ahead, whole and in order, into the kernel's pages (docs/PROTOCOL.md, R135).
+//! Reads models ahead, whole and in order, into the kernel's pages (docs/change/PROTOCOL.md, R135).
 //!
 //! A model's loader maps its file and touches it out of order. The kernel then asks for one piece
 //! at a time, and each piece waits for a node or for S3. So a *stream* fetches all blocks of such a

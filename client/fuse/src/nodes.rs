@@ -1,4 +1,4 @@
-//! The numbers under which the kernel knows directories and files (docs/PROTOCOL.md, R134).
+//! The numbers under which the kernel knows directories and files (docs/change/PROTOCOL.md, R134).
 //!
 //! The kernel has one name for each node of a directory. If a look-up finds the node in another
 //! parent, the kernel moves it there, but only if no rename runs; otherwise the call fails with

@@ -1,4 +1,4 @@
-//! Tests what `docs/SEMANTICS.md` says, with system calls on real mounts of a real cluster.
+//! Tests what `docs/use/SEMANTICS.md` says, with system calls on real mounts of a real cluster.
 
 #[path = "../../tests/common/mod.rs"]
 mod common;

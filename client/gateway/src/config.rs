@@ -1,4 +1,4 @@
-//! The configuration of a gateway. docs/GATEWAY.md explains each key.
+//! The configuration of a gateway. docs/use/GATEWAY.md explains each key.
 
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};

@@ -1,8 +1,8 @@
-//! The S3 gateway: the files of a cluster as objects (docs/GATEWAY.md).
+//! The S3 gateway: the files of a cluster as objects (docs/use/GATEWAY.md).
 //!
 //! A gateway is one more client of the cluster, so a cluster can have several. A gateway's only
 //! state is the multipart uploads that it began. Its rules are R126 to R129 of
-//! docs/PROTOCOL-GATEWAY.md.
+//! docs/change/PROTOCOL-GATEWAY.md.
 //!
 //! The path of a PUT:
 //!

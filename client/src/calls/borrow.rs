@@ -1,5 +1,5 @@
 //! Opens files for reading under a lease ([`crate::open::lent`]). Such an open needs no entry in
-//! the metadata plane's log, and mostly no request (docs/PROTOCOL.md, R59 and R169).
+//! the metadata plane's log, and mostly no request (docs/change/PROTOCOL.md, R59 and R169).
 
 use crate::Result;
 use crate::base::error::ClientError;

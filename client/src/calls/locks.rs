@@ -1,4 +1,4 @@
-//! Advisory locks on ranges of open files, shared by all clients (docs/PROTOCOL.md, R57).
+//! Advisory locks on ranges of open files, shared by all clients (docs/change/PROTOCOL.md, R57).
 //!
 //! Locks also order data: what was written under a lock is committed before the lock is released,
 //! and a new owner reads the file's attributes and data again. Locks end with the session. If a

@@ -1,4 +1,4 @@
-//! Tmpfiles: files that are written first, and get their name afterwards (docs/PROTOCOL.md, R50).
+//! Tmpfiles: files that are written first, and get their name afterwards (docs/change/PROTOCOL.md, R50).
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -1,5 +1,5 @@
 //! Calls for the S3 gateway. They request no delegation, and create no marker object for a
-//! directory (docs/PROTOCOL-GATEWAY.md, R126 and R127).
+//! directory (docs/change/PROTOCOL-GATEWAY.md, R126 and R127).
 
 use crate::Result;
 use crate::calls::fs::FileSystem;

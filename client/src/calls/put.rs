@@ -1,4 +1,4 @@
-//! Puts of small whole files. The bytes are sent with the name, as inline data (docs/PROTOCOL.md,
+//! Puts of small whole files. The bytes are sent with the name, as inline data (docs/change/PROTOCOL.md,
 //! R142). In a delegated directory the put only joins the queue (R143).
 
 use crate::Result;

@@ -1,4 +1,4 @@
-//! Changes in delegated directories, which join the queue instead of being sent (docs/PROTOCOL.md,
+//! Changes in delegated directories, which join the queue instead of being sent (docs/change/PROTOCOL.md,
 //! R143). Each function returns `None` or `false` if its change needs a request.
 
 use crate::Result;

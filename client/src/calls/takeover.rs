@@ -1,5 +1,5 @@
 //! A mount's next server takes over the session and the open files of a dead server
-//! (docs/PROTOCOL.md, R132 and R133).
+//! (docs/change/PROTOCOL.md, R132 and R133).
 //!
 //! The takeover has two steps. First the server sends the queue again, and asks the leader which
 //! changes were made, which handles the session has, and for the attributes of the open files. This

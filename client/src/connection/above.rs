@@ -1,5 +1,5 @@
 //! Synthetic directories: those above a token's volumes, which exist only in the client
-//! (docs/PROTOCOL.md, R116).
+//! (docs/change/PROTOCOL.md, R116).
 //!
 //! The leader shows a token nothing outside of its volumes. So the client itself answers for the
 //! root, and for each directory on the path to a volume or to its user's jobs. These directories

@@ -1,4 +1,4 @@
-//! Jobs: directories that live as long as they are held (docs/JOBS.md).
+//! Jobs: directories that live as long as they are held (docs/use/JOBS.md).
 
 use crate::Result;
 use crate::base::error::ClientError;

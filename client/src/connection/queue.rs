@@ -1,4 +1,4 @@
-//! The queue of changes in delegated directories (docs/PROTOCOL.md, R49 and R143). [`Delegated`]
+//! The queue of changes in delegated directories (docs/change/PROTOCOL.md, R49 and R143). [`Delegated`]
 //! makes the decisions, without I/O. This module adds the lock, the clocks, and the calls that wait
 //! for the queue. [`crate::connection::sender`] has the background tasks.
 //!

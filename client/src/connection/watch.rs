@@ -1,5 +1,5 @@
 //! The watch call: it renews a client's session and leases, and its reply brings recalls
-//! (docs/PROTOCOL.md, R52).
+//! (docs/change/PROTOCOL.md, R52).
 
 use crate::connection::cluster::Shared;
 use ebb_metaplane_protocol::lease::{LEASE, Watched};

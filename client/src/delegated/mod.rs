@@ -1,4 +1,4 @@
-//! The client's part of delegations (docs/PROTOCOL.md, R49 and R143). No I/O and no clock.
+//! The client's part of delegations (docs/change/PROTOCOL.md, R49 and R143). No I/O and no clock.
 //!
 //! The holder of a delegation knows all names in the directory. It makes, changes and removes them
 //! without a request (`decide`), and its changes leave in batches (`queue`). `policy` says when it

@@ -1,4 +1,4 @@
-//! The queue's copy in the journal (docs/PROTOCOL.md, R132). A batch has one record, and an extent
+//! The queue's copy in the journal (docs/change/PROTOCOL.md, R132). A batch has one record, and an extent
 //! to which its changes are appended. The next server sends the batch again.
 
 use crate::journal::call::SystemCall;

@@ -1,4 +1,4 @@
-//! The system call that a task works for (docs/PROTOCOL.md, R131 and R133). A mount has one for
+//! The system call that a task works for (docs/change/PROTOCOL.md, R131 and R133). A mount has one for
 //! each request of the kernel. Other users of the library have none.
 //!
 //! A [`SystemCall`] makes each effect happen at most once. No effect begins after an interrupt has

@@ -1,5 +1,5 @@
 //! The journal: a file in memory with all that the next server needs to continue where this process
-//! died (docs/PROTOCOL.md, R132). The supervisor holds it open. It doesn't survive a reboot.
+//! died (docs/change/PROTOCOL.md, R132). The supervisor holds it open. It doesn't survive a reboot.
 //!
 //! It is a set of records, not a log. A record has a slot inside one page, so it is written whole
 //! or not at all, whenever the process is killed. Longer data is in an extent, which is written

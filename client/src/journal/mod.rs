@@ -1,4 +1,4 @@
-//! What a mount's next server needs if this process dies (docs/PROTOCOL.md, R131 to R133).
+//! What a mount's next server needs if this process dies (docs/change/PROTOCOL.md, R131 to R133).
 //!
 //! Take a `mkdir`. It runs as a system call (`call.rs`), which tracks whether its effect has begun.
 //! Before its request is sent, `sequence.rs` gives it a number, and writes a record (`saved.rs`)

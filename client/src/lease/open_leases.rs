@@ -1,4 +1,4 @@
-//! The open leases in a client's [`Cache`] (docs/PROTOCOL.md, R59).
+//! The open leases in a client's [`Cache`] (docs/change/PROTOCOL.md, R59).
 //!
 //! The client counts the *uses* of each open lease. Each open of the file is one use. One more use
 //! is the *cached open lease*: the cache keeps the grant beside the file's attributes, so that the

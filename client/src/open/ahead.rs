@@ -1,5 +1,5 @@
 //! Prefetches the bytes of small files whose open leases came with the open of another file
-//! (docs/PROTOCOL.md, R169).
+//! (docs/change/PROTOCOL.md, R169).
 //!
 //! All requests to one core are sent together, and none is retried. If a prefetch fails, the file's
 //! first read sends its own request, and reports any error.

@@ -1,4 +1,4 @@
-//! Writes at the current end of a file (O_APPEND, docs/PROTOCOL.md, R71).
+//! Writes at the current end of a file (O_APPEND, docs/change/PROTOCOL.md, R71).
 //!
 //! The client claims the end of the file. While it has the claim, no other client appends,
 //! truncates, or opens the file for writing, so it knows where the file ends. It keeps the claim

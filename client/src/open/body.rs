@@ -1,5 +1,5 @@
 //! Closes a file that was created without a request. Its buffered bytes become its inline data, and
-//! join the queue (docs/PROTOCOL.md, R142).
+//! join the queue (docs/change/PROTOCOL.md, R142).
 //!
 //! Such a file has no handle in the metadata plane's log. If it needs a data node or a lock, it
 //! gets a handle, and is then treated like any other file.

@@ -1,4 +1,4 @@
-//! Files that are open for reading under a lease (docs/PROTOCOL.md, R59 and R167).
+//! Files that are open for reading under a lease (docs/change/PROTOCOL.md, R59 and R167).
 //!
 //! Such a file has no handle in the metadata plane's log. Only the leader's memory has a record of
 //! it, the *open lease*. A file that is still open gets a handle when the leader recalls the lease

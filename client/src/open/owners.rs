@@ -1,4 +1,4 @@
-//! The owners that may have locks on open files (docs/PROTOCOL.md, R57 and R74).
+//! The owners that may have locks on open files (docs/change/PROTOCOL.md, R57 and R74).
 
 use crate::Result;
 use crate::base::error::ClientError;

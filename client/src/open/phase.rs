@@ -1,4 +1,4 @@
-//! The phase of an open file: what keeps it open at the metadata plane (docs/PROTOCOL.md, R49, R59
+//! The phase of an open file: what keeps it open at the metadata plane (docs/change/PROTOCOL.md, R49, R59
 //! and R133).
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! Keeps the cached bytes of open files current (docs/PROTOCOL.md, R153).
+//! Keeps the cached bytes of open files current (docs/change/PROTOCOL.md, R153).
 //!
 //! A program that reads cached pages, or a mapping, sends no request. So the client keeps a lease
 //! on each open file, and asks again when the lease ends. Each change of the bytes gives the file a

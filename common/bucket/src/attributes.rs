@@ -25,9 +25,9 @@ pub const AGENT: &str = "user-agent";
 const AGENT_EBB: &str = "ebbtide";
 /// Metadata name of the [`EbbTag`].
 pub const EBB: &str = "ebb";
-/// Metadata name of the mark of a file with several names (docs/PROTOCOL.md, R58).
+/// Metadata name of the mark of a file with several names (docs/change/PROTOCOL.md, R58).
 pub const EBB_LINK: &str = "ebb-link";
-/// Metadata name of the extended attributes, all in one text (docs/SEMANTICS.md).
+/// Metadata name of the extended attributes, all in one text (docs/use/SEMANTICS.md).
 pub const XATTRS: &str = "ebb-xattrs";
 
 /// The names of our user metadata, in the order in which they are dropped if not all fit. The tag
@@ -219,7 +219,7 @@ fn parse_time(text: &str) -> Option<Timestamp> {
     i64::try_from(nanos).ok().map(Timestamp)
 }
 
-/// Marks an object as ours and names the attempt that wrote it (docs/PROTOCOL.md, section 8). If a
+/// Marks an object as ours and names the attempt that wrote it (docs/change/PROTOCOL.md, section 8). If a
 /// HEAD after a lost reply returns a nonce that was logged, that attempt succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EbbTag {

@@ -12,7 +12,7 @@
 //! The tests that need a server are in `controller/local-s3/tests`.
 //!
 //! The crate decides nothing about files: the metadata plane chooses keys and generations, and what
-//! to do after a 412 (docs/PROTOCOL.md, section 8).
+//! to do after a 412 (docs/change/PROTOCOL.md, section 8).
 
 pub mod attributes;
 pub mod checksums;

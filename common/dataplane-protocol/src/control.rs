@@ -389,7 +389,7 @@ pub struct FileUsage {
     pub dirty_bytes: u64,
 }
 
-/// A page of a usage scan: files that a core holds (docs/PROTOCOL.md, R124).
+/// A page of a usage scan: files that a core holds (docs/change/PROTOCOL.md, R124).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct UsageScan {
     /// The files.

@@ -30,7 +30,7 @@ impl Backing {
 }
 
 /// Inline data: the first content of a small file. The metadata plane stores it until the file has
-/// an object (docs/PROTOCOL.md, R142).
+/// an object (docs/change/PROTOCOL.md, R142).
 #[derive(Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct InlineData(pub Vec<u8>);
 

@@ -54,8 +54,8 @@ const LEAVE_PATIENCE: Duration = Duration::from_secs(1);
 const LEAVING_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(8);
-/// The pause after a failed accept, for example without file descriptors, and between two looks for
-/// room.
+/// The pause after a failed accept, for example without file descriptors, and between two checks for
+/// a free connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Answers a request.
@@ -78,7 +78,7 @@ pub struct Port {
 #[derive(Default)]
 struct Spare {
     last: u64,
-    /// Those of strangers, and those that had a signed request. Each by age.
+    /// The unauthenticated connections, and the idle ones that had a signed request. Each by age.
     seats: [BTreeMap<u64, Arc<Notify>>; 2],
     /// Each connection that finishes a reply before it makes room has a clone.
     leaving: Arc<()>,
@@ -87,8 +87,8 @@ struct Spare {
 impl Spare {
     /// Takes the connection that makes room in a port of this size.
     fn take(&mut self, size: usize) -> Option<Arc<Notify>> {
-        let [strangers, idle] = &mut self.seats;
-        let seats = if strangers.len() * 4 >= size || idle.is_empty() { strangers } else { idle };
+        let [unauthenticated, idle] = &mut self.seats;
+        let seats = if unauthenticated.len() * 4 >= size || idle.is_empty() { unauthenticated } else { idle };
         seats.pop_first().map(|(_, leave)| leave)
     }
 }
@@ -226,7 +226,7 @@ async fn connection(
     // Linux also applies this to a peer that keeps its window closed.
     setsockopt(&stream, TcpUserTimeout, &(STALL.as_millis() as u32))?;
     let from = stream.peer_addr()?;
-    let Some(tls) = &port.tls else { return requests((stream, from), seat, &port, stop).await };
+    let Some(tls) = &port.tls else { return requests(stream, from, seat, &port, stop).await };
     let handshake =
         tokio::time::timeout(IDLE, tokio_rustls::TlsAcceptor::from(tls()).accept(stream));
     let stream = tokio::select! {
@@ -234,11 +234,12 @@ async fn connection(
         () = seat.leave.notified() => return Ok(()),
         () = stopped(&mut stop) => return Ok(()),
     };
-    Box::pin(requests((stream, from), seat, &port, stop)).await
+    Box::pin(requests(stream, from, seat, &port, stop)).await
 }
 
 async fn requests(
-    (stream, from): (impl AsyncRead + AsyncWrite + Unpin, std::net::SocketAddr),
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    from: std::net::SocketAddr,
     seat: Arc<Seat>,
     port: &Port,
     mut stop: watch::Receiver<bool>,
@@ -258,7 +259,7 @@ async fn requests(
         .max_buf_size(READ_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), handler);
     tokio::pin!(connection);
-    let (patience, leaving) = tokio::select! {
+    let (timeout, leaving) = tokio::select! {
         ended = connection.as_mut() => return ended.map_err(io::Error::other),
         () = seat.leave.notified() => (LEAVE_PATIENCE, Arc::clone(&lock(&seat.spare).leaving)),
         () = stopped(&mut stop) => (SHUTDOWN_PATIENCE, Arc::default()),
@@ -267,7 +268,7 @@ async fn requests(
         return Ok(());
     }
     connection.as_mut().graceful_shutdown();
-    tokio::time::timeout(patience, connection).await?.map_err(io::Error::other)
+    tokio::time::timeout(timeout, connection).await?.map_err(io::Error::other)
 }
 
 /// Sets the date of a reply. hyper's own date header stops when the clock goes back. Clients would

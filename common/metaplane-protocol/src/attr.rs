@@ -147,11 +147,11 @@ pub struct Attr {
     /// Changes when the object was replaced from outside.
     pub lineage: Lineage,
     /// Whether S3 lacks some of it (data, attributes or name). In a client's cache
-    /// (docs/PROTOCOL.md, R52) this is the value from the request, and may be outdated.
+    /// (docs/change/PROTOCOL.md, R52) this is the value from the request, and may be outdated.
     pub dirty: bool,
     /// Whether it has extended attributes ([`crate::xattr`]).
     pub xattrs: bool,
-    /// Whether it belongs to a job (docs/JOBS.md).
+    /// Whether it belongs to a job (docs/use/JOBS.md).
     pub in_job: bool,
     /// Its volume. While a new volume is being counted, this may still be the old one.
     pub volume: VolumeId,

@@ -1,4 +1,4 @@
-//! Changes that a client has made without a request, as they go to the leader (docs/PROTOCOL.md,
+//! Changes that a client has made without a request, as they go to the leader (docs/change/PROTOCOL.md,
 //! R143). `client/src/delegated` makes them.
 
 use crate::attr::{Attr, FileKind, Time};
@@ -255,7 +255,7 @@ pub struct Batched {
     pub listings: Vec<Listing>,
     /// The leader's time.
     pub now: Time,
-    /// S3 refuses deletes, so each removal needs a request (docs/PROTOCOL.md, R106).
+    /// S3 refuses deletes, so each removal needs a request (docs/change/PROTOCOL.md, R106).
     pub is_delete_denied: bool,
     /// A memory node is half full, so new files get [`origin_on_devices`].
     pub is_memory_short: bool,

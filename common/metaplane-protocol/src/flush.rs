@@ -101,7 +101,7 @@ pub struct StorePlan {
     /// with content. The new object keeps all of these (R76).
     pub foreign: bool,
     /// Whether to use a multipart upload, whatever the size. A PUT could produce the very etag that
-    /// the condition of a lost request names (docs/PROTOCOL.md, R79).
+    /// the condition of a lost request names (docs/change/PROTOCOL.md, R79).
     pub in_parts: bool,
     /// For a short-lived PUT: when it expires, as in [`SealedInode::expires_s`].
     pub expires_s: Option<u64>,
@@ -324,7 +324,7 @@ pub struct Several {
 }
 
 /// A stored version of a file with hard links. From it the leader derives the marks that identify
-/// their objects as one file (docs/PROTOCOL.md, R58).
+/// their objects as one file (docs/change/PROTOCOL.md, R58).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LinkVersion {
     /// The file's inode.

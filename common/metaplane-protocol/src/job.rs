@@ -1,4 +1,4 @@
-//! Jobs: directories that live as long as they are held (docs/JOBS.md).
+//! Jobs: directories that live as long as they are held (docs/use/JOBS.md).
 
 use crate::attr::{Attr, Time};
 use ebb_dataplane_protocol::{InodeId, PgCount, VolumeId};

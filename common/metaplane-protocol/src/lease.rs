@@ -1,4 +1,4 @@
-//! Leases on the inodes in clients' caches (docs/PROTOCOL.md, R52 to R55): the messages and the
+//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and the
 //! times on which clients and the leader agree.
 //!
 //! A client answers from its cache (`client/src/lease`) without a request, and never with old data.
@@ -95,7 +95,7 @@ pub struct Watched {
     pub through: u64,
     /// Recalled open leases: the files to return, each with the number of its lease.
     pub wanted: Vec<(InodeId, u64)>,
-    /// Delegations (docs/PROTOCOL.md, R49) that the session has to return, or
+    /// Delegations (docs/change/PROTOCOL.md, R49) that the session has to return, or
     /// [`crate::batch::ALL`].
     pub names: Vec<InodeId>,
 }

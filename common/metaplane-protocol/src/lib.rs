@@ -165,7 +165,7 @@ pub enum SessionReply {
         /// Number of metadata shards.
         shards: u8,
         /// The credential that a client without the cluster key shows to data nodes
-        /// (docs/PROTOCOL.md, R117).
+        /// (docs/change/PROTOCOL.md, R117).
         pass: (UserId, [u8; 32]),
     },
     /// The session is closed.

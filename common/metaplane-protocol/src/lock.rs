@@ -1,4 +1,4 @@
-//! Advisory locks on ranges of files (docs/PROTOCOL.md, R57).
+//! Advisory locks on ranges of files (docs/change/PROTOCOL.md, R57).
 
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -195,7 +195,7 @@ pub enum Op {
         /// Group.
         gid: u32,
     },
-    /// Claims the end of a file, so that only this session appends (docs/PROTOCOL.md, R71). Until
+    /// Claims the end of a file, so that only this session appends (docs/change/PROTOCOL.md, R71). Until
     /// the session returns the claim ([`crate::lock::end`]) or closes the file, no other session
     /// opens it for writing or sets its size. Reply [`OpReply::Opened`].
     Append {
@@ -235,7 +235,7 @@ pub enum Op {
         /// Its minimum size, in bytes.
         size: u64,
     },
-    /// Like [`Op::Mkdir`], for a directory that gets no marker (docs/PROTOCOL-GATEWAY.md, R127).
+    /// Like [`Op::Mkdir`], for a directory that gets no marker (docs/change/PROTOCOL-GATEWAY.md, R127).
     Imply {
         /// Directory.
         parent: InodeId,
@@ -257,7 +257,7 @@ pub enum Op {
         /// What the name must be.
         what: Deleted,
     },
-    /// Cancels the operation with the same sequence number (docs/PROTOCOL.md, R131). If this
+    /// Cancels the operation with the same sequence number (docs/change/PROTOCOL.md, R131). If this
     /// metadata shard has already decided that operation, the reply is the operation's. Otherwise
     /// the reply is `Invalid`, and the shard will never carry the operation out.
     Cancel {
@@ -288,7 +288,7 @@ pub enum Replace {
     Version(InodeId, Time),
 }
 
-/// A file that appears with all its bytes (docs/PROTOCOL.md, R50).
+/// A file that appears with all its bytes (docs/change/PROTOCOL.md, R50).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Publish {
     /// What the file may replace.

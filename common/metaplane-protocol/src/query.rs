@@ -66,14 +66,14 @@ pub enum Query {
     Locked(InodeId, Lock),
     /// Announces that a descriptor was closed, perhaps the last one of an open file with locks. For
     /// a moment, the leader refuses no other client because of this session's locks on the file
-    /// (docs/PROTOCOL.md, R74). Reply [`QueryReply::Locked`], `None`.
+    /// (docs/change/PROTOCOL.md, R74). Reply [`QueryReply::Locked`], `None`.
     Closing(InodeId),
     /// Extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
-    /// Whether an inode is write-through (docs/PROTOCOL.md, R109). Reply [`QueryReply::IsThrough`].
+    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply [`QueryReply::IsThrough`].
     IsThrough(InodeId),
     /// Opens a file for reading under an open lease, which needs no log entry: the leader notes it
-    /// in memory (docs/PROTOCOL.md, R59). Also grants open leases on files that may be opened next.
+    /// in memory (docs/change/PROTOCOL.md, R59). Also grants open leases on files that may be opened next.
     /// Only for sessions with a cache. Reply [`QueryReply::Fetched`].
     Fetch(InodeId, Ahead),
     /// A [`Query::Fetch`] of the file at a name; the lease also covers the entry. If the name has
@@ -111,7 +111,7 @@ pub enum Query {
         after: Option<(InodeId, HandleId)>,
     },
     /// Like [`Query::GetAttr`] of a file, but recalls no delegation. In a reply without a lease
-    /// only the lineage and the etag are certain: no queued change alters those (docs/PROTOCOL.md,
+    /// only the lineage and the etag are certain: no queued change alters those (docs/change/PROTOCOL.md,
     /// R153).
     Version(InodeId),
 }
@@ -140,7 +140,7 @@ pub struct OpenHandle {
 }
 
 /// How much of a [`DirEntry`] is certain. S3's listing shows only an object's size and time; the
-/// other attributes are defaults until a HEAD has shown them (docs/PROTOCOL.md, R108).
+/// other attributes are defaults until a HEAD has shown them (docs/change/PROTOCOL.md, R108).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum KnownPart {
     /// Only the name: the object may be a symbolic link or a special file.

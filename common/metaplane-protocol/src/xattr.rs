@@ -1,5 +1,5 @@
 //! Extended attributes: the allowed names and values, and their text form in an object's metadata
-//! and in a dump (docs/SEMANTICS.md).
+//! and in a dump (docs/use/SEMANTICS.md).
 //!
 //! The attributes of a file form one text of printable ASCII: `name=value` or `name:base64`, in the
 //! order of their names, separated by commas. In names and plain values, each byte that isn't
@@ -60,7 +60,7 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
 /// it.
 const QUOTA: &[u8] = b"trusted.ebb.quota";
 
-/// Whether a token needs an operator's rights to change this attribute (docs/PROTOCOL.md, R120).
+/// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md, R120).
 /// [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on nodes,
 /// and requests to S3.
 pub fn is_for_operators(name: &[u8]) -> bool {

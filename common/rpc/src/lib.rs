@@ -44,7 +44,7 @@ pub use meta::LeaderClient;
 pub use seldom::Seldom;
 pub use shards::MetaClient;
 
-/// The target of `tracing` events for the audit trail (docs/PROTOCOL.md, R125).
+/// The target of `tracing` events for the audit trail (docs/change/PROTOCOL.md, R125).
 pub const AUDIT: &str = "ebb::audit";
 /// The target of audit events for logins and for operators' calls.
 pub const AUDIT_ADMIN: &str = "ebb::audit::admin";

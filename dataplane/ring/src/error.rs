@@ -59,7 +59,7 @@ pub enum SetupError {
         "{what}: io_uring is forbidden here (EPERM). {sysctl}. In a container the default seccomp \
          profile blocks io_uring: allow io_uring_setup, io_uring_enter and io_uring_register in \
          the profile. In Kubernetes use the `Localhost` profile that the Helm chart installs \
-         (docs/KUBERNETES.md), with Docker `--security-opt seccomp=unconfined`"
+         (docs/run/KUBERNETES.md), with Docker `--security-opt seccomp=unconfined`"
     )]
     Forbidden {
         /// The step that failed.

@@ -1,4 +1,4 @@
-//! The usage scan: which files a store holds, for the bill (docs/PROTOCOL.md, R124).
+//! The usage scan: which files a store holds, for the bill (docs/change/PROTOCOL.md, R124).
 //!
 //! A store may have millions of files. So it reports only the files of at least one *unit*, which
 //! is 1/4,096 of the stored bytes. The smaller files are sampled systematically: they are laid end

@@ -1,4 +1,4 @@
-//! The checkpoint, step by step (docs/FORMAT.md §6): move live in-journal data to data blocks, save
+//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data blocks, save
 //! the index to the inactive area, sync, rewrite the four superblocks one after another, and only
 //! then free the journal space. The store continues to work between the steps.
 

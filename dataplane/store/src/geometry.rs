@@ -1,4 +1,4 @@
-//! The geometry of a device (docs/FORMAT.md §2), and the identity of its store.
+//! The geometry of a device (docs/change/FORMAT.md §2), and the identity of its store.
 
 use crate::error::GeometryError;
 use crate::types::BLOCK;

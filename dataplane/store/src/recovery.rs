@@ -1,4 +1,4 @@
-//! Format and recovery (docs/FORMAT.md §7). Blocking: it runs before the reactor.
+//! Format and recovery (docs/change/FORMAT.md §7). Blocking: it runs before the reactor.
 //!
 //! The device is synced before anything is read. A killed process may have left completed writes in
 //! the device's cache, and what recovery reads must survive a power cut.

@@ -59,7 +59,7 @@ impl Superblock {
         b.u32(0);
         b.u64(0); // feature bits: none yet; an unknown one must be refused
         b.u64(0);
-        assert_eq!(b.len(), BODY_BYTES, "the layout of docs/FORMAT.md");
+        assert_eq!(b.len(), BODY_BYTES, "the layout of docs/change/FORMAT.md");
         let mut out = AlignedBuf::zeroed(BLOCK);
         out[..BODY_BYTES].copy_from_slice(&b);
         let crc = crc32c(&out[..CRC_AT]);

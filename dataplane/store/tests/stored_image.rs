@@ -1,5 +1,5 @@
 //! This build must open a device file that an earlier build wrote, with all of its contents
-//! (docs/FORMAT.md §8).
+//! (docs/change/FORMAT.md §8).
 //!
 //! `images/vN.txt` is a device of 16 MiB. It has one line `PAGE BYTES` for each page that isn't
 //! zero: `BYTES` is hexadecimal, and `*N` repeats the byte before it N more times. An image never

@@ -1,5 +1,5 @@
 //! The inodes that a record of the store is about, so that the leader can recall cached data when
-//! commands are applied (docs/PROTOCOL.md, R52).
+//! commands are applied (docs/change/PROTOCOL.md, R52).
 
 use crate::state::inode::Inode;
 use crate::state::tables::{ENTRY, INODE, REPLY, u64_at};

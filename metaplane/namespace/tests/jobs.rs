@@ -1,4 +1,4 @@
-//! Jobs (docs/JOBS.md): their holders, the names that may enter and leave them, and their end.
+//! Jobs (docs/use/JOBS.md): their holders, the names that may enter and leave them, and their end.
 
 use crate::common::{READ, World, check, dump};
 use crate::shards::{self, SESSION, SHARDS, TOP};

@@ -1,4 +1,4 @@
-//! Locks in the state machine (docs/PROTOCOL.md, R57). They are in the log, and end with the handle
+//! Locks in the state machine (docs/change/PROTOCOL.md, R57). They are in the log, and end with the handle
 //! or session that they depend on.
 
 use crate::common::{READ, WRITE, World, is_again};

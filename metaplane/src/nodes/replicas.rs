@@ -1,4 +1,4 @@
-//! Makes another member of a placement group its primary (docs/REPLICATION.md).
+//! Makes another member of a placement group its primary (docs/change/REPLICATION.md).
 //!
 //! A take-over (after a failure) waits for lease + drift of the old primary, and bars it from a
 //! lease until the command's outcome is known (R23, R44), as a replacement does. A hand-over

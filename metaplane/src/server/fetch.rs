@@ -1,4 +1,4 @@
-//! Opens a file for reading under a lease, without a log entry (docs/PROTOCOL.md, R59). The reply
+//! Opens a file for reading under a lease, without a log entry (docs/change/PROTOCOL.md, R59). The reply
 //! also has the files and listings that the client will probably need next. So has the reply to a
 //! lookup.
 //!

@@ -1,4 +1,4 @@
-//! The requests that wait for locks (docs/PROTOCOL.md, R57), and the locks that may be about to end
+//! The requests that wait for locks (docs/change/PROTOCOL.md, R57), and the locks that may be about to end
 //! (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The leader keeps
 //! this in memory only, not in the log: waiting clients repeat their request every second.
 

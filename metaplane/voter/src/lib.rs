@@ -74,7 +74,7 @@ pub enum VoterError {
     #[error(
         "voter {id} has taken part with another directory than {}: what it voted and acknowledged is \
          lost with that one, so it must not come back under its number. Bring the old directory back, \
-         or replace the voter: with `ebb meta replace {id}` on one machine, else as docs/OPERATIONS.md \
+         or replace the voter: with `ebb meta replace {id}` on one machine, else as docs/run/OPERATIONS.md \
          says. With `servers` in its configuration it does that itself, if a majority runs", dir.display()
     )]
     LostDirectory {

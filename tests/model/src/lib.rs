@@ -1,4 +1,4 @@
-//! The protocol between the planes (docs/PROTOCOL.md) as small models, whose states are all
+//! The protocol between the planes (docs/change/PROTOCOL.md) as small models, whose states are all
 //! checked.
 //!
 //! The path of a check:

@@ -1,9 +1,9 @@
-//! The rules of docs/PROTOCOL.md that a checker run can switch off.
+//! The rules of docs/change/PROTOCOL.md that a checker run can switch off.
 //!
 //! Each model calls [`Rules::on`] at the place where a rule has its effect. A negative test
 //! switches one rule off, and expects a counterexample.
 
-/// One removable rule. The number in each line is the rule's number in docs/PROTOCOL.md.
+/// One removable rule. The number in each line is the rule's number in docs/change/PROTOCOL.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Rule {

@@ -1,4 +1,4 @@
-//! The options of `ebb up` that say how the cluster uses its bucket (docs/BUCKETS.md). The cluster
+//! The options of `ebb up` that say how the cluster uses its bucket (docs/run/BUCKETS.md). The cluster
 //! stores them, and a later `ebb up` changes only the options that it is given.
 
 use clap::Args;
@@ -12,7 +12,7 @@ const SSE_NONE: &str = "none";
 
 /// The last line of `ebb up --help`. It names the options that are hidden, so that the help fits on
 /// a screen.
-pub(crate) const HIDDEN_OPTIONS_HINT: &str = "docs/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
+pub(crate) const HIDDEN_OPTIONS_HINT: &str = "docs/run/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
     --gid, --file-mode, --dir-mode";
 
 /// How the cluster uses its bucket.

@@ -42,7 +42,7 @@ pub(crate) fn check_capacity(
     }
     Err(CliError::usage(match limit {
         Limit::Memory => format!(
-            "{nodes} data nodes that use up to {} each: {}. docs/CONFIG.md has smaller settings",
+            "{nodes} data nodes that use up to {} each: {}. docs/run/CONFIG.md has smaller settings",
             output::bytes(config.tuning.node_memory_bytes()),
             limit.clause(nodes_max),
         ),

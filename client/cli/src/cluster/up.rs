@@ -57,7 +57,7 @@ pub(crate) struct Up {
     /// Where servers listen; PORT is for metadata; default: 127.0.0.1
     #[arg(long, value_name = "HOST[:PORT]")]
     pub address: Option<String>,
-    /// File with more settings: see docs/CONFIG.md
+    /// File with more settings: see docs/run/CONFIG.md
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Also mount the file system on this directory

@@ -1,6 +1,6 @@
 //! The local side of `ebb cp`. Names, kinds and modes of a copy come from objects, which anybody
 //! with a key for the bucket may have written. So nothing here follows a symbolic link, writes into
-//! an existing file, or makes a device or a set-ID bit (docs/PROTOCOL.md, R104).
+//! an existing file, or makes a device or a set-ID bit (docs/change/PROTOCOL.md, R104).
 //!
 //! Each call walks down from the target's parent directory, one name at a time. So it doesn't
 //! follow a link that appears during the copy either.

@@ -1,4 +1,4 @@
-//! `ebb job run`: holds a job for as long as a command runs (docs/JOBS.md).
+//! `ebb job run`: holds a job for as long as a command runs (docs/use/JOBS.md).
 //!
 //! The session of this process holds the job. A stopped process doesn't renew its session. So
 //! before Ctrl-Z stops this process, it asks the leader to hold the job for [`STOPPED_HOLD`].

@@ -1,4 +1,4 @@
-//! The cluster's web page (docs/WATCH.md). The gateway's process serves it.
+//! The cluster's web page (docs/run/WATCH.md). The gateway's process serves it.
 //!
 //! The path of a request: [`check_site`] refuses it if another site may have caused it. A file of
 //! `assets/` needs no token, because it is the same for all users. For a request below `/api/`,

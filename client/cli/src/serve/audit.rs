@@ -1,4 +1,4 @@
-//! Writes a server's audit trail: a JSON object on each line (docs/PROTOCOL.md, R125).
+//! Writes a server's audit trail: a JSON object on each line (docs/change/PROTOCOL.md, R125).
 //!
 //! Logins and operators' calls have a file of their own, so that no flood of other lines rotates
 //! them away. No request waits for its line to be written: if the queue is full, the line is

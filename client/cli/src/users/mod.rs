@@ -1,4 +1,4 @@
-//! Users, their volumes, their credentials and their bill (docs/USERS.md).
+//! Users, their volumes, their credentials and their bill (docs/run/USERS.md).
 //!
 //! The path of a new user: `ebb user add` (`user.rs`) has the leader add the user to the user
 //! table. `ebb volume create` (`volume.rs`) gives the user a directory, with a quota that

@@ -1,4 +1,4 @@
-//! `ebb token`: makes, narrows and shows tokens (docs/USERS.md).
+//! `ebb token`: makes, narrows and shows tokens (docs/run/USERS.md).
 
 use super::limit::if_limited;
 use super::volume::{parse_volume, volumes};

@@ -1,4 +1,4 @@
-//! `ebb usage` and `ebb cache clear` (docs/USERS.md).
+//! `ebb usage` and `ebb cache clear` (docs/run/USERS.md).
 
 use super::volume::volumes;
 use crate::files::session::subtrees;

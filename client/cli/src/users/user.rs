@@ -1,4 +1,4 @@
-//! `ebb user`: adds, lists and revokes users (docs/USERS.md).
+//! `ebb user`: adds, lists and revokes users (docs/run/USERS.md).
 
 use super::limit::{if_limited, parse_count, parse_limit};
 use super::volume::volumes;

@@ -1,4 +1,4 @@
-//! `ebb volume`: directories with an owner and a quota (docs/USERS.md).
+//! `ebb volume`: directories with an owner and a quota (docs/run/USERS.md).
 
 use super::limit::{if_limited, parse_count, parse_limit};
 use crate::files::session::{error_at, with_fs};

@@ -1,4 +1,4 @@
-//! The credentials of one process, which may be renewed at any time (docs/BUCKETS.md).
+//! The credentials of one process, which may be renewed at any time (docs/run/BUCKETS.md).
 //!
 //! The SDK reads profile files once, and keeps credentials until they expire, whatever S3 says of
 //! them. So its cache is off, and [`RenewingProvider`] asks a new chain of providers:

@@ -11,7 +11,7 @@
 //! 4. The [`Sheet`] is encoded as OpenMetrics text.
 //!
 //! The port needs no token. So no metric and no reply has a path, a label of a job, a user's name,
-//! or the text of an S3 error. docs/METRICS.md lists the metrics.
+//! or the text of an S3 error. docs/run/METRICS.md lists the metrics.
 
 mod cluster;
 mod monitor;

@@ -602,7 +602,7 @@ impl World {
                     Ok(()) => "harmless",
                     Err(e) if e.contains("checksum mismatch") => "checksum",
                     // The newest batch can't be distinguished from a torn one. It is lost as a
-                    // whole, and no wrong data is accepted (docs/FORMAT.md §7.3).
+                    // whole, and no wrong data is accepted (docs/change/FORMAT.md §7.3).
                     Err(_) if store.batch_sequence() + 1 == self.store.batch_sequence() => {
                         "last batch"
                     }

@@ -1,5 +1,5 @@
 //! Advisory locks on ranges of files: fcntl's and flock's, for programs on all clients
-//! (docs/PROTOCOL.md, R57).
+//! (docs/change/PROTOCOL.md, R57).
 //!
 //! A lock is in the log, so a new leader doesn't end it. It ends with an unlock, with the open file
 //! through which it was made (R74), with its session's last handle of the file, or with the

@@ -1,4 +1,4 @@
-//! Changes of names as S3 makes them (docs/PROTOCOL-GATEWAY.md, R127).
+//! Changes of names as S3 makes them (docs/change/PROTOCOL-GATEWAY.md, R127).
 //!
 //! An *implied* directory is clean and has no marker: it exists only for the keys below it. These
 //! operations make no directory dirty, so the bucket gets no key that its client didn't put.

@@ -1,4 +1,4 @@
-//! Jobs (docs/JOBS.md; PROTOCOL R86 to R92): each has a record, and a directory
+//! Jobs (docs/use/JOBS.md; PROTOCOL R86 to R92): each has a record, and a directory
 //! `.ebb/jobs/LABEL-NUMBER`.
 //!
 //! Everything from `.ebb` down is marked ([`Inode::is_in_job`]). It has no key in S3. So no

@@ -1,5 +1,5 @@
 //! The leader's table of open leases: the files that clients have open without a handle in the log
-//! (docs/PROTOCOL.md, R59).
+//! (docs/change/PROTOCOL.md, R59).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -28,7 +28,7 @@ const SECRET_PREFIXES: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
 const KEY_DIGITS: usize = 40;
 /// A shorter value of a variable is no secret, whatever its name: TOKENIZERS_PARALLELISM=false.
 const SECRET_BYTES_MIN: usize = 8;
-/// The servers' variables in docs/OPERATIONS.md.
+/// The servers' variables in docs/run/OPERATIONS.md.
 const UNITS_ENVIRONMENT: &str = "/etc/ebb/environment";
 
 fn is_secret(name: &str) -> bool {

@@ -24,10 +24,10 @@ const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
 /// refuses a request that is 15 minutes off.
 const CLOCK_OFF_S: u64 = 5;
 const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
-const SEE_PAGE: &str = "docs/TROUBLESHOOTING.md has more, if this doesn't say what to do";
+const SEE_PAGE: &str = "docs/run/TROUBLESHOOTING.md has more, if this doesn't say what to do";
 const SEE_OPERATIONS: &str =
-    "docs/OPERATIONS.md says how to add metadata servers on other machines";
-const SEE_BUCKETS: &str = "docs/BUCKETS.md has the policy, and what each S3 server supports";
+    "docs/run/OPERATIONS.md says how to add metadata servers on other machines";
+const SEE_BUCKETS: &str = "docs/run/BUCKETS.md has the policy, and what each S3 server supports";
 
 /// For the beginning of a warning in the status: its check, level and advice. Only the beginning is
 /// compared, because the rest may contain any file name.
@@ -80,7 +80,7 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
                 findings.ok("bucket", "all rights are there, and all conditions hold");
             }
             Ok(lacks) => lacks.iter().for_each(|l| findings.warning("bucket", l, SEE_BUCKETS)),
-            Err(e) => findings.error("bucket", e, "docs/BUCKETS.md has the policy for the key"),
+            Err(e) => findings.error("bucket", e, "docs/run/BUCKETS.md has the policy for the key"),
         }
         true
     };
@@ -146,7 +146,7 @@ pub(super) async fn check(
     let local = local_layout(cli).filter(|_| installation.meta.is_empty());
     check_leader(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
         let advice = match e.code() {
-            DENIED => "ask an admin for a new token (docs/USERS.md)",
+            DENIED => "ask an admin for a new token (docs/run/USERS.md)",
             _ => "check the address, the key, and that more than half of the metadata servers run",
         };
         findings.error("cluster", e, advice);

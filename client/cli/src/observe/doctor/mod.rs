@@ -20,7 +20,7 @@ use ebb_controller::process;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// The configuration files of docs/OPERATIONS.md.
+/// The configuration files of docs/run/OPERATIONS.md.
 const DEFAULT_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
 
 /// `ebb doctor`
@@ -133,7 +133,7 @@ impl Installation {
         let default_files = default_files.filter(|_| !is_local && args.config.is_empty());
         for file in default_files.chain(args.config.iter().cloned()) {
             if let Err(why) = found.add_server(&file) {
-                let advice = "give a server's file (docs/OPERATIONS.md) that this user may read";
+                let advice = "give a server's file (docs/run/OPERATIONS.md) that this user may read";
                 findings.error("settings", format!("{}: {why}", file.display()), advice);
             }
             found.settings.push(file);
@@ -167,7 +167,7 @@ impl Installation {
                         false => found.bucket = crate::cluster::launch::bucket(&config).ok(),
                     }
                 }
-                Err(e) => findings.error("settings", e, "correct the file (docs/CONFIG.md)"),
+                Err(e) => findings.error("settings", e, "correct the file (docs/run/CONFIG.md)"),
             }
         }
         if found.meta.is_empty() && cli.cluster.is_none() {
