@@ -11,7 +11,7 @@ use ebb_dataplane_protocol::{InlineData, SessionId};
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::lease::Watch;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
-use ebb_metaplane_protocol::roster::Change;
+use ebb_metaplane_protocol::user_table::Change;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::Identity;
 use futures::StreamExt;
@@ -130,7 +130,7 @@ async fn a_user_whose_inline_data_stays_leaves_space_for_others_and_is_named_in_
     let puts = futures::stream::iter(0..3_000).map(put).buffered(8);
     assert!(!puts.all(async |put| put != Err(FsError::TooLarge)).await);
     let dir = ada.resolve(b"/users/ada").await.expect("there");
-    crate::bodies::put(&ada, &dir, 0, InlineData::BYTES_MAX).await;
+    crate::inline_data::put(&ada, &dir, 0, InlineData::BYTES_MAX).await;
     assert_eq!(ada.stats().node_writes.count, 0, "her file is inline");
     let warnings = team.cluster.status().await.warnings;
     assert!(warnings.iter().any(|w| w.contains("191 MiB of them for bob")), "{warnings:?}");

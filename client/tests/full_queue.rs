@@ -1,7 +1,7 @@
 //! What may happen while a client has changes that the log lacks (docs/change/PROTOCOL.md, R143). A relay
 //! keeps them in the queue.
 
-use crate::bodies::{bytes, check, flush, put};
+use crate::inline_data::{bytes, check, flush, put};
 use crate::common::{TestCluster, new_file, queueing, until};
 use crate::queued::{OWNER, close, delegate, make, names};
 use crate::relay::{Cut, Relay};
@@ -13,7 +13,7 @@ use ebb_client::{
     SystemCall,
 };
 use ebb_local_s3::fault::{Fault, FaultKind};
-use ebb_metaplane_protocol::roster::Change;
+use ebb_metaplane_protocol::user_table::Change;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };

@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::job::{JOBS_MAX, Purpose};
 use ebb_metaplane_protocol::lease::{LEASE, Watch};
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::op::{CommitWrite, OpenMode};
-use ebb_metaplane_protocol::roster::{Change, Limits, Right};
+use ebb_metaplane_protocol::user_table::{Change, Limits, Right};
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Connection, Frame, Identity};
 use futures::StreamExt;

@@ -4,7 +4,7 @@
 mod advice;
 mod ahead;
 mod append;
-mod bodies;
+mod inline_data;
 mod common;
 mod crowds;
 mod full_queue;
@@ -12,7 +12,7 @@ mod handles;
 mod hogs;
 mod jobs;
 mod leases;
-mod lent;
+mod open_leases;
 mod library;
 mod locks;
 mod lost_node;

@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::object::Deleted;
 use ebb_metaplane_protocol::op::{CommitWrite, OpenMode, Publish, Replace, Source};
-use ebb_metaplane_protocol::roster::{Change, Limits, Right};
+use ebb_metaplane_protocol::user_table::{Change, Limits, Right};
 use ebb_metaplane_protocol::xattr::XattrMode;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{Connection, Identity, MetaClient, RpcError};

@@ -30,7 +30,7 @@ pub mod plan;
 pub mod pods;
 pub mod process;
 pub mod program;
-pub mod room;
+pub mod capacity;
 pub mod run;
 pub mod size;
 pub mod sizer;

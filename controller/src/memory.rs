@@ -46,7 +46,7 @@ pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
             "{TMPFS} has no room for {mib} MiB: make it larger, or `memory_bytes` smaller"
         ));
     }
-    if !crate::room::fits_in_memory(bytes.saturating_add(process_bytes)) {
+    if !crate::capacity::fits_in_memory(bytes.saturating_add(process_bytes)) {
         let mib = bytes >> 20;
         return refused(format!(
             "the memory has no room for {mib} MiB: make `memory_bytes` smaller"

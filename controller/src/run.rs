@@ -6,7 +6,7 @@ use crate::layout::{Endpoints, Layout, write_atomically};
 use crate::local::{Launch, LocalCluster};
 use crate::plan::{Action, limit_starts, plan_elsewhere, plan_with_memory};
 use crate::process;
-use crate::room::MachineCapacity;
+use crate::capacity::MachineCapacity;
 use crate::size::{Limit, Recommendation};
 use crate::sizer::{NodeSupply, Sizer};
 use ebb_dataplane_protocol::auth::Role as PeerRole;

@@ -24,7 +24,7 @@ mod mover;
 pub mod node;
 mod reactor_glue;
 mod resolve;
-mod watched;
+mod metrics;
 
 pub use config::{ConfigError, NodeConfig};
 pub use device_files::{DeviceFileError, check};

@@ -14,7 +14,7 @@ use crate::mail::{Mail, Mailboxes};
 use crate::mover;
 use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue};
 use crate::resolve;
-use crate::watched::NodeMetrics;
+use crate::metrics::NodeMetrics;
 use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{CoreId, CoreRef, Medium, NodeId};

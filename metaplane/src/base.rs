@@ -4,7 +4,7 @@
 use crate::background::Background;
 use crate::config::MetaConfig;
 use crate::peers::Peers;
-use crate::room::DiskSpace;
+use crate::disk_space::DiskSpace;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
 use ebb_metaplane_protocol::shards::Shard;

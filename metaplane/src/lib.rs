@@ -26,14 +26,14 @@ mod leader;
 mod nodes;
 mod numbering;
 mod peers;
-mod room;
+mod disk_space;
 mod s3_health;
 mod seats;
 mod server;
 mod service;
 mod shards;
 mod start;
-mod watched;
+mod metrics;
 
 pub use bucket::lacks_of_bucket;
 pub use config::{MetaConfig, Planner, Timings};

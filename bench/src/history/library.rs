@@ -1,6 +1,6 @@
 //! A client that uses the client library.
 
-use super::dice::Rng;
+use super::rng::Rng;
 use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
 use super::{CallResult, Plan};
 use crate::BenchError;

@@ -16,15 +16,15 @@
 //! answer to the `Recorder` (`record.rs`). An operation whose result is unknown is recorded without
 //! an answer. Retries belong to their operation.
 
-mod dice;
-mod hasty;
+mod rng;
+mod hedging;
 mod library;
 mod reader;
 mod record;
 
 use crate::BenchError;
 use crate::report::{Report, Row, ToReport};
-use dice::Rng;
+use rng::Rng;
 use ebb_client::{Cluster, Config, FileSystem, InodeId, Owner};
 use ebb_history::history::{Answer, Line, Operation};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
@@ -147,7 +147,7 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
         tasks.spawn(client.work(Arc::clone(&recorder), plan.names));
     }
     for n in 0..plan.hedging {
-        let client = hasty::Client::connect(plan, n, count, rng(2, n)).await?;
+        let client = hedging::Client::connect(plan, n, count, rng(2, n)).await?;
         tasks.spawn(client.work(Arc::clone(&recorder), plan.names));
     }
     for n in 0..plan.readers {

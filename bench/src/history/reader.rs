@@ -5,8 +5,8 @@
 //! new leader from another socket. So only the first request of a socket is a good test. Therefore
 //! a reader has several connections, and switches to the next one when the current one stalls.
 
-use super::dice::Rng;
-use super::hasty::{query, result_of};
+use super::rng::Rng;
+use super::hedging::{query, result_of};
 use super::record::{ClientName, Recorder};
 use super::{CallResult, Plan};
 use ebb_dataplane_protocol::auth::Role;

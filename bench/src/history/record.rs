@@ -1,6 +1,6 @@
 //! Records calls and answers of all clients, and the inodes that they have seen.
 
-use super::dice::Rng;
+use super::rng::Rng;
 use super::{CallResult, Counts};
 use ebb_client::{Attr, DirEntry, FileKind};
 use ebb_history::history::{Answer, Failure, Kind, Line, Name, Operation, OperationRecord, Seen};

@@ -4,7 +4,7 @@ use crate::grpc::Result;
 use ebb_client::{ClientError, Config, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::token::{Caveat, Token};
-use ebb_metaplane_protocol::roster::{Change, User, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{Change, User, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
 use ebb_rpc::{Identity, MetaClient};
 use std::time::{Duration, Instant};

@@ -11,7 +11,7 @@ use crate::rights;
 use crate::settings::{self, Options};
 use ebb_client::{ClientError, FileSystem, InodeId, Owner, XattrMode};
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::roster::{Change, Limits, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{Change, Limits, VolumeStatus};
 use ebb_metaplane_protocol::xattr::{DURABILITY, REPLICAS};
 use tonic::Status;
 

@@ -14,7 +14,7 @@
 mod cluster;
 mod controller;
 mod grpc;
-mod keeper;
+mod supervisor;
 mod messages;
 mod mounter;
 mod node;
@@ -125,7 +125,7 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
             let kubelet =
                 kubelet.canonicalize().map_err(|e| format!("{}: {e}", kubelet.display()))?;
             seccomp.map(|profile| install(&profile, &kubelet.join("seccomp"))).transpose()?;
-            let (runtime, supervisor) = (runtime()?, Arc::new(keeper::Supervisor::default()));
+            let (runtime, supervisor) = (runtime()?, Arc::new(supervisor::Supervisor::default()));
             let _inside = runtime.enter();
             let mounts = kubelet.join("plugins").join(&common.name).join("mounts");
             let node =

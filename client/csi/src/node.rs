@@ -5,7 +5,7 @@
 
 use crate::cluster::{Cluster, failed};
 use crate::grpc::{InFlight, Result, required};
-use crate::keeper::Supervisor;
+use crate::supervisor::Supervisor;
 use crate::messages::{self, Publish, Published, Stats, Usage};
 use crate::rights::{self, Access};
 use crate::servers::Mount;
@@ -15,7 +15,7 @@ use ebb_fuse::MountConfig;
 use ebb_fuse::driver::{Mounted, attach, mount_table, raise_read_ahead};
 use ebb_metaplane_protocol::job::POD_LABEL;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::roster::{Right, is_within};
+use ebb_metaplane_protocol::user_table::{Right, is_within};
 use nix::mount::{MntFlags, MsFlags, umount2};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::fs::DirBuilder;

@@ -11,7 +11,7 @@ use crate::messages::Texts;
 use crate::settings::{self, digest, from_kubernetes};
 use ebb_client::FileKind;
 use ebb_dataplane_protocol::token::USER_BYTES_MAX;
-use ebb_metaplane_protocol::roster::{Change, Limits, Right, is_within};
+use ebb_metaplane_protocol::user_table::{Change, Limits, Right, is_within};
 use tonic::Status;
 
 /// The attribute of a PersistentVolume with the namespaces that may use it.

@@ -25,7 +25,7 @@ mod connection;
 mod convert;
 mod directory;
 mod filesystem;
-mod keeper;
+mod supervisor;
 mod kernel;
 mod kernel_cache;
 mod locks;
@@ -42,7 +42,7 @@ mod stats;
 mod versions;
 mod xattr;
 
-pub use keeper::{Handover, Role, ToKeeper, become_keeper, supervise, upgrade};
+pub use supervisor::{Handover, Role, ToKeeper, become_keeper, supervise, upgrade};
 pub use mount::{
     MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
     stop_signal, unmount,
@@ -51,7 +51,7 @@ pub use stats::{BOUNDS_US, Calls, Meter, MountStats};
 
 /// For a program that mounts, keeps the descriptors, and starts `ebb mount --fd` with them.
 pub mod driver {
-    pub use crate::keeper::{Link, UNSEEN_IS_DEAD, is_connected};
+    pub use crate::supervisor::{Link, UNSEEN_IS_DEAD, is_connected};
     pub use crate::mount::{attach, mount_table, raise_read_ahead};
     pub use crate::mountinfo::Mounted;
 }

@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_http::access::Signed;
 use ebb_metaplane_protocol::rights::Rights;
-pub(crate) use ebb_metaplane_protocol::roster::Right;
+pub(crate) use ebb_metaplane_protocol::user_table::Right;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use hyper::header::AUTHORIZATION;
 use s3s::access::{S3Access, S3AccessContext};

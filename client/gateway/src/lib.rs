@@ -48,7 +48,7 @@ mod sums;
 mod tree;
 mod upload_lists;
 mod uploads;
-mod watched;
+mod metrics;
 
 pub use access::{S3Key, is_gateway_key};
 pub use config::{GatewayConfig, Issuer};

@@ -10,7 +10,7 @@ use crate::keys::Buckets;
 use crate::shares::Shares;
 use crate::sts::Issuers;
 use crate::uploads::Uploads;
-use crate::watched::GatewayMetrics;
+use crate::metrics::GatewayMetrics;
 use ebb_client::{ClientError, Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_http::metrics::Monitor;

@@ -9,7 +9,7 @@ use crate::error::{custom, from_client_error};
 use crate::jwt::{Jwt, Keys};
 use crate::server::Gateway;
 use ebb_dataplane_protocol::token::{Caveat, Token};
-use ebb_metaplane_protocol::roster::Login;
+use ebb_metaplane_protocol::user_table::Login;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;

@@ -10,7 +10,7 @@ pub(crate) mod budget;
 pub(crate) mod config;
 pub(crate) mod deadline;
 pub(crate) mod error;
-pub(crate) mod figures;
+pub(crate) mod stats;
 
 use ebb_metaplane_protocol::attr::Time;
 

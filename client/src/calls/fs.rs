@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::config::ATTR_AGE_MAX;
 use crate::base::error::ClientError;
-use crate::base::figures::ClientStats;
+use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
 use crate::delegated::New;
 use crate::open::file::{FileHandle, Owner};
@@ -110,7 +110,7 @@ impl FileSystem {
     pub fn lease_on(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.shared.cluster, attr.inode);
         if cluster.synthetic_path(inode).is_some() {
-            Some(crate::connection::above::AGE_MAX)
+            Some(crate::connection::synthetic_dirs::AGE_MAX)
         } else if self.shared.inode(inode).is_some() {
             cluster.kernel_ttl(inode, |core, _| core.awaits_body(inode))
         } else {
@@ -124,7 +124,7 @@ impl FileSystem {
     /// or doesn't belong to `inode`.
     pub fn lease_on_name(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
         match self.shared.cluster.synthetic_path(dir) {
-            Some(path) => (path != JOBS_PATH).then_some(crate::connection::above::AGE_MAX),
+            Some(path) => (path != JOBS_PATH).then_some(crate::connection::synthetic_dirs::AGE_MAX),
             None => self.shared.cluster.leased.lease_on_name(dir, name, inode).or_else(|| {
                 self.shared
                     .cluster

@@ -12,11 +12,11 @@
 
 pub(crate) mod advise;
 pub(crate) mod append;
-pub(crate) mod borrow;
+pub(crate) mod leased_open;
 pub(crate) mod files;
 pub(crate) mod fs;
 pub(crate) mod locks;
-pub(crate) mod nameless;
+pub(crate) mod tmpfile;
 pub(crate) mod object;
 pub(crate) mod put;
 pub(crate) mod queued;

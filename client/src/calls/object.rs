@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
-use crate::calls::nameless::NewFile;
+use crate::calls::tmpfile::NewFile;
 use crate::open::file::{FileHandle, Owner};
 use crate::open::writer::WriteShare;
 use ebb_dataplane_protocol::InodeId;

@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::calls::nameless::NewFile;
+use crate::calls::tmpfile::NewFile;
 use crate::delegated::New;
 use crate::open::file::Owner;
 use async_recursion::async_recursion as boxed;

@@ -3,8 +3,8 @@
 use crate::Result;
 use crate::base::config::Config;
 use crate::base::error::{ClientError, unexpected};
-use crate::base::figures::Counters;
-use crate::connection::above::SyntheticDirs;
+use crate::base::stats::Counters;
+use crate::connection::synthetic_dirs::SyntheticDirs;
 use crate::connection::map::MapCache;
 use crate::connection::pool::Pool;
 use crate::connection::queue::Batches;

@@ -1,6 +1,6 @@
 //! The client's cache of attributes, names, listings and open leases.
 
-use super::ahead::Streak;
+use super::prefetch::Streak;
 use super::open_leases::Loans;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;

@@ -24,7 +24,7 @@ use crate::open::inode::SessionHandle;
 pub(crate) enum Phase {
     /// The file was created without a request, and its directory's delegation protects it.
     Queued {
-        /// The file's bytes have yet to join the queue ([`crate::open::body`]).
+        /// The file's bytes have yet to join the queue ([`crate::open::inline_data`]).
         awaits_inline_data: bool,
     },
     /// The file is open for reading, and only the leader's memory has a record of it.

@@ -285,7 +285,7 @@ pub struct CoreStats {
     pub syncs: u64,
     /// The total duration of those syncs, in ms.
     pub sync_ms: u64,
-    /// The duration of recent syncs, in ms ([`crate::figures::SyncTimes::recent_ms`]).
+    /// The duration of recent syncs, in ms ([`crate::stats::SyncTimes::recent_ms`]).
     pub recent_sync_ms: u64,
     /// Reads that found the blocks on the device.
     pub hits: u64,

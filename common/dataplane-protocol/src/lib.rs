@@ -21,7 +21,7 @@ pub mod codec;
 pub mod control;
 pub mod data;
 pub mod disk;
-pub mod figures;
+pub mod stats;
 pub mod grant;
 pub mod hash;
 pub mod header;

@@ -7,9 +7,9 @@ use crate::dump::{DumpPage, LoadStep, Record};
 use crate::history::History;
 use crate::job::JobTotals;
 use crate::placement::{members_of, spread};
-use crate::roster::{Change, User, VolumeStatus};
+use crate::user_table::{Change, User, VolumeStatus};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::figures::S3Requests;
+use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };

@@ -11,7 +11,7 @@ use crate::job::JobInfo;
 use crate::node::NodeCall;
 use crate::op::{Name, Op};
 use crate::rights::Holder;
-use crate::roster::Roster;
+use crate::user_table::Roster;
 use crate::shards::{OutboxMessage, Shard};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::*;

@@ -39,7 +39,7 @@ pub mod op;
 pub mod placement;
 pub mod query;
 pub mod rights;
-pub mod roster;
+pub mod user_table;
 pub mod shards;
 pub mod touches;
 pub mod xattr;

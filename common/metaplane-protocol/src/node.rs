@@ -3,7 +3,7 @@
 use crate::attr::Time;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::figures::S3Requests;
+use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::replica::Wishes;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, PgId};
 use rkyv::{Archive, Deserialize, Serialize};

@@ -7,7 +7,7 @@ use crate::admin::AdminCall;
 use crate::lock::{END_OWNER, LockMode, end};
 use crate::op::{Op, Source};
 use crate::query::Query;
-use crate::roster::{Change, Right, Roster, is_within};
+use crate::user_table::{Change, Right, Roster, is_within};
 use crate::{FsError, FsResult, xattr};
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};

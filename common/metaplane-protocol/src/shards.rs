@@ -17,7 +17,7 @@ use crate::op::{Name, Op};
 use crate::placement::mix;
 use crate::query::{DirEntry, Query};
 use crate::rights::Holder;
-use crate::roster::{Roster, VolumeUse};
+use crate::user_table::{Roster, VolumeUse};
 use crate::{FsError, FsResult, Request, Response};
 use ebb_dataplane_protocol::{
     ClusterMap, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
@@ -360,7 +360,7 @@ pub struct ShardCounts {
     /// The voter's number and the process id of its leader.
     pub leader: (u64, u32),
     /// The requests of that process to S3, for all of its shards.
-    pub s3_requests: ebb_dataplane_protocol::figures::S3Requests,
+    pub s3_requests: ebb_dataplane_protocol::stats::S3Requests,
     /// Recent duration of a sync of the leader's log, in ms.
     pub recent_sync_ms: u64,
     /// Sums over its jobs.

@@ -26,8 +26,8 @@ mod error;
 mod frame;
 pub mod handshake;
 mod meta;
-mod receipts;
-mod seldom;
+mod keepalive;
+mod log_limiter;
 pub mod server;
 mod shards;
 mod socket;
@@ -41,7 +41,7 @@ pub use error::RpcError;
 pub use frame::Frame;
 pub use handshake::Identity;
 pub use meta::LeaderClient;
-pub use seldom::Seldom;
+pub use log_limiter::Seldom;
 pub use shards::MetaClient;
 
 /// The target of `tracing` events for the audit trail (docs/change/PROTOCOL.md, R125).

@@ -8,8 +8,8 @@
 
 use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
 use crate::handshake::Port;
-use crate::receipts::Keepalives;
-use crate::seldom::Seldom;
+use crate::keepalive::Keepalives;
+use crate::log_limiter::Seldom;
 use crate::socket::Socket;
 use crate::users::Users;
 use crate::writer::FrameWriter;

@@ -5,7 +5,7 @@
 //! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
 
 use super::io::Io;
-use super::kept::BatchCache;
+use super::batch_cache::BatchCache;
 use super::{Buffer, Buffers, Command, Pending, Purpose, Token};
 use ebb_store::{
     AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,

@@ -39,7 +39,7 @@ mod fill;
 mod grants;
 mod io;
 mod journal;
-mod kept;
+mod batch_cache;
 mod lru;
 mod parts;
 mod peer_read;

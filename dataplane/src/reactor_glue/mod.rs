@@ -36,7 +36,7 @@ use crate::resolve::ResolveSender;
 use conn::{Conn, Lane};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::LiveSessions;
-use ebb_dataplane_protocol::figures::SyncTimes;
+use ebb_dataplane_protocol::stats::SyncTimes;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_ring::{
     Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,

@@ -10,7 +10,7 @@ use crate::geometry::{Geometry, Identity};
 use crate::index::{ChunkKey, Index};
 use crate::journal::{InFlight, Journal, Share};
 use crate::record::Record;
-use crate::remnant::HandoverCache;
+use crate::handover_cache::HandoverCache;
 use crate::types::*;
 use crate::unwritten::Unwritten;
 use ebb_dataplane_protocol::*;

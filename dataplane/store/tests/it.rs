@@ -4,7 +4,7 @@ mod handover;
 mod interleavings;
 mod memory;
 mod opening;
-mod remnants;
+mod handover_cache;
 mod small_files;
 mod stored_image;
 mod support;

@@ -2,7 +2,7 @@
 
 mod attributes;
 mod batches;
-mod bodies;
+mod inline_data;
 mod check;
 #[path = "clients/main.rs"]
 mod clients;
@@ -15,7 +15,7 @@ mod ingest;
 mod job_model;
 mod jobs;
 mod late;
-mod lent;
+mod open_leases;
 mod links;
 mod locks;
 mod members;

@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Op, Replace};
 use ebb_metaplane_protocol::rights::Holder;
-use ebb_metaplane_protocol::roster::{Change, Limits};
+use ebb_metaplane_protocol::user_table::{Change, Limits};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const ROOT: InodeId = InodeId::ROOT;

@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::bill::{Cached, Line, Used};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
-use ebb_metaplane_protocol::roster::{Change, Limits};
+use ebb_metaplane_protocol::user_table::{Change, Limits};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -5,7 +5,7 @@
 //! that changed since then are skipped. In a long listing the LIST of the next page is in flight
 //! while a page is committed.
 
-use super::{Objects, attributes, turns};
+use super::{Objects, attributes, fair_queue};
 use crate::base::count;
 use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
@@ -137,7 +137,7 @@ impl Objects {
             max_keys: Some(PAGE_KEYS),
         };
         let (bucket, fair_queue) = (self.bucket.clone(), Arc::clone(&self.fair_queue));
-        let page = turns::spawn(async move {
+        let page = fair_queue::spawn(async move {
             let _permit = fair_queue.take(Operation::List, &request.prefix).await?;
             Ok(bucket.list(&request).await)
         });
@@ -196,7 +196,7 @@ impl Objects {
             return;
         }
         let objects = Arc::clone(self);
-        turns::spawn(async move {
+        fair_queue::spawn(async move {
             for _ in 0..BACKGROUND_PAGES_MAX {
                 match objects.list_page(dir).await {
                     Ok(false) => {}

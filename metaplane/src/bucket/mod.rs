@@ -18,15 +18,15 @@ pub(crate) mod headers;
 mod hydrate;
 pub(crate) mod link_mark;
 mod list;
-pub(crate) mod look;
+pub(crate) mod lookup;
 pub(crate) mod outside;
 pub(crate) mod owner;
 pub(crate) mod relist;
 pub(crate) mod revalidate;
-mod roster;
+mod user_table;
 pub(crate) mod seen;
 mod sweep;
-pub(crate) mod turns;
+pub(crate) mod fair_queue;
 
 use crate::base::Base;
 use crate::s3_health::S3Health;
@@ -48,7 +48,7 @@ pub(crate) struct Objects {
     /// The conditions that the S3 server supports, found when the bucket is attached.
     pub(crate) conditions: OnceLock<Conditions>,
     pub(crate) health: S3Health,
-    fair_queue: Arc<turns::FairQueue>,
+    fair_queue: Arc<fair_queue::FairQueue>,
     /// Directories that are being listed.
     listings: list::ListingLocks<InodeId>,
     early_pages: list::EarlyPages,
@@ -74,7 +74,7 @@ impl std::ops::Deref for Objects {
 }
 
 impl Objects {
-    pub(crate) fn new(base: Arc<Base>, bucket: Bucket, fair_queue: Arc<turns::FairQueue>) -> Self {
+    pub(crate) fn new(base: Arc<Base>, bucket: Bucket, fair_queue: Arc<fair_queue::FairQueue>) -> Self {
         Self {
             base,
             bucket,

@@ -8,7 +8,7 @@
 
 use super::Objects;
 use super::seen::{ComparedRanges, after, before, below};
-use super::{attributes, list, turns};
+use super::{attributes, list, fair_queue};
 use crate::base::{Stop, count, fs_error};
 use ebb_bucket::{ListPage, ListRequest, ListedObject};
 use ebb_dataplane_protocol::InodeId;
@@ -212,7 +212,7 @@ impl Objects {
         if lacks_attrs.map_err(fs_error)? && !age_max.is_zero() && self.health.may_wait() {
             // This file needs no HEAD (R108), and one scan covers its neighbours, too.
             let objects = Arc::clone(self);
-            let scan = turns::spawn(async move { objects.scan_for_client(&known.key).await });
+            let scan = fair_queue::spawn(async move { objects.scan_for_client(&known.key).await });
             if ebb_rpc::awake::timeout(OUTSIDE_WAIT, scan).await.is_err() {
                 self.health.timed_out("a LIST took too long");
             }
@@ -317,7 +317,7 @@ impl Objects {
             return Ok(false);
         }
         let objects = Arc::clone(self);
-        let refresh = turns::spawn(async move {
+        let refresh = fair_queue::spawn(async move {
             if name.is_some() || !objects.continue_scan(dir, &prefix, age_max).await {
                 objects.refresh_now(dir, &prefix, name).await;
             }
@@ -334,7 +334,7 @@ impl Objects {
         let Ok(Some((prefix, _))) = self.names_comparison_due(dir) else { return };
         if self.health.may_wait() && self.register_background_scan(&prefix) {
             let objects = Arc::clone(self);
-            turns::spawn(async move {
+            fair_queue::spawn(async move {
                 objects.refresh_now(dir, &prefix, None).await;
                 objects.comparisons.state().ahead.remove(&prefix);
             });
@@ -392,7 +392,7 @@ impl Objects {
                 let _ = self.scan_for_client(&key).await;
             }
             let objects = Arc::clone(self);
-            turns::spawn(async move { objects.list_names(dir).await });
+            fair_queue::spawn(async move { objects.list_names(dir).await });
             return;
         }
         self.list_names(dir).await;
@@ -425,7 +425,7 @@ impl Objects {
             return;
         }
         let (objects, from) = (Arc::clone(self), from.to_owned());
-        turns::spawn(async move {
+        fair_queue::spawn(async move {
             if objects.health.is_worth_trying()
                 && let Err(e) = objects.scan_for_client(&from).await
             {

@@ -20,7 +20,7 @@
 mod bill;
 pub(crate) mod group_moves;
 mod history;
-pub(crate) mod lent;
+pub(crate) mod open_leases;
 pub(crate) mod planner;
 pub(crate) mod sessions;
 pub(crate) mod shutdown;

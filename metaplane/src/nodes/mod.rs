@@ -22,7 +22,7 @@ pub(crate) mod move_queue;
 pub(crate) mod notices;
 pub(crate) mod replicas;
 pub(crate) mod seal;
-pub(crate) mod stand_in;
+pub(crate) mod replacement;
 pub(crate) mod tally;
 pub(crate) mod windows;
 

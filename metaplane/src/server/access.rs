@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::batch::{CHANGES_MAX, WANTED_MAX};
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
-use ebb_metaplane_protocol::roster::{Change, Right, Roster, is_within};
+use ebb_metaplane_protocol::user_table::{Change, Right, Roster, is_within};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
 };

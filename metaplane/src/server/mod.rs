@@ -31,14 +31,14 @@ pub(crate) mod lock_waits;
 mod mutate;
 mod nodes;
 mod query;
-mod roster;
+mod user_table;
 pub(crate) mod status;
-mod through;
+mod write_through;
 
 use self::access::Caller;
 pub(crate) use self::mutate::Call;
 use crate::base::{count, fs_error};
-use crate::bucket::turns::Client;
+use crate::bucket::fair_queue::Client;
 use crate::leader::users::UserPermits;
 use crate::service::Service;
 use bytes::Bytes;

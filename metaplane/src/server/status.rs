@@ -3,7 +3,7 @@
 use crate::base::fs_error;
 use crate::nodes::tally::Source;
 use crate::service::Service;
-use ebb_dataplane_protocol::figures::SLOW_SYNC_MS;
+use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
 use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus, Totals, VoterRole};
 use ebb_metaplane_protocol::shards::ShardCounts;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};

@@ -8,7 +8,7 @@ use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::{MapVersion, SessionId};
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::roster::Roster;
+use ebb_metaplane_protocol::user_table::Roster;
 use ebb_metaplane_protocol::shards::{Followed, ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::layout::{ClusterConfig, Layout};
 use ebb_controller::process;
-use ebb_controller::room::MachineCapacity;
+use ebb_controller::capacity::MachineCapacity;
 use ebb_controller::size::Limit;
 
 /// The cluster's directory, unless the command names a cluster by its address.

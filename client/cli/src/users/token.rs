@@ -10,7 +10,7 @@ use ebb_cli::target::{Target, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::roster::VolumeStatus;
+use ebb_metaplane_protocol::user_table::VolumeStatus;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 

@@ -7,7 +7,7 @@ use ebb_cli::admin::{admin, unexpected};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
-use ebb_metaplane_protocol::roster::{Change, Limits, Login, User};
+use ebb_metaplane_protocol::user_table::{Change, Limits, Login, User};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 

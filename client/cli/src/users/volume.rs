@@ -9,7 +9,7 @@ use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_client::{ClientError, Owner};
 use ebb_dataplane_protocol::token::is_volume_path;
-use ebb_metaplane_protocol::roster::{Change, Limits, Right, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{Change, Limits, Right, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use ebb_rpc::MetaClient;
 use std::time::Duration;

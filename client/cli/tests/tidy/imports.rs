@@ -23,7 +23,7 @@ const CIRCLES_LEFT: &[&str] = &[
     // `Core` owns the state of replication, whose steps queue `Core`'s commands and waiters.
     "dataplane/src/core/replica",
     // `mount::prepare` asks whether a dead mount has a supervisor, and a supervisor mounts.
-    "client/fuse/src/keeper",
+    "client/fuse/src/supervisor",
     // These share types of samples with `baseline.rs`.
     "bench/src/chunk",
     "bench/src/meta",

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use ebb_dataplane_protocol::figures::S3Requests;
+use ebb_dataplane_protocol::stats::S3Requests;
 
 use crate::{
     error::{ErrorKind, S3Error},

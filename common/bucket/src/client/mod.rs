@@ -24,7 +24,7 @@
 
 mod blank;
 mod body;
-mod brief;
+mod short_lived;
 mod classify;
 mod connect;
 mod counts;
@@ -51,11 +51,11 @@ use std::{
 use aws_sdk_s3::{Client, error::SdkError, primitives::ByteStream};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
-use ebb_dataplane_protocol::figures::S3Requests;
+use ebb_dataplane_protocol::stats::S3Requests;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{GetBody, UploadBody};
-pub use brief::BRIEF_LIFE;
+pub use short_lived::BRIEF_LIFE;
 pub use read::decode;
 pub use sums::SUMMED_PART_BYTES;
 
@@ -101,7 +101,7 @@ struct Inner {
 struct Shared {
     throttle: throttle::Throttle,
     link: link::Link,
-    clock: brief::ServerClock,
+    clock: short_lived::ServerClock,
     counts: counts::Counts,
     /// The result of the first probe.
     etag_form: OnceLock<EtagForm>,

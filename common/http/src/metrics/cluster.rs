@@ -1,7 +1,7 @@
 //! The metrics of the whole cluster, made from its status. The leader has all stats from
 //! heartbeats, so a scrape asks no data node, and sends nothing to S3.
 
-use super::sheet::{Sheet, Value};
+use super::metric_set::{Sheet, Value};
 use ebb_dataplane_protocol::NodeState;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::ClusterStatus;

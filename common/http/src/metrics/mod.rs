@@ -16,10 +16,10 @@
 mod cluster;
 mod monitor;
 mod process;
-mod sheet;
+mod metric_set;
 
 pub use cluster::{ClusterFigures, cores};
 pub use futures::future::BoxFuture;
 pub use monitor::{ListenError, Monitor, NO_LEADER, MetricsSource, status, voters};
 pub use process::{memory_limit, replies, resident_bytes};
-pub use sheet::{Family, Sheet, Value};
+pub use metric_set::{Family, Sheet, Value};

@@ -12,7 +12,7 @@
 //! are cached for a moment.
 
 use super::cluster::ClusterFigures;
-use super::sheet::Sheet;
+use super::metric_set::Sheet;
 use crate::access::OnProof;
 use crate::port::{self, Port};
 use ebb_metaplane_protocol::admin::VoterStatus;

@@ -1,6 +1,6 @@
 //! Metrics that several kinds of processes have: of the process itself, and of an HTTP port.
 
-use super::sheet::Sheet;
+use super::metric_set::Sheet;
 use crate::port::Replies;
 use nix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime};

@@ -14,5 +14,5 @@ pub(crate) mod dangling;
 pub(crate) mod ingest;
 pub(crate) mod key_state;
 pub(crate) mod lost_base;
-pub(crate) mod unshown;
+pub(crate) mod unmappable;
 pub(crate) mod uploads;

@@ -15,7 +15,7 @@
 mod derived;
 mod inodes;
 pub(crate) mod repair;
-mod ties;
+mod references;
 mod volumes;
 
 use crate::Reader;

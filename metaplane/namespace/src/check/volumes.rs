@@ -12,7 +12,7 @@ use crate::users::volume::paths_of;
 use ebb_dataplane_protocol::VolumeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Repair, Rule};
-use ebb_metaplane_protocol::roster::Limits;
+use ebb_metaplane_protocol::user_table::Limits;
 use std::collections::BTreeMap;
 
 impl Reader<'_> {

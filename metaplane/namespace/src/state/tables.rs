@@ -29,7 +29,7 @@
 //! | `m` | upload id, S3 key | the multipart upload: see [`crate::bucket::uploads`] |
 //! | `T` | S3 key | sequence of its last delete |
 //! | `t` | sequence | stamp, S3 key |
-//! | `u` | S3 key | – : no path shows the key: see [`crate::bucket::unshown`] |
+//! | `u` | S3 key | – : no path shows the key: see [`crate::bucket::unmappable`] |
 //! | `Z` | notice | the notice |
 //! | `V` | move | [`crate::flush::walks::Move`] |
 //! | `n` | node | boot id |

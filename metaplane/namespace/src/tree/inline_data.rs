@@ -15,7 +15,7 @@ use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InlineData, ContentId, FileView, InodeId, Lineage, UserId, VolumeId};
-use ebb_metaplane_protocol::roster::Roster;
+use ebb_metaplane_protocol::user_table::Roster;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Maximum weight of all inline data of a metadata shard. Files of jobs may use half of it.

@@ -11,7 +11,7 @@ use crate::users::quota::Account;
 use ebb_dataplane_protocol::{UserId, VolumeId, codec};
 use ebb_metaplane_protocol::bill::{Cached, Census, Hours, LINES_MAX, Line, Used, hour_of};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::roster::Roster;
+use ebb_metaplane_protocol::user_table::Roster;
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;

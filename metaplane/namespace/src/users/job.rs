@@ -20,7 +20,7 @@ use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
     HOLD_MS_MAX, JOBS, JOBS_MAX, JobHints, JobInfo, JobTotals, LABEL_BYTES_MAX, RESERVED,
 };
-use ebb_metaplane_protocol::roster::Limits;
+use ebb_metaplane_protocol::user_table::Limits;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

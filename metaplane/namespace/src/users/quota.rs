@@ -14,7 +14,7 @@ use crate::state::inode::{Inode, Loaded};
 use crate::state::inode_parts::{Charge, Usage, weight_of};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
-use ebb_metaplane_protocol::roster::Limits;
+use ebb_metaplane_protocol::user_table::Limits;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;

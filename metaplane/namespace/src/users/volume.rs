@@ -18,7 +18,7 @@ use ebb_dataplane_protocol::{
     FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
 };
 use ebb_metaplane_protocol::flush::Notice;
-use ebb_metaplane_protocol::roster::{Limits, Roster, VolumeUse, is_within};
+use ebb_metaplane_protocol::user_table::{Limits, Roster, VolumeUse, is_within};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,14 +7,14 @@ mod cold;
 mod late;
 mod node;
 mod states;
-mod unnamed;
+mod new_files;
 mod xattrs;
 pub use bucket::{Bucket, Object, attrs_of};
 pub use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
 use late::left_over;
 use node::Held;
 pub use states::{check, dump, load};
-pub use unnamed::{batch, making};
+pub use new_files::{batch, making};
 
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::*;

@@ -30,7 +30,7 @@ mod rows;
 mod skips;
 pub mod snapshot;
 pub mod state;
-pub mod turn;
+pub mod write_gate;
 pub mod wire;
 
 pub use state::Raft;

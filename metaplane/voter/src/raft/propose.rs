@@ -7,7 +7,7 @@
 //! The queue keeps the order of its commands. A client's large command enters it only when the
 //! queue has few bytes. So a small command doesn't wait for all clients' files (PROTOCOL R144).
 
-use super::turn::{GatePermit, WriteGate};
+use super::write_gate::{GatePermit, WriteGate};
 use super::{Applied, Callback, Proposal, Raft, TypeConfig};
 use crate::leases::Waits;
 use ebb_dataplane_protocol::codec;

@@ -76,7 +76,7 @@ impl Client {
         }
     }
 
-    fn rng(&self) -> &super::dice::SimRng {
+    fn rng(&self) -> &super::rng::SimRng {
         &self.world.rng
     }
 

@@ -5,7 +5,7 @@
 //!
 //! A [`DiskDefect`] breaks one of the disk's promises, to test whether the simulation detects that.
 
-use super::dice::SimRng;
+use super::rng::SimRng;
 use crate::raft::disk::{Disk, DiskFile, Open};
 use redb::{Database, DatabaseError, StorageBackend};
 use std::collections::{BTreeMap, BTreeSet};

@@ -23,15 +23,15 @@
 //! sim::groups -- --nocapture`.
 
 mod clients;
-mod dice;
+mod rng;
 mod disk;
-mod lives;
+mod processes;
 mod net;
 pub(crate) mod runtime;
 mod seen;
 mod silence;
 mod slow_links;
-mod troubles;
+mod faults;
 mod world;
 
 use clients::Client;

@@ -2,7 +2,7 @@
 //! paused nodes. Messages may overtake each other. A request whose reply is lost has been executed.
 //! A [`Link`] with little bandwidth has one queue for all connections, and drops nothing.
 
-use super::dice::SimRng;
+use super::rng::SimRng;
 use super::world::{Process, World};
 use crate::raft::dial::{Dial, VoterLink};
 use crate::raft::wire::{self, Message};

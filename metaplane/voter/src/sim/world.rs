@@ -1,7 +1,7 @@
 //! A simulated group of voters. Each has a device, and a process that may end at any moment. Also
 //! keeps what was observed of them.
 
-use super::dice::SimRng;
+use super::rng::SimRng;
 use super::disk::{Device, DiskDefect, Power};
 use super::net::Net;
 use super::seen::Seen;

@@ -9,7 +9,7 @@ use ebb_cli::output;
 use ebb_client::path::components;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::rights::Rights;
-use ebb_metaplane_protocol::roster::is_within;
+use ebb_metaplane_protocol::user_table::is_within;
 use ebb_metaplane_protocol::{AdminCall, Attr, FileKind, FsError, Query, QueryReply};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;

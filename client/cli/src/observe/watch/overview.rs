@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::{Sizing, Totals, VoterRole, VoterStatus};
 use ebb_metaplane_protocol::history::{Decision, History, Sample};
 use ebb_metaplane_protocol::job::JobInfo;
-use ebb_metaplane_protocol::roster::{User, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{User, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Query, QueryReply};
 use serde::Serialize;
 use serde_json::Value;

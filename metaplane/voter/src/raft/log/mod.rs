@@ -25,7 +25,7 @@ mod vote;
 mod writer;
 
 use super::disk::{self, Disk};
-use super::turn::WriteGate;
+use super::write_gate::WriteGate;
 use super::{Entry, LogId, TypeConfig, Vote};
 use futures::{Stream, TryStreamExt, stream};
 pub(super) use index::entry_bytes;

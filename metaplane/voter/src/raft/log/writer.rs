@@ -5,13 +5,13 @@
 //! After the first I/O error the log acknowledges nothing: the device's content is unknown.
 
 use super::super::disk::Disk;
-use super::super::turn::WriteGate;
+use super::super::write_gate::WriteGate;
 use super::super::{LogId, TypeConfig, Vote};
 use super::frame::{self, FRAME_HEADER_BYTES, Op, OpSpan, SEGMENT_HEADER_BYTES, SegmentHeader};
 use super::index::{Index, Location};
 use super::recovery::Tail;
 use super::{segment, vote};
-use ebb_dataplane_protocol::figures::SyncTimes;
+use ebb_dataplane_protocol::stats::SyncTimes;
 use openraft::storage::IOFlushed;
 use std::io;
 use std::ops::ControlFlow;

@@ -6,7 +6,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::token::Token;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::rights::Rights;
-use ebb_metaplane_protocol::roster::{Change, Volume, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{Change, Volume, VolumeStatus};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, of_key, unexpected};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_voter::raft::clock;

@@ -1,4 +1,4 @@
-//! Opens files for reading under a lease ([`crate::open::lent`]). Such an open needs no entry in
+//! Opens files for reading under a lease ([`crate::open::open_lease`]). Such an open needs no entry in
 //! the metadata plane's log, and mostly no request (docs/change/PROTOCOL.md, R59 and R169).
 
 use crate::Result;
@@ -7,7 +7,7 @@ use crate::calls::fs::FileSystem;
 use crate::known::contents::Content;
 use crate::known::leased::{OpenLease, Opening};
 use crate::lease::Borrowed;
-use crate::open::ahead::read_ahead;
+use crate::open::prefetch::read_ahead;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
 use crate::open::phase::Phase;

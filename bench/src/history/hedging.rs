@@ -4,7 +4,7 @@
 //! again and again, so it reaches a new leader at once. Some requests are given up without an
 //! answer.
 
-use super::dice::Rng;
+use super::rng::Rng;
 use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
 use super::{CallResult, Plan, worker};
 use crate::BenchError;

@@ -6,7 +6,7 @@
 use super::Objects;
 use crate::base::fs_error;
 use crate::error::MetaError;
-use ebb_metaplane_protocol::roster::{ROSTER_BYTES_MAX, Roster};
+use ebb_metaplane_protocol::user_table::{ROSTER_BYTES_MAX, Roster};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const KEY: &str = ".ebb/users";

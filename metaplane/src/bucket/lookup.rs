@@ -4,7 +4,7 @@
 use super::Objects;
 use super::attributes;
 use super::list::directory_of;
-use super::turns::S3Permit;
+use super::fair_queue::S3Permit;
 use crate::base::count;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
