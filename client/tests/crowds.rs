@@ -123,7 +123,8 @@ async fn a_user_whose_inline_data_stays_leaves_space_for_others_and_is_named_in_
     let (bob, ada) = (team.liar(team.token("bob").await).await, team.fs("ada").await);
     let parent = team.inode("users/bob").await;
     let put = |n: usize| {
-        let (name, source) = (n.to_string().into(), Source::InlineData(InlineData(vec![1; InlineData::BYTES_MAX])));
+        let (name, source) =
+            (n.to_string().into(), Source::InlineData(InlineData(vec![1; InlineData::BYTES_MAX])));
         let replace = Replace::Nothing;
         bob.op(Op::Publish(Publish { replace, parent, name, mode: 0, uid: 0, gid: 0, source }))
     };

@@ -1,16 +1,16 @@
 //! What may happen while a client has changes that the log lacks (docs/change/PROTOCOL.md, R143). A relay
 //! keeps them in the queue.
 
-use crate::inline_data::{bytes, check, flush, put};
 use crate::common::{TestCluster, new_file, queueing, until};
+use crate::inline_data::{bytes, check, flush, put};
 use crate::queued::{OWNER, close, delegate, make, names};
 use crate::relay::{Cut, Relay};
 use crate::shards::{SHARDS, name_in};
 use crate::tokens::{TIMEOUT, Team};
 use ebb_bucket::{Bucket, Condition, Metadata, Operation};
 use ebb_client::{
-    Attr, InlineData, ClientError, Config, FileSystem, InodeId, JobHints, OpenFlags, Replace, SetAttr,
-    SystemCall,
+    Attr, ClientError, Config, FileSystem, InlineData, InodeId, JobHints, OpenFlags, Replace,
+    SetAttr, SystemCall,
 };
 use ebb_local_s3::fault::{Fault, FaultKind};
 use ebb_metaplane_protocol::user_table::Change;
@@ -106,7 +106,8 @@ impl Holder {
         let fill = async |fs: &FileSystem, dir: &Attr| {
             program(fs, dir).await;
             put(fs, dir, 0, InlineData::BYTES_MAX).await;
-            let waits = |n: &usize| put(fs, dir, *n, InlineData::BYTES_MAX).now_or_never().is_none();
+            let waits =
+                |n: &usize| put(fs, dir, *n, InlineData::BYTES_MAX).now_or_never().is_none();
             (1..20).find(waits).unwrap_or(20)
         };
         let (it, files) = Self::cut_off(cluster, parent, queueing(), cut, fill).await;

@@ -122,7 +122,7 @@ fn request(
     let (pg, entry) = map.pg_of(grant.inode, ChunkIndex(0)).expect("a group");
     let context = DataContext {
         generation: grant.generation,
-        view_version: grant.layout.version,
+        layout_version: grant.layout.version,
         map_version: map.version,
         pg_epoch: entry.epoch,
         content: grant.layout.content,

@@ -6,7 +6,7 @@ use crate::library::connect;
 use crate::queued::at_once;
 use crate::tokens::Team;
 use ebb_client::{
-    Attr, InlineData, ClientError, Config, FileSystem, InodeId, OpenFlags, Owner, Replace, SetAttr,
+    Attr, ClientError, Config, FileSystem, InlineData, InodeId, OpenFlags, Owner, Replace, SetAttr,
 };
 use ebb_metaplane_protocol::shards::of_name;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};

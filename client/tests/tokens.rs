@@ -267,7 +267,7 @@ fn queued_file(dir: InodeId, inode: InodeId) -> batch::Change {
 
 fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
     let by_inode = [Query::GetAttr, Query::ReadLink, Query::Parent, Query::Compare];
-    let more = [Query::Closing, Query::Xattrs, Query::IsThrough, Query::Held, Query::Version];
+    let more = [Query::Closing, Query::Xattrs, Query::IsWriteThrough, Query::Held, Query::Version];
     let mut all: Vec<Query> = by_inode.iter().chain(&more).map(|query| query(inode)).collect();
     all.extend([
         Query::Fetch(inode, Default::default()),

@@ -125,7 +125,8 @@ mod tests {
 
     fn max_nodes(nodes: u32, disk_mib: u64, memory_mib: u64) -> (u32, Limit) {
         let (disk_usable_bytes, memory_usable_bytes) = (disk_mib << 20, memory_mib << 20);
-        let room = MachineCapacity { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
+        let room =
+            MachineCapacity { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
         room.max_nodes_of(1_000 << 20, 300 << 20)
     }
 

@@ -92,7 +92,7 @@ impl Exec {
                 Ok(Some(_)) if is_late => Err(format!("timeout after {:?}", self.call_timeout)),
                 Ok(Some(status)) => Err(format!(
                     "{status}: {}",
-                    process::last_words(&self.layout, &running.call.name)
+                    process::last_log_line(&self.layout, &running.call.name)
                 )),
                 Err(error) => Err(error.to_string()),
             };

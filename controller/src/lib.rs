@@ -20,6 +20,7 @@
 //! [`layout`] has the directory of a local cluster, and [`tuning`] the settings of
 //! `ebb up --config`.
 
+pub mod capacity;
 pub mod error;
 pub mod exec;
 pub mod layout;
@@ -30,7 +31,6 @@ pub mod plan;
 pub mod pods;
 pub mod process;
 pub mod program;
-pub mod capacity;
 pub mod run;
 pub mod size;
 pub mod sizer;

@@ -65,7 +65,7 @@ pub fn running_pid(layout: &Layout, name: &str) -> Option<Pid> {
 }
 
 /// The last line of a process's log, for an error message.
-pub fn last_words(layout: &Layout, name: &str) -> String {
+pub fn last_log_line(layout: &Layout, name: &str) -> String {
     let text = std::fs::read(layout.log(name)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     text.lines().rfind(|l| !l.trim().is_empty()).unwrap_or("its log is empty").to_owned()

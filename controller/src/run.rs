@@ -1,12 +1,12 @@
 //! The controller's loop: restarts servers, reads the cluster's status, and carries out the plan.
 
+use crate::capacity::MachineCapacity;
 use crate::error::ControllerError as Error;
 use crate::exec::Exec;
 use crate::layout::{Endpoints, Layout, write_atomically};
 use crate::local::{Launch, LocalCluster};
 use crate::plan::{Action, limit_starts, plan_elsewhere, plan_with_memory};
 use crate::process;
-use crate::capacity::MachineCapacity;
 use crate::size::{Limit, Recommendation};
 use crate::sizer::{NodeSupply, Sizer};
 use ebb_dataplane_protocol::auth::Role as PeerRole;

@@ -45,7 +45,7 @@ pub struct Tuning {
     /// Metadata in use is compared with the bucket when it is this many milliseconds old.
     pub outside_ms: u64,
     /// Interval between two usage scans of the data nodes, for the bill.
-    pub census_ms: u64,
+    pub usage_scan_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
     pub gateway: String,
     /// Address for metrics and health checks. If it has a port, that is the controller's. Empty:
@@ -74,7 +74,7 @@ impl Default for Tuning {
             meta_voters: 0,
             listing_is_enough: false,
             outside_ms: 4_000,
-            census_ms: 60_000,
+            usage_scan_ms: 60_000,
             gateway: "127.0.0.1".into(),
             metrics: "127.0.0.1".into(),
             page: "127.0.0.1".into(),
@@ -130,7 +130,7 @@ impl Tuning {
         };
         let memory = nix::sys::sysinfo::sysinfo().map_or(1 << 40, |machine| machine.ram_total());
         within("min_in_sync", self.min_in_sync.into(), 1, 8)?;
-        within("census_ms", self.census_ms, 100, 3_600_000)?;
+        within("usage_scan_ms", self.usage_scan_ms, 100, 3_600_000)?;
         within("outside_ms", self.outside_ms, 1_000, 365 * 24 * 3_600_000)?;
         within("cores_per_node", self.cores_per_node.into(), 1, 256)?;
         within("arena_bytes", self.arena_bytes, 48 << 20, memory)?;

@@ -71,7 +71,7 @@ impl Voters {
 
     /// Records that the Raft groups exist: a server that starts from now on joins them, and doesn't
     /// bootstrap new ones.
-    pub fn are_founded(&mut self) {
+    pub fn mark_bootstrapped(&mut self) {
         // A single voter has no group to join: it continues with its own directory.
         if self.voters.len() > 1 {
             self.voters.iter_mut().for_each(|v| v.join = true);

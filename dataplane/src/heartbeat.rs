@@ -9,7 +9,7 @@ use crate::core::Report;
 use crate::mail::{Mail, Mailboxes};
 use crate::mover::LastS3Error;
 use ebb_dataplane_protocol::auth::LiveSessions;
-use ebb_dataplane_protocol::replica::{WISHES_MAX, Wishes};
+use ebb_dataplane_protocol::replica::{MEMBERSHIP_REQUESTS_MAX, MembershipRequests};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, NodeCall, NodeReply, Request, Response,
@@ -231,18 +231,18 @@ impl Heartbeat {
         let mut groups = BTreeSet::<PgId>::new();
         let mut stats = Vec::with_capacity(self.reports.len());
         let mut version: Option<MapVersion> = None;
-        let mut membership_requests = Wishes::default();
+        let mut membership_requests = MembershipRequests::default();
         for report in &self.reports {
             let r = report.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             stats.push(r.stats);
             groups.extend(&r.dirty_groups);
             membership_requests.in_sync.extend(&r.requests.in_sync);
             membership_requests.unreachable.extend(&r.requests.unreachable);
-            membership_requests.new_leads.extend(&r.requests.new_leads);
+            membership_requests.new_primary_terms.extend(&r.requests.new_primary_terms);
             version = Some(version.map_or(r.map_version, |v| v.min(r.map_version)));
         }
-        membership_requests.in_sync.truncate(WISHES_MAX);
-        membership_requests.unreachable.truncate(WISHES_MAX);
+        membership_requests.in_sync.truncate(MEMBERSHIP_REQUESTS_MAX);
+        membership_requests.unreachable.truncate(MEMBERSHIP_REQUESTS_MAX);
         let bucket = self.bucket.borrow();
         NodeCall::Heartbeat {
             node: self.node,

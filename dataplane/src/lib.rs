@@ -20,11 +20,11 @@ pub mod core;
 mod device_files;
 mod heartbeat;
 mod mail;
+mod metrics;
 mod mover;
 pub mod node;
 mod reactor_glue;
 mod resolve;
-mod metrics;
 
 pub use config::{ConfigError, NodeConfig};
 pub use device_files::{DeviceFileError, check};

@@ -3,7 +3,7 @@
 use crate::clock;
 use crate::core::Report;
 use ebb_dataplane_protocol::NodeId;
-use ebb_http::metrics::{BoxFuture, Sheet, MetricsSource};
+use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource};
 use ebb_rpc::LeaderClient;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,7 +23,7 @@ impl NodeMetrics {
 }
 
 impl MetricsSource for NodeMetrics {
-    fn write(&self, metrics: &mut Sheet) {
+    fn write(&self, metrics: &mut MetricSet) {
         metrics
             .gauge("ebb_lease_held", "1 while the node has a lease, which it needs to serve.")
             .by("node", [(self.node, self.has_lease())]);

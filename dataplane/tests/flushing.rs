@@ -112,8 +112,8 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
             ControlReply::Done
         );
     }
-    file.layout = FileView {
-        version: ViewVersion(2),
+    file.layout = FileLayout {
+        version: LayoutVersion(2),
         content: ContentId(2),
         lineage: Lineage(0),
         clean_generation: Generation(1),
@@ -124,7 +124,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
             limit: size as u64,
         }),
         truncates: vec![],
-        ..FileView::default()
+        ..FileLayout::default()
     };
     assert_eq!(client.present(&file).await, Status::Ok);
     let stats = meta.stats().await;
@@ -159,7 +159,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 5).await;
     let meta = MetaPeer::new(&world, node.port()).await;
-    let size = 2 * RUN_BYTES as usize + 3_000_000;
+    let size = 2 * STRIPE_BYTES as usize + 3_000_000;
     let base = pattern(9, size);
     let none = ebb_bucket::Condition::None;
     let old = world.bucket.put("big", base.clone(), &Default::default(), &none).await.expect("PUT");
@@ -167,7 +167,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     assert_eq!(client.present(&file).await, Status::Ok);
     let mut model = base;
     // Dirty data in the second and in the last stripe.
-    for (at, len) in [(RUN_BYTES as usize + 5_000_123, 100_000usize), (size - 50_000, 50_000)] {
+    for (at, len) in [(STRIPE_BYTES as usize + 5_000_123, 100_000usize), (size - 50_000, 50_000)] {
         let data = pattern(at as u64, len);
         client.write(&file, (at / CHUNK) as u32, (at % CHUNK) as u32, &data).await;
         model[at..at + len].copy_from_slice(&data);
@@ -175,7 +175,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     seal(&meta, &file).await;
     let upload = world.bucket.create_multipart("big", &Default::default()).await.expect("create");
     // The metadata leader has S3 copy clean stripes.
-    let first = Some(0..RUN_BYTES);
+    let first = Some(0..STRIPE_BYTES);
     let copy = world.bucket.upload_part_copy("big", &upload, 1, "big", Some(&old), first).await;
     let part = |run: u32, length: u32| {
         Control::UploadPart(UploadPart {
@@ -185,11 +185,11 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
             key: "big".into(),
             upload_id: upload.as_str().into(),
             part_number: run + 1,
-            stripe: RunIndex(run),
+            stripe: StripeIndex(run),
             length,
         })
     };
-    let requests = [part(1, RUN_BYTES as u32), part(2, 3_000_000)];
+    let requests = [part(1, STRIPE_BYTES as u32), part(2, 3_000_000)];
     let calls = requests.map(|request| {
         let meta = meta.clone();
         tokio::spawn(async move { meta.control(request).await })
@@ -284,15 +284,15 @@ async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
     // Truncates to 60,001 bytes and then writes far behind that, which leaves a hole.
     let old = file.clone();
     file.generation = Generation(2);
-    file.layout.version = ViewVersion(2);
+    file.layout.version = LayoutVersion(2);
     file.layout.truncates = vec![PendingTruncate { generation: Generation(1), at: 60_001 }];
     if let Some(b) = file.layout.backing.as_mut() {
         b.limit = 60_001;
     }
-    let apply = Control::ApplyViews(vec![file.meta_grant()]);
+    let apply = Control::ApplyLayouts(vec![file.meta_grant()]);
     assert_eq!(meta.control(apply).await, ControlReply::Done);
-    assert_eq!(client.read_status(&old, 0, 0, 100).await, Status::StaleView);
-    assert_eq!(client.write_status(&old, 0, 90_000, b"late").await, Status::StaleView);
+    assert_eq!(client.read_status(&old, 0, 0, 100).await, Status::StaleLayout);
+    assert_eq!(client.write_status(&old, 0, 90_000, b"late").await, Status::StaleLayout);
     assert_eq!(client.present(&file).await, Status::Ok);
     client.write(&file, 0, 120_000, b"behind").await;
     let mut model = body;
@@ -308,7 +308,7 @@ async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
     let client = Client::new(&world, node.port(), 6).await;
     // The journal has the truncate's minimum generation and layout, so a delayed older grant is
     // refused.
-    assert_eq!(client.present(&old).await, Status::StaleView);
+    assert_eq!(client.present(&old).await, Status::StaleLayout);
     assert_eq!(client.present(&file).await, Status::Ok);
     assert!(client.read(&file, 0, 0, 130_000).await == model);
     node.shutdown().await;
@@ -567,7 +567,7 @@ async fn flushed_bytes_are_served_before_the_result_arrives_though_groups_come()
         let key = format!("f{inode}");
         let tag = world.bucket.put(&key, other.clone(), &Default::default(), &none).await;
         let mut after = File::backed(inode, &key, tag.expect("PUT").as_str(), 50_000);
-        after.layout.version = ViewVersion(2);
+        after.layout.version = LayoutVersion(2);
         after.layout.content = ContentId(2);
         after.layout.clean_generation = Generation(1);
         after.layout.lineage = Lineage(u64::from(inode == outside));
@@ -611,7 +611,7 @@ async fn empty_scopes_are_forgotten_only_in_new_primary_terms() {
         assert_eq!(client.present(file).await, Status::Ok);
     }
     client.write(&dirty, 0, 0, b"not in S3").await;
-    let membership_requests = || world.meta().membership_requests[&NODE].new_leads.clone();
+    let membership_requests = || world.meta().membership_requests[&NODE].new_primary_terms.clone();
     assert_eq!(membership_requests(), []);
     for first in (2..10_000 / u64::from(PGS)).step_by(100) {
         let inodes = (first..first + 100).map(InodeId);
@@ -628,7 +628,7 @@ async fn empty_scopes_are_forgotten_only_in_new_primary_terms() {
     .await;
 
     // One group keeps its lead, so an old grant still passes there.
-    let kept = usize::from(PgId::of(old.inode, RunIndex(0), PGS).0);
+    let kept = usize::from(PgId::of(old.inode, StripeIndex(0), PGS).0);
     let begin_leads = |map: &mut ClusterMap, but: Option<usize>| {
         for (at, group) in map.pgs.iter_mut().enumerate() {
             group.epoch = PgEpoch(map.version.0);

@@ -96,7 +96,7 @@ async fn data_of_a_moved_group_is_read_from_its_former_holder_before_s3() {
     // The first node cannot have the new content of the file. So the second one asks S3, where the
     // object is gone.
     let mut newer = file.clone();
-    newer.layout.version = ViewVersion(2);
+    newer.layout.version = LayoutVersion(2);
     newer.layout.content = ContentId(2);
     client_at(&client, &newer).await;
     assert_eq!(client.read_status(&newer, 0, 0, 4096).await, Status::BackingChanged);
@@ -107,7 +107,7 @@ async fn data_of_a_moved_group_is_read_from_its_former_holder_before_s3() {
     let mut newest = File::backed(100, "k", &etag, other.len() as u64);
     newest.mode = GrantMode::Read;
     newest.least_map = version;
-    newest.layout.version = ViewVersion(3);
+    newest.layout.version = LayoutVersion(3);
     newest.layout.content = ContentId(3);
     client_at(&client, &newest).await;
     assert!(read_all(&client, &newest, other.len()).await == other);

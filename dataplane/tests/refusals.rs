@@ -53,20 +53,20 @@ async fn forged_and_stale_grants_are_refused_and_counted() {
 
     // An older layout, an older generation, and a generation that was not presented yet.
     let mut newer = File { inode: InodeId(3), ..file.clone() };
-    newer.layout.version = ViewVersion(5);
+    newer.layout.version = LayoutVersion(5);
     newer.generation = Generation(4);
     assert_eq!(client.present(&newer).await, Status::Ok);
     let mut older = newer.clone();
-    older.layout.version = ViewVersion(4);
-    assert_eq!(client.present(&older).await, Status::StaleView);
-    assert_eq!(client.read_status(&older, 0, 0, 10).await, Status::StaleView);
+    older.layout.version = LayoutVersion(4);
+    assert_eq!(client.present(&older).await, Status::StaleLayout);
+    assert_eq!(client.read_status(&older, 0, 0, 10).await, Status::StaleLayout);
     let behind = File { generation: Generation(3), ..newer.clone() };
     assert_eq!(client.write_status(&behind, 0, 0, b"x").await, Status::StaleGeneration);
     let ahead = File { generation: Generation(5), ..newer.clone() };
     assert_eq!(client.write_status(&ahead, 0, 0, b"x").await, Status::NeedGrant);
     let mut content = newer.clone();
     content.layout.content = ContentId(77);
-    assert_eq!(client.read_status(&content, 0, 0, 10).await, Status::StaleView);
+    assert_eq!(client.read_status(&content, 0, 0, 10).await, Status::StaleLayout);
     // The generation is sealed.
     let seal = |generation| {
         let item = control::SealItem { inode: InodeId(3), generation, alloc_limit: 1 };
@@ -299,7 +299,7 @@ async fn maps_and_epochs_have_to_agree() {
     assert_eq!(client.present(&other).await, Status::Ok);
     assert_eq!(client.write_status(&other, 0, 0, b"x").await, Status::StaleEpoch, "released");
     // A dropped inode stays dropped, even for a client with a valid grant.
-    assert_eq!(client.present(&file).await, Status::StaleView);
+    assert_eq!(client.present(&file).await, Status::StaleLayout);
     node.shutdown().await;
 }
 

@@ -298,7 +298,7 @@ async fn a_truncate_reaches_the_groups_that_are_taken_over_after_it_was_presente
             }
         })
         .await;
-    file.layout.version = ViewVersion(2);
+    file.layout.version = LayoutVersion(2);
     file.layout.truncates = vec![PendingTruncate { generation: Generation(1), at: 0 }];
     file.generation = Generation(2);
     file.least_map = world.meta().map.version;

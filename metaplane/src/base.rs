@@ -3,8 +3,8 @@
 
 use crate::background::Background;
 use crate::config::MetaConfig;
-use crate::peers::Peers;
 use crate::disk_space::DiskSpace;
+use crate::peers::Peers;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
 use ebb_metaplane_protocol::shards::Shard;
@@ -39,7 +39,7 @@ pub(crate) struct Counts {
     pub(crate) notices: AtomicU64,
     pub(crate) sessions_expired: AtomicU64,
     pub(crate) pg_moves: AtomicU64,
-    pub(crate) stand_ins: AtomicU64,
+    pub(crate) replacements: AtomicU64,
     pub(crate) take_overs: AtomicU64,
     pub(crate) hand_overs: AtomicU64,
     pub(crate) members_added: AtomicU64,
@@ -72,7 +72,7 @@ impl Counts {
             get("notices_delivered", &self.notices),
             get("sessions_expired", &self.sessions_expired),
             get("pg_moves", &self.pg_moves),
-            get("stand_ins", &self.stand_ins),
+            get("replacements", &self.replacements),
             get("take_overs", &self.take_overs),
             get("hand_overs", &self.hand_overs),
             get("members_added", &self.members_added),

@@ -90,7 +90,7 @@ pub struct MetaConfig {
     pub ready_file: Option<PathBuf>,
     /// How long the server waits at its start for an S3 that is unavailable, in seconds.
     #[serde(default = "s3_timeout_default")]
-    pub s3_patience_s: u64,
+    pub s3_start_timeout_s: u64,
     /// Bytes of the state store's cache.
     #[serde(default = "cache_default")]
     pub cache_bytes: usize,
@@ -117,7 +117,7 @@ pub struct Timings {
     /// Greatest age of the last comparison with the bucket, for metadata in use. Mounts add 1 s.
     pub outside_ms: u64,
     /// Time between two usage scans of the data nodes, for the bill.
-    pub census_ms: u64,
+    pub usage_scan_ms: u64,
     /// A data node's lease, counted from when it sent the heartbeat.
     pub lease_ms: u64,
     /// Pause of the leader's loops when nothing wakes them.
@@ -138,7 +138,7 @@ impl Default for Timings {
             flush_after_ms: 5_000,
             flush_after_max_ms: 600_000,
             outside_ms: 4_000,
-            census_ms: 60_000,
+            usage_scan_ms: 60_000,
             lease_ms: 3_000,
             tick_ms: 500,
             resolve_after_ms: 1_000,
@@ -208,7 +208,7 @@ impl MetaConfig {
             listing_is_enough: false,
             metrics: None,
             ready_file: None,
-            s3_patience_s: s3_timeout_default(),
+            s3_start_timeout_s: s3_timeout_default(),
             cache_bytes: cache_default(),
             snapshot_log_bytes: snapshot_default(),
             timings: Timings::default(),

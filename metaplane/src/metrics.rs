@@ -1,7 +1,7 @@
 //! The metrics and the readiness of a metadata server. The leader also shows the whole cluster.
 
 use crate::service::Service;
-use ebb_http::metrics::{BoxFuture, ClusterFigures, Sheet, Value, MetricsSource};
+use ebb_http::metrics::{BoxFuture, ClusterStats, MetricSet, MetricsSource, Value};
 use ebb_rpc::{Identity, LeaderClient};
 use ebb_voter::membership::may_lead;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl ServerMetrics {
 }
 
 impl MetricsSource for ServerMetrics {
-    fn write(&self, sheet: &mut Sheet) {
+    fn write(&self, sheet: &mut MetricSet) {
         sheet
             .gauge("ebb_raft_is_leader", "1 if this server leads the metadata shard.")
             .by("shard", self.each(|s| s.voter.serves().is_ok()));
@@ -69,12 +69,12 @@ impl MetricsSource for ServerMetrics {
         })
     }
 
-    fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
+    fn cluster(&self) -> BoxFuture<'_, Option<ClusterStats>> {
         Box::pin(async {
             let first = &self.shards[0];
             first.voter.serves().ok()?;
             let status = first.status().await.ok()?;
-            Some(ClusterFigures { status, voters: first.voter.voters() })
+            Some(ClusterStats { status, voters: first.voter.voters() })
         })
     }
 }

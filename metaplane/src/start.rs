@@ -9,17 +9,17 @@
 use crate::background::Background;
 use crate::base::Base;
 use crate::bucket::Objects;
-use crate::bucket::owner::down;
 use crate::bucket::fair_queue::FairQueue;
+use crate::bucket::owner::down;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
+use crate::metrics::ServerMetrics;
 use crate::nodes::Nodes;
 use crate::numbering;
 use crate::peers::Peers;
 use crate::server::Port;
 use crate::service::Service;
-use crate::metrics::ServerMetrics;
 use ebb_bucket::{Bucket, Conditions, ErrorKind, S3Error};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
@@ -357,7 +357,7 @@ impl Service {
 }
 
 async fn probe(service: &Service) -> Result<Conditions, MetaError> {
-    let timeout = Duration::from_secs(service.config.s3_patience_s);
+    let timeout = Duration::from_secs(service.config.s3_start_timeout_s);
     let who = format!("server-{}-{}", service.config.node_id, service.config.shard);
     let begun = Instant::now();
     let mut pause = Duration::from_millis(100);

@@ -210,7 +210,7 @@ def test_a_key_that_may_not_delete_starts_and_names_the_missing_rights():
         (m / "new").rename(m / "newer")
         (m / "scratch").write_text("1")
         (m / "scratch").unlink()
-        c.down("--patience", time_limit(20))
+        c.down("--timeout", time_limit(20))
         check(c.s3.get("theirs/a") == b"saved", "a file is replaced")
         before = c.s3.keys()
         c.up()
@@ -492,7 +492,7 @@ def test_a_deleted_owner_object_is_written_again():
             (m / name).write_text("1")
             c.ebb("flush", "--wait")
             check(c.s3.get(name) == b"1", "files are stored")
-        c.down("--patience", "10")
+        c.down("--timeout", "10")
         check(json.loads(c.s3.get(".ebb/owner"))["asleep"], "the next cluster may take the bucket")
 
 
@@ -507,5 +507,5 @@ def test_a_cluster_that_lost_the_bucket_does_not_take_it_when_the_owner_object_i
         check("copy them out" in said, f"a file that can never be stored is refused: {said}")
         c.s3.boto.delete_object(Bucket="ebb", Key=".ebb/owner")
         # This renews the ownership at once.
-        said = c.down("--abandon", "--patience", "1", ok=False).stderr
+        said = c.down("--abandon", "--timeout", "1", ok=False).stderr
         check("another cluster" in said and c.s3.get(".ebb/owner") is None, said)

@@ -26,7 +26,7 @@ from harness import (
     cluster,
     free_port,
     slow,
-    standing_still,
+    paused_process,
     wait_for,
 )
 from metrics import MIB, ROOT, address_of, fetch, targets
@@ -251,7 +251,7 @@ def test_alerts_fire_when_s3_refuses_or_bytes_are_damaged():
             fault = refusing(lambda r: r.changes and r.key == "large", fill)
             p.check_fires("EbbNodeFull", fault, "is full of data")
             check(writers[0].wait(120) == 0, "the writer goes on")
-            p.check_fires("EbbProcessDown", standing_still(c.pid("gateway")))
+            p.check_fires("EbbProcessDown", paused_process(c.pid("gateway")))
 
 
 @slow
@@ -277,7 +277,7 @@ def test_alerts_fire_when_servers_are_lost_or_a_clock_is_wrong():
 
         @contextlib.contextmanager
         def both_stand_still():
-            with standing_still(c.pid("meta-2")), standing_still(c.pid("meta-3")):
+            with paused_process(c.pid("meta-2")), paused_process(c.pid("meta-3")):
                 yield
 
         def abandon():
@@ -287,9 +287,9 @@ def test_alerts_fire_when_servers_are_lost_or_a_clock_is_wrong():
                 c.ebb("node", "abandon", lost["node"], "--yes")
 
         with prometheus(c, *(ports[name] for name in ("meta", "meta-2", "meta-3"))) as p:
-            p.check_fires("EbbVoterDown", standing_still(c.pid("meta-3")))
+            p.check_fires("EbbVoterDown", paused_process(c.pid("meta-3")))
             p.check_fires("EbbNoLeader", both_stand_still())
-            p.check_fires("EbbCopiesMissing", standing_still(c.pid("node-2")), "too few")
+            p.check_fires("EbbCopiesMissing", paused_process(c.pid("node-2")), "too few")
             p.check_fires("EbbNodeDown", after(lambda: c.kill9("node-2")), "cut off", ends=False)
             skewed = node(
                 "node-2", LD_PRELOAD=faketime[0], FAKETIME="+60", FAKETIME_DONT_FAKE_MONOTONIC="1"

@@ -208,7 +208,7 @@ def is_answered(s, seconds=0):
 
 
 @slow
-def test_no_port_buffers_a_strangers_unfinished_message():
+def test_no_port_buffers_the_unfinished_message_of_an_unauthenticated_peer():
     """Each message lacks its end. A server that waits for it holds the rest in memory."""
     with cluster(nodes=1) as c:
         wire = Wire(c)
@@ -277,7 +277,7 @@ def test_writes_that_never_end_stall_no_core():
 
 
 @slow
-def test_files_without_a_name_count_in_their_quota():
+def test_unlinked_files_and_tmpfiles_count_in_their_quota():
     with cluster(nodes=1) as c:
         m = c.mount()
         c.ebb("volume", "create", "/team", "--bytes", "20MiB")

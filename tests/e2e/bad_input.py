@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import harness
-from harness import HANG_SECONDS, check, cluster, free_port, slow, standing_still
+from harness import HANG_SECONDS, check, cluster, free_port, slow, paused_process
 
 
 def refused(p, code, *words):
@@ -89,7 +89,7 @@ def test_wrong_s3_is_told_in_words():
             wrong.destroy()
 
 
-def test_strangers_change_nothing():
+def test_unauthenticated_peers_change_nothing():
     """Random bytes and a wrong key on every port. The mount goes on."""
     with cluster() as c:
         m = c.mount()
@@ -131,7 +131,7 @@ def test_cached_files_are_served_while_s3_is_down():
         m = c.mount()
         (m / "f").write_bytes(b"cached" * 10_000)
         c.ebb("flush", "/", "--wait")
-        with standing_still(c.pid("s3")):
+        with paused_process(c.pid("s3")):
             check(
                 (m / "f").read_bytes() == b"cached" * 10_000, "a cached file can be read without S3"
             )

@@ -7,7 +7,7 @@ import sys
 import time
 
 import harness
-from harness import check, cluster, digest, make_tree, same, slow, standing_still, wait_for
+from harness import check, cluster, digest, make_tree, same, slow, paused_process, wait_for
 
 FILES = int(os.environ.get("EBB_E2E_FILES", "1500"))
 
@@ -59,7 +59,7 @@ def test_down_goes_on_as_long_as_files_get_into_the_bucket():
         # There are at most 64 requests at a time.
         c.s3.front.ms = 250
         begun = time.monotonic()
-        c.down("--patience", 5)
+        c.down("--timeout", 5)
         took = time.monotonic() - begun
         c.up()
         check(len(c.bucket_sizes()) == 3_000, "all of them are in the bucket")
@@ -70,7 +70,7 @@ def test_down_goes_on_as_long_as_files_get_into_the_bucket():
 def test_a_wait_for_zero_nodes_ends_when_nodes_are_wanted_again():
     with cluster(nodes=1, flush_after_ms=3_600_000) as c:
         (c.mount() / "dirty").write_bytes(os.urandom(1 << 20))
-        with standing_still(c.pid("s3")):
+        with paused_process(c.pid("s3")):
             command = [harness.EBB, "scale", "0", "--wait"]
             scale = subprocess.Popen(command, env=c.env(), stderr=subprocess.PIPE, text=True)
             wait_for("the scale-in to begin", lambda: c.status()["desired_nodes"] == 0)
@@ -84,7 +84,7 @@ def test_an_interrupted_down_lets_writers_go_on():
     with cluster(flush_after_ms=3_600_000) as c:
         mnt = c.mount()
         (mnt / "before").write_text("dirty")
-        with standing_still(c.pid("s3")):
+        with paused_process(c.pid("s3")):
             down = subprocess.Popen(
                 [harness.EBB, "down"], env=c.env(), stderr=subprocess.PIPE, text=True
             )
@@ -109,7 +109,7 @@ def test_a_killed_down_does_not_make_a_later_stop_delete_dirty_data():
         left, controller = c.dir / "run/down", c.pid("controller")
         left.write_text("clean")
         wait_for("the controller to remove the file", lambda: not left.exists())
-        with standing_still(controller):
+        with paused_process(controller):
             left.write_text("clean")
             os.kill(controller, signal.SIGTERM)
         wait_for("the controller to end", lambda: not harness.is_running(controller))

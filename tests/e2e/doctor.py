@@ -107,7 +107,7 @@ def test_a_refusing_bucket_a_wrong_clock_and_a_dead_node_are_named():
             ahead = [f"LD_PRELOAD={library[0]}", "FAKETIME=+300", "FAKETIME_DONT_FAKE_MONOTONIC=1"]
             names(c, "warning", "ahead of S3's", inside=["env", *ahead])
         c.ebb("cp", __file__, "ebb:/dirty")
-        with harness.standing_still(c.pid("controller")):
+        with harness.paused_process(c.pid("controller")):
             os.kill(c.pid("node-1"), signal.SIGKILL)
             names(c, "error", "Node 1 is away")
 
@@ -166,7 +166,7 @@ def test_a_narrow_key_another_shell_and_a_user_get_no_false_error():
 def test_the_data_is_not_called_safe_while_a_metadata_shard_is_silent():
     with cluster(nodes=1, meta=2, meta_shards=2, meta_voters=1) as c:
         wait_for("a server for each shard", lambda: seats(c)[0] == {0: {1}, 1: {2}})
-        with harness.standing_still(c.pid("controller")):
+        with harness.paused_process(c.pid("controller")):
             c.kill9("meta-2")
             names(c, "error", "It is not known whether S3 has their files")
             wait_for("`ebb top`", lambda: "It is not known" in c.ebb("top", ok=False).stdout)

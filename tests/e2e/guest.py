@@ -86,7 +86,7 @@ def test_nothing_of_another_writer_is_changed():
         check({r.query["uploadId"] for r in c.s3.front.seen("ABORT")} < ours, "only ours")
         left = s3.list_multipart_uploads(Bucket="ebb", Prefix="large").get("Uploads", [])
         check(len(left) == 1, f"uploads of that key: {left}")
-        c.down("--patience", time_limit(20))
+        c.down("--timeout", time_limit(20))
         for upload, etag in uploads:
             parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
             s3.complete_multipart_upload(**upload, MultipartUpload=parts)
@@ -137,7 +137,7 @@ def test_a_late_copy_or_delete_is_waited_for_and_then_refused():
             check(status == 403 and b"RequestTimeTooSkewed" in body, f"the late {op}: {status}")
         check(c.s3.get("again") == c.s3.get("moved") == b"newer", "the new content stays")
         wait_for("the warnings to end", lambda: not c.warnings())
-        c.down("--patience", 20)
+        c.down("--timeout", 20)
 
 
 @slow
@@ -200,7 +200,7 @@ def test_lost_puts_delay_a_delete_and_a_marker_by_a_minute_and_are_then_refused(
         c.ebb("flush", "--wait")
         check([c.s3.front.pass_on("PUT", put)[0] for put in held] == [403] * 3, "late PUTs")
         check(c.s3.keys("d/") == ["d/"], "the objects are gone")
-        c.down("--patience", 20)
+        c.down("--timeout", 20)
 
 
 @also_timed
@@ -210,7 +210,7 @@ def test_a_flush_that_cannot_go_on_ends_with_the_reason():
         (m / "f").write_text("data")
         over = threading.Event()
         c.s3.front.rule = lambda r: over.wait(60) and None if r.key == "f" else None
-        p = c.ebb("flush", "--wait", "--patience", 2, ok=False, timeout=time_limit(30))
+        p = c.ebb("flush", "--wait", "--timeout", 2, ok=False, timeout=time_limit(30))
         check(p.returncode == 4 and "taken nothing for 2 s" in p.stderr, p.stderr)
         over.set()
         c.ebb("flush", "--wait")
@@ -267,7 +267,7 @@ def test_a_cluster_starts_on_a_server_that_refuses_markers():
 def test_a_down_without_s3_names_the_alternatives():
     with cluster(s3="any", nodes=1) as c:
         c.s3.front.rule = lambda r: refuse(400, "ExpiredToken")
-        said = c.ebb("down", "--abandon", "--patience", 5, ok=False).stderr
+        said = c.ebb("down", "--abandon", "--timeout", 5, ok=False).stderr
         check("--keep" in said and "--steal-bucket" in said and "renew the" in said, said)
         c.ebb("down", "--keep")
 
@@ -345,7 +345,7 @@ def test_a_bucket_that_seems_to_be_gone_takes_no_change_back():
         (m / "private").chmod(0o600)
         c.s3.front.rule = lambda r: refuse(404, "NoSuchBucket")
         check(
-            c.ebb("flush", "--wait", "--patience", "5", ok=False).returncode == 4, "the flush fails"
+            c.ebb("flush", "--wait", "--timeout", "5", ok=False).returncode == 4, "the flush fails"
         )
         c.s3.front.rule = lambda r: None
         c.ebb("flush", "--wait")
@@ -425,7 +425,7 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         wait_for("the bucket's names", lambda: tree() == want)
         objects = {k: c.s3.get(k).decode() for k in c.s3.keys() if k[0] != "." and k[-1] != "/"}
         check(objects == want, objects)
-        c.down("--patience", 20)
+        c.down("--timeout", 20)
 
 
 @also_timed

@@ -72,7 +72,7 @@ def is_running(pid):
     return any(state(t) not in ("Z", "X", "") for t in glob.glob(f"/proc/{pid}/task/*/stat"))
 
 
-def stand_still(pid):
+def pause_process(pid):
     """Sends SIGSTOP, and waits until all threads are stopped. Until then some of them may still
     reply."""
     os.kill(pid, signal.SIGSTOP)
@@ -84,8 +84,8 @@ def stand_still(pid):
 
 
 @contextlib.contextmanager
-def standing_still(pid):
-    stand_still(pid)
+def paused_process(pid):
+    pause_process(pid)
     try:
         yield
     finally:
@@ -94,7 +94,7 @@ def standing_still(pid):
 
 def mount_processes(mount):
     """The running supervisors and servers of a mount, by their names."""
-    found = {"ebb-keeper": [], "ebb": []}
+    found = {"ebb-supervisor": [], "ebb": []}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, KeyError):
             words = (process / "cmdline").read_bytes().split(b"\0")
@@ -109,7 +109,7 @@ def server_of(mount):
 
 
 def supervisor_of(mount):
-    return wait_for("a supervisor", lambda: mount_processes(mount)["ebb-keeper"])[0]
+    return wait_for("a supervisor", lambda: mount_processes(mount)["ebb-supervisor"])[0]
 
 
 def device_holders(mount):
@@ -125,7 +125,7 @@ def device_holders(mount):
 def kill_mount(mount):
     """Kills a mount's supervisor and its server, so that neither replaces the other."""
     both = supervisor_of(mount), server_of(mount)
-    stand_still(both[0])
+    pause_process(both[0])
     for pid in reversed(both):
         os.kill(pid, signal.SIGKILL)
     wait_for("the mount to die", lambda: not any(map(is_running, both)), pause=0.001)

@@ -14,7 +14,7 @@ import subprocess
 import time
 
 import harness
-from harness import alone, check, cluster, slow, standing_still, wait_for
+from harness import alone, check, cluster, slow, paused_process, wait_for
 from partitions import in_namespaces, machines
 from voters import complete, leader, voter_elsewhere, voters
 
@@ -156,7 +156,7 @@ def test_histories_have_an_order_while_leaders_stand_still():
         with recording(c, 22 * ROUNDS, "--readers", 2) as r:
             while not r.is_over() and changes < 4 * ROUNDS:
                 name = leader(c)
-                with standing_still(c.pid(name)):
+                with paused_process(c.pid(name)):
                     wait_for("another voter to lead", lambda: leader(c) != name, 30)
                     # Give other clients time to write: that is what is tested.
                     time.sleep(1)
@@ -225,7 +225,7 @@ def test_histories_have_an_order_while_leaders_are_cut_off():
                 first = leads()
                 machine, server = servers[first]
                 # When the leader wakes up, it hears only from its clients.
-                with standing_still(server.pid) if changes % 2 == 0 else contextlib.nullcontext():
+                with paused_process(server.pid) if changes % 2 == 0 else contextlib.nullcontext():
                     for other, _ in servers.values():
                         if other != machine:
                             net.cut(machine, other, changes % 4 != 3)

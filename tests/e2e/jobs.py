@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import harness
-from harness import check, cluster, server_of, slow, standing_still, wait_for
+from harness import check, cluster, server_of, slow, paused_process, wait_for
 
 # Eight workers write in parallel, each in a directory of its own; then one reads everything.
 WORK = """
@@ -130,7 +130,7 @@ def test_a_mount_that_hangs_does_not_hide_the_jobs_directory():
     with cluster(nodes=1) as c:
         hanging = server_of(c.mount("hangs"))
         m = c.mount()
-        with standing_still(hanging):
+        with paused_process(hanging):
             shown = c.ebb("job", "run", "--", "sh", "-c", 'echo "$EBB_JOB"').stdout
         check(shown.startswith(f"{m}/"), f"the job's directory is below {m}: {shown}")
 

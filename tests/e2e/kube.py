@@ -184,7 +184,7 @@ def processes(machine, *words):
 def away(program):
     """Stops a program of the machine `control`: MinIO, or the API server."""
     (pid,) = processes("control", program)
-    with harness.standing_still(pid):
+    with harness.paused_process(pid):
         yield
 
 

@@ -392,7 +392,7 @@ def a_container_recovers_from_the_death_of_both():
     start(made)
     sh("sub", "echo 1 > /a/f && echo 2 > /s/f")
     both = [kube.processes("node3", "ebb-csi", part)[0] for part in ("mounter", "node")]
-    harness.stand_still(both[0])
+    harness.pause_process(both[0])
     for pid in *reversed(both), *kube.processes("node3", "sleep", "888"):
         os.kill(pid, signal.SIGKILL)
     wait_for("its files", lambda: sh("sub", "cat /a/f /s/f", ok=None) == "1\n2\n", 120, 1)
@@ -521,7 +521,7 @@ def empty(name, part):
     )
     for pid in kube.processes(machine, "ebb", "serve", part):
         if f"POD_NAME={name}\0" in Path(f"/proc/{pid}/environ").read_text():
-            harness.stand_still(pid)
+            harness.pause_process(pid)
             shutil.rmtree(STATE / machine / "volumes" / bound.partition("-")[2] / part)
             os.kill(pid, signal.SIGKILL)
 
@@ -594,7 +594,7 @@ def no_api_server_and_two_controllers(writer):
         holder = lambda: get("lease", "-n", "ebb", "ebb-data")["spec"].get("holderIdentity")  # noqa: E731
         old = holder()
         is_it = lambda pid: f"POD_NAME={old}\0" in Path(f"/proc/{pid}/environ").read_text()  # noqa: E731
-        with harness.standing_still(next(filter(is_it, kube.processes("node", "ebb-kubernetes")))):
+        with harness.paused_process(next(filter(is_it, kube.processes("node", "ebb-kubernetes")))):
             wait_for("the other one", lambda: holder() != old, pause=1)
             kubectl("scale", *SET, "--replicas=3")
             kube.wait_for_nodes(3)

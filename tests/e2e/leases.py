@@ -25,7 +25,7 @@ from harness import (
     mount_stats,
     server_of,
     slow,
-    standing_still,
+    paused_process,
     time_limit,
     wait_for,
 )
@@ -121,7 +121,7 @@ def test_a_mount_that_stands_still_holds_up_others_for_a_second():
                 "both mounts show the same",
             )
             os.stat(b / "f")
-            with standing_still(pids[0]):
+            with paused_process(pids[0]):
                 begun = time.monotonic()
                 os.chmod(a / "f", 0o600 + n)
                 took = time.monotonic() - begun
@@ -314,11 +314,11 @@ def test_a_mapping_has_the_whole_file_again_after_it_was_short():
         writer, reader, size = c.mount("writer"), c.mount("reader"), 400_000
         (writer / "f").write_bytes(b"0" * size)
         program = python(MAPS_A_FILE_THAT_IS_WRITTEN_ANEW, reader / "f")
-        with standing_still(server_of(reader)):
+        with paused_process(server_of(reader)):
             (writer / "f").write_bytes(b"1" * 8192)
         print(file=program.stdin, flush=True)
         program.stdout.readline()
-        with standing_still(server_of(reader)), open(writer / "f", "r+b") as file:
+        with paused_process(server_of(reader)), open(writer / "f", "r+b") as file:
             file.write(b"2" * size)
         check(finish(program) == "2", "the end of the mapping")
 

@@ -14,7 +14,7 @@ from harness import (
     check_time,
     cluster,
     directory,
-    standing_still,
+    paused_process,
     wait_for,
 )
 
@@ -156,7 +156,7 @@ def test_a_node_that_stood_still_serves_nothing_old():
         for name in files:
             check((reader / name).read_bytes().startswith(b"old"), name)
         pid, still = c.pid("node-1"), id_of(c, "node-1")
-        with standing_still(pid):
+        with paused_process(pid):
             wait_for(
                 "replacements",
                 lambda: [n for n in nodes(c) if n["node"] == still and n["groups"] == 0],

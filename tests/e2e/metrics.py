@@ -14,7 +14,7 @@ import urllib.parse
 from pathlib import Path
 
 import harness
-from harness import HANG_SECONDS, check, cluster, free_port, slow, standing_still, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, slow, paused_process, wait_for
 
 ROOT = Path(__file__).parents[2]
 MIB = 1 << 20
@@ -152,7 +152,7 @@ def test_a_server_is_ready_only_while_the_next_one_may_go():
                 return len(ports) == 8 and all(map(is_ready, ports.values())) and ports
 
         ports = wait_for("all to be ready", all_are_ready)
-        with standing_still(c.pid("node-2")):
+        with paused_process(c.pid("node-2")):
             wait_for("the other node to say so", lambda: not is_ready(ports["node-1"]))
             said = fetch(ports["node-1"], "/readyz")
             check(said[0] == 503 and "lack a complete copy" in said[1], said)
@@ -160,7 +160,7 @@ def test_a_server_is_ready_only_while_the_next_one_may_go():
         wait_for("all to be ready again", all_are_ready)
         groups = c.status()["groups"]
         check(not groups["syncing"] and not groups["degraded"], f"ready, with {groups}")
-        with standing_still(c.pid("meta-2")), standing_still(c.pid("meta-3")):
+        with paused_process(c.pid("meta-2")), paused_process(c.pid("meta-3")):
             for name in ("meta", "node-1", "gateway", "controller"):
                 wait_for(f"{name} to miss the leader", lambda n=name: not is_ready(ports[n]))
                 check(fetch(ports[name], "/livez")[0] == 200, f"{name} is live")
@@ -214,7 +214,7 @@ def test_stats_counts_the_calls_of_a_command_and_none_of_its_own():
         cold, warm = (stats(c, other, "sum", other / "f") for other in map(c.mount, "ab"))
         check(cold["node_reads"]["bytes"] >= MIB and cold["s3_reads"]["count"], cold)
         check(warm["node_reads"]["bytes"] >= MIB and not warm["s3_reads"]["count"], warm)
-        with standing_still(c.pid("meta")):
+        with paused_process(c.pid("meta")):
             first = stats(c, m)
             check(not stats(c, m, "true")["calls"], "a command that uses no file makes no call")
             check(stats(c, m)["calls"] == first["calls"], "reading the stats changes none")

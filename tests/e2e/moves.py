@@ -4,7 +4,7 @@ import hashlib
 import os
 import time
 
-from harness import check, cluster, standing_still, wait_for
+from harness import check, cluster, paused_process, wait_for
 
 
 def test_dirty_data_moves_without_s3():
@@ -26,7 +26,7 @@ def test_dirty_data_moves_without_s3():
         dirty = c.settle()["dirty_inodes"]
         check(dirty >= len(files), f"{dirty} files are dirty")
         took = []
-        with standing_still(c.pid("s3")):
+        with paused_process(c.pid("s3")):
             for nodes in (2, 1, 3, 1):
                 began = time.monotonic()
                 c.ebb("scale", nodes, "--wait", "--deadline", 60)

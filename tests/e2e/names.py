@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 import harness
-from harness import HANG_SECONDS, check, cluster, free_port, is_running, standing_still, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, is_running, paused_process, wait_for
 
 
 class Platform:
@@ -84,7 +84,7 @@ def platform():
 
 def test_a_node_hands_its_groups_over_before_it_ends():
     with platform() as (p, check_files):
-        with standing_still(p.c.pid("s3")):
+        with paused_process(p.c.pid("s3")):
             p.running["data-0"].terminate()
             check(p.running["data-0"].wait(HANG_SECONDS) == 0, "it ends well")
             p.serve("data-1")

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 
-from harness import check, cluster, kill_mount, server_of, slow, stand_still, wait_for
+from harness import check, cluster, kill_mount, server_of, slow, pause_process, wait_for
 from leases import counters
 from voters import leader
 
@@ -50,7 +50,7 @@ def test_open_files_stay_readable_through_new_leaders_and_unlinks():
                 old = c.kill9(name)
                 killed += 1
             elif n % 3 == 2:
-                stand_still(pid)
+                pause_process(pid)
             for i in range(FILES):
                 if i % 2:
                     os.unlink(b / f"d/f{i}")

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import harness
 import pages
-from harness import check, cluster, free_port, slow, standing_still, wait_for
+from harness import check, cluster, free_port, slow, paused_process, wait_for
 from network import HERE, ip, network
 from partitions import in_namespaces
 
@@ -117,7 +117,7 @@ def crowd(port, size):
 
 
 @slow
-def test_a_crowd_of_strangers_locks_no_client_out():
+def test_a_crowd_of_unauthenticated_peers_locks_no_client_out():
     """Opens more silent connections than each port has room for, again and again. The log must stay
     short."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -174,14 +174,14 @@ def test_a_silent_s3_server_is_named_in_bounded_time():
         other = harness.Cluster(c.dir.parent / "other")
         other.extra_env = {k: v for k, v in c.s3_env().items() if k.startswith("AWS_")}
         url = other.extra_env["AWS_ENDPOINT_URL"]
-        with standing_still(c.pid("s3")):
+        with paused_process(c.pid("s3")):
             (m / "g").write_text("dirty")
             wait_for(
                 "`ebb status` to say it",
                 lambda: "no answer" in within(5, lambda: c.ebb("status")).stdout,
                 30,
             )
-            p = within(15, lambda: c.ebb("down", "--patience", 5, ok=False))
+            p = within(15, lambda: c.ebb("down", "--timeout", 5, ok=False))
             check(p.returncode == 5 and "no answer" in p.stderr, f"exit {p.returncode}: {p.stderr}")
             try:
                 p = within(

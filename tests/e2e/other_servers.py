@@ -230,7 +230,7 @@ def test_a_late_put_of_a_failed_down_does_not_give_the_bucket_away():
             return json.loads(c.s3.get(".ebb/owner"))["asleep"]
 
         front.rule = lose
-        check(c.ebb("down", "--patience", 3, ok=False).returncode and lost, "`ebb down` fails")
+        check(c.ebb("down", "--timeout", 3, ok=False).returncode and lost, "`ebb down` fails")
         front.pass_on("PUT", lost[0])
         wait_for("the cluster to hold the bucket again", lambda: not is_asleep(), 30)
         for put in lost:

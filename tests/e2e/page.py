@@ -225,7 +225,7 @@ def test_requests_whose_browser_has_left_count_until_they_end():
                 leaves.sendall(f"GET /api/top HTTP/1.1\r\n{head}".encode())
                 return select.select([leaves], [], [], 0.03)[0] and b" 429 " in leaves.recv(100)
 
-        with harness.standing_still(c.pid("meta")):
+        with harness.paused_process(c.pid("meta")):
             wait_for("the limit of a user's requests", is_refused, pause=0)
         wait_for("the end of these requests", lambda: ask(link, "/api/top")[0] == 200)
 
@@ -332,7 +332,7 @@ class Screen:
 
 
 @slow
-def test_top_shows_and_does_the_same_in_a_terminal():
+def test_status_and_top_show_the_same_frame():
     with cluster(nodes=1) as c:
         put(c, "/a\x1b]0;title\x07b")
         wait_for("the load", lambda: re.search(r"peak [\d.]+ [KM]iB/s", c.ebb("top").stdout))
@@ -430,11 +430,11 @@ def test_the_page_says_when_the_leader_changes_or_the_cluster_is_away_and_comes_
         put(c, "/f")
         b.open(link_of(c))
         b.sees("#decisions", "The cluster is new")
-        with harness.standing_still(c.pid(leader(c))):
+        with harness.paused_process(c.pid(leader(c))):
             b.sees("#notice", "The leader has changed")
             b.sees("#warnings", "doesn't answer")
             b.sees("#decisions", "The cluster is new")
-        with harness.standing_still(c.pid("meta")), harness.standing_still(c.pid("meta-2")):
+        with harness.paused_process(c.pid("meta")), harness.paused_process(c.pid("meta-2")):
             b.sees("#notice", "The cluster doesn't answer")
         b.sees("#live", "Live")
         c.kill9("controller")
@@ -520,7 +520,7 @@ def test_the_page_names_a_refusal_of_s3_and_a_dead_node():
         check(b.js("document.images.length") == 1, "an error has become an element")
         b.click("#flush-all")
         b.sees("#toast", "S3 lacks 1 change")
-        with harness.standing_still(c.pid("node-1")):
+        with harness.paused_process(c.pid("node-1")):
             b.sees("#headline", "Node 1 is away")
             b.sees("#tanks", "cut off")
         c.s3.front.rule = None

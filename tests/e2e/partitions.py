@@ -487,7 +487,7 @@ def test_a_link_too_slow_for_a_lease_keeps_its_session():
         raise harness.Skipped("a slow link needs root and /dev/net/tun")
     with cloud.link(0.8) as (address, inside), cluster(nodes=1, address=address) as c:
         far, stopped = c.mount("far", inside=inside), c.mount("stopped")
-        with harness.standing_still(harness.server_of(stopped)):
+        with harness.paused_process(harness.server_of(stopped)):
             wait_for("the younger session to end", lambda: len(c.status()["sessions"]) < 2, 90)
         (far / "made").mkdir()
         check(

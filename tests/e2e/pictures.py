@@ -109,7 +109,7 @@ def main(out):
         b.open(ada.ebb("page", "--url", link_of(c).partition("#")[0]).stdout.strip())
         b.click("#show-bill")
         take("user", schemes=["light"])
-        with harness.standing_still(c.pid("meta")):
+        with harness.paused_process(c.pid("meta")):
             b.sees("#notice", "doesn't answer")
             b.picture(out / "cluster-away.png")
         b.click("#sign-out")

@@ -35,7 +35,7 @@ from harness import (
     names_in,
     server_of,
     slow,
-    standing_still,
+    paused_process,
     stop_holders,
     wait_for,
 )
@@ -125,7 +125,7 @@ def test_a_reader_sees_a_change_that_its_mounts_dead_server_has_missed():
             os.fsync(reader.fileno())
             (other / "d/f").stat()
             server = server_of(m)
-            with contextlib.suppress(ProcessLookupError), standing_still(server):
+            with contextlib.suppress(ProcessLookupError), paused_process(server):
                 with open(other / "d/f", "r+") as writer:
                     writer.write("new")
                 os.kill(server, signal.SIGKILL)
@@ -222,7 +222,7 @@ def test_changes_wait_while_the_leader_does_not_answer():
                     returned.append(time.monotonic())
                     time.sleep(0.005)  # The pace of the program.
 
-            with ThreadPoolExecutor() as pool, standing_still(c.pid("meta")):
+            with ThreadPoolExecutor() as pool, paused_process(c.pid("meta")):
                 stopped, working = time.monotonic(), pool.submit(work)
                 wait_for("the calls to wait", lambda: time.monotonic() > returned[-1] + 1)
                 times.append(returned[-1] - stopped)
@@ -254,7 +254,7 @@ def test_a_signal_ends_a_call_that_waits_for_the_queue():
         ) as program:
             program.stdout.readline()
             expect_delegated(d)
-            with standing_still(c.pid("meta")):
+            with paused_process(c.pid("meta")):
                 until_waiting(program)
                 program.send_signal(signal.SIGINT)
                 begun = time.monotonic()
@@ -282,7 +282,7 @@ def test_a_flush_stores_each_closed_file_and_waits_for_no_paused_mount():
             c.bucket_sizes() == dict.fromkeys(["d/f0", "d/f1", "d/f2", "d/last"], 6), "the bucket"
         )
         expect_delegated(d)
-        with standing_still(server_of(m)):
+        with paused_process(server_of(m)):
             took = seconds_of(lambda: c.ebb("flush", "--wait"))
             check(sessions_of_mounts(c), f"the flush has waited {took:.0f} s for the session's end")
         c.forget_all_but_the_bucket()
@@ -433,7 +433,7 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
             fd, leader = os.open(d, os.O_RDONLY), c.pid("meta")
             # A call of the holder would keep the kernel's lock of the directory for its own minute.
             stop_holders(d)
-            with standing_still(leader):
+            with paused_process(leader):
                 calls = (os.mkdir(str(n), dir_fd=fd) for n in itertools.count())
                 return check_minute("leader", lambda: all(call is None for call in calls))
 
@@ -442,7 +442,7 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
             fd = os.open(directory(c.mount() / "d") / "f", os.O_CREAT | os.O_WRONLY)
             os.write(fd, bytes(200_000))
             os.fsync(fd)
-            with standing_still(c.pid("node-1")):
+            with paused_process(c.pid("node-1")):
                 os.write(fd, bytes(200_000))
                 return check_minute("node", lambda: os.fsync(fd))
 
@@ -559,7 +559,7 @@ def test_a_signal_from_another_pid_namespace_ends_a_call_after_20_seconds():
         )
         program.stdout.readline()
         expect_delegated(m / "d")
-        with standing_still(c.pid("meta")):
+        with paused_process(c.pid("meta")):
             begun = time.monotonic()
             until_waiting(program)
             program.send_signal(signal.SIGINT)
@@ -574,7 +574,7 @@ def test_a_lost_request_to_the_embedded_s3_server_delays_a_down_by_seconds():
     """A request to another server would block its key for a minute or more."""
     with cluster(nodes=1) as c:
         (f := c.mount() / "f").write_bytes(bytes(2 << 20))
-        harness.stand_still(c.pid("s3"))
+        harness.pause_process(c.pid("s3"))
         flush = subprocess.Popen([harness.EBB, "flush", "--wait"], env=c.env())
         wait_for("the request to be overdue", lambda: c.warnings())
         c.kill9("s3")

@@ -239,7 +239,7 @@ def test_a_checkpoint_is_read_back_after_its_node_died():
         example(c, "checkpoint.py")
         check(not c.s3.keys("runs/line/c"), "only the nodes have the checkpoint")
         # The controller must not start the node again before its disk is gone.
-        with harness.standing_still(c.pid("controller")):
+        with harness.paused_process(c.pid("controller")):
             c.kill9("node-1")
             shutil.rmtree(c.dir / "nodes/node-1")
         check("resumed at step 100" in example(c, "checkpoint.py"), "it begins anew")

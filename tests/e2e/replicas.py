@@ -6,7 +6,7 @@ import os
 import random
 import time
 
-from harness import also_delegated, check, cluster, directory, slow, standing_still, wait_for
+from harness import also_delegated, check, cluster, directory, slow, paused_process, wait_for
 from kills import Writer
 from lost_nodes import lose
 
@@ -85,7 +85,7 @@ def test_a_lost_device_takes_nothing_acked_along():
         # A paused node keeps its connections. Writers have to find out that other nodes have its
         # groups.
         before = [w.writes for w in found]
-        with standing_still(c.pid(f"node-{rng.randrange(3) + 1}")):
+        with paused_process(c.pid(f"node-{rng.randrange(3) + 1}")):
             wait_for(
                 "all writers to go on while a node is paused",
                 lambda: all(w.writes > n + 40 for w, n in zip(found, before)),
@@ -119,7 +119,7 @@ def test_a_lost_device_takes_nothing_acked_along():
         files, size = read_back(c.mount("other"), found)
         check(c.bucket_sizes() == {}, "the test must not have flushed to S3")
         counters = dict(c.status()["counters"])
-        check(counters["take_overs"] > 0 and counters["stand_ins"] == 0, f"{counters}")
+        check(counters["take_overs"] > 0 and counters["replacements"] == 0, f"{counters}")
         c.ebb("flush", "/", "--wait")
         sizes = c.bucket_sizes()
         check(len(sizes) >= files, f"{len(sizes)} objects of {files} files")

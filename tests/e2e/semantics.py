@@ -284,7 +284,7 @@ def opened_by_handle(m, handle):
         os.close(mount)
 
 
-def test_files_without_names_by_handle_and_by_number():
+def test_tmpfiles_file_handles_and_inode_numbers():
     """O_TMPFILE and linkat, file handles after the kernel has forgotten the file, and inode numbers
     that JavaScript can represent."""
     with cluster() as c:

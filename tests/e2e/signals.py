@@ -15,7 +15,7 @@ from harness import (
     cluster,
     directory,
     server_of,
-    standing_still,
+    paused_process,
     time_limit,
     wait_for,
     waits_for_mount,
@@ -95,7 +95,7 @@ def test_an_interrupted_change_is_never_made_later():
         filler = subprocess.Popen([sys.executable, "-c", fill, b / "d/e"])
         made = c.status()["inodes"]
         wait_for("some files", lambda: c.status()["inodes"] > made + 100)
-        with standing_still(server_of(b)):
+        with paused_process(server_of(b)):
             said = caught(signal.SIGINT, "rmdir", a / "d/e").communicate(timeout=time_limit(20))[0]
             check(said == "EINTR\n", f"the change is cancelled: {said}")
         killed(filler)
@@ -112,7 +112,7 @@ def test_a_killed_writer_dies_while_the_nodes_are_away():
     with cluster(nodes=1) as c:
         m = directory(c.mount() / "d")
         (m / "f").touch()
-        with standing_still(c.pid("node-1")):
+        with paused_process(c.pid("node-1")):
             took = killed(waiting("dd", "if=/dev/zero", f"of={m}/f", "bs=1M", "count=200"))
         check(set((m / "f").read_bytes()) <= {0}, "the file can be read")
         return f"it is gone after {took:.1f} s"

@@ -24,7 +24,7 @@ from harness import (
     same,
     server_of,
     slow,
-    standing_still,
+    paused_process,
     wait_for,
 )
 
@@ -160,7 +160,7 @@ def test_tar_and_rm_notice_no_kill_or_pause_of_the_mounts_server():
                     if n == 700:
                         # The write returns when the stopped mount has lost its lease.
                         os.listdir(m)
-                        with standing_still(server_of(m)):
+                        with paused_process(server_of(m)):
                             (second / command[0]).touch()
                     elif rng.randrange(100) == 0:
                         os.kill(server_of(m), signal.SIGKILL)
@@ -207,7 +207,7 @@ def test_tar_notices_no_pause_that_outlasts_the_mounts_session():
             pipe = {"stdout": subprocess.PIPE, "pipesize": 4096}
             tars[name] = subprocess.Popen([*untar, "-v"], cwd=mount / name, **pipe)
             list(itertools.islice(tars[name].stdout, 200))
-            pauses.enter_context(standing_still(server_of(mount)))
+            pauses.enter_context(paused_process(server_of(mount)))
         wait_for("the end of their sessions", lambda: len(c.status()["sessions"]) == 1)
         c.ebb("flush", "/", "--wait")
         pauses.close()
@@ -227,7 +227,7 @@ def test_an_unmount_loses_no_closed_file_while_the_leader_is_away():
             for _ in range(30):
                 names.append(str(len(names)))
                 (m / "d" / names[-1]).write_text("closed")
-            with standing_still(leader):
+            with paused_process(leader):
                 if mount_stats(m)["queued_batches"]:
                     refused(c.ebb("umount", m, ok=False), 5, "has not confirmed")
                     c.ebb("umount", "--lazy", m)

@@ -13,7 +13,7 @@ import time
 import soak_work
 from buckets import BUCKET
 from front import refuse
-from harness import check, cluster, kill_mount, server_of, slow, standing_still, wait_for
+from harness import check, cluster, kill_mount, server_of, slow, paused_process, wait_for
 from network import limit_ports, own_loopback
 from partitions import in_namespaces
 from users import team
@@ -98,7 +98,7 @@ def faults(c, rng, workers):
         return process(rng.choice([v for v in voters(c) if v["role"] != "leader"]))
 
     def pause(name):
-        with standing_still(c.pid(name)):
+        with paused_process(c.pid(name)):
             time.sleep(rng.uniform(2, 12))
 
     def without_s3():
@@ -145,7 +145,7 @@ def test_kills_slow_links_and_outages_of_s3_lose_nothing_of_two_users():
         minutes = (time.monotonic() - began) / 60
         limit_ports([], MBIT)
         found = dict(verdicts_on_mount(reader, promised))
-        c.ebb("flush", "--wait", "--patience", 1000, timeout=1200)
+        c.ebb("flush", "--wait", "--timeout", 1000, timeout=1200)
         found |= {f"s3: {path}": said for path, said in verdicts_in_bucket(c.s3, promised)}
         counts = collections.Counter(found.values())
         said = (

@@ -8,7 +8,7 @@ import shutil
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from harness import check, cluster, is_running, slow, standing_still, wait_for
+from harness import check, cluster, is_running, slow, paused_process, wait_for
 from jobs import begin, spilled
 from lost_nodes import healed, id_of, lose, write
 
@@ -38,7 +38,7 @@ def test_a_full_node_spills_and_fails_no_write():
         job, other = begin(c, c.mount("workers")), m / "other"
         other.mkdir()
         sizes = [5 << 20] * 60 + [200 << 20]
-        with standing_still(c.pid("s3")):
+        with paused_process(c.pid("s3")):
             # Not a thread: each command of this process would close the file that waits, and wait
             # with it.
             work = worker.submit(write_all, job, sizes)
@@ -141,7 +141,7 @@ def test_a_dead_node_hangs_no_reader():
         node = c.servers()[0]
         c.kill9(node)
         # The pause is the fault: the leader hears no node for longer than a job's files wait.
-        with standing_still(c.pid("meta")):
+        with paused_process(c.pid("meta")):
             time.sleep(11)
         second, third = c.mount("second"), c.mount("third")
         check(

@@ -10,7 +10,7 @@ import subprocess
 import time
 
 import harness
-from harness import check, cluster, slow, standing_still, wait_for
+from harness import check, cluster, slow, paused_process, wait_for
 from sizing import PROGRAM
 
 
@@ -35,8 +35,8 @@ def test_a_stall_of_the_leader_counts_against_no_node_and_no_hold():
     """The node stands still, too, so that no heartbeat waits for the leader."""
     with cluster(nodes=1, size="256MiB") as c:
         c.ebb("job", "begin", "--label", "held", "--hold", 6)
-        with standing_still(c.pid("node-1")):
-            with standing_still(c.pid("meta")):
+        with paused_process(c.pid("node-1")):
+            with paused_process(c.pid("meta")):
                 time.sleep(8)  # Longer than the job's hold, and than a node's lease.
             cut_off = c.status()["cut_off"]
         check(all(node["since_ms"] < 4000 for node in cut_off), f"the stall counts: {cut_off}")
@@ -50,9 +50,9 @@ def test_a_stall_of_the_leader_ends_no_session():
     with cluster(nodes=1, size="256MiB") as c:
         holder = start(c, "job", "run", "--label", "live", "--", "sleep", 600)
         wait_for("the job", lambda: jobs(c))
-        with standing_still(holder.pid):
+        with paused_process(holder.pid):
             c.settle()
-            with standing_still(c.pid("meta")):
+            with paused_process(c.pid("meta")):
                 time.sleep(42)  # Longer than a session lasts without a renewal.
             time.sleep(3)  # The leader checks its sessions, while the holder is still paused.
         check(jobs(c) == ["live"], "the job of a live holder has ended")
@@ -64,10 +64,10 @@ def test_a_stall_of_the_leader_ends_no_session():
 def test_a_stall_of_a_client_fails_none_of_its_calls():
     """The server comes back a moment after the client, whose call has a time limit of 6 s."""
     with cluster(nodes=1, size="256MiB") as c:
-        with standing_still(c.pid("meta")):
+        with paused_process(c.pid("meta")):
             status = start(c, "status")
             wait_for("its connection", lambda: has_tcp_socket(status.pid), pause=0.01)
-            with standing_still(status.pid):
+            with paused_process(status.pid):
                 time.sleep(7)  # Longer than the call's timeout.
             time.sleep(0.3)  # The client runs, while the server is still paused.
         said = status.communicate(timeout=60)[1]
@@ -136,10 +136,10 @@ def test_down_gives_machines_back_though_the_leader_is_silent_at_its_end():
         program.chmod(0o755)
         c.up(exec=str(program))
         wait_for("a node", lambda: any(n["state"] == "active" for n in c.status()["map"]["nodes"]))
-        with standing_still(c.pid("controller")):
+        with paused_process(c.pid("controller")):
             down = start(c, "down")
             wait_for("the end of the flush", (c.dir / "run/down").exists)
-            harness.stand_still(meta := c.pid("meta"))
+            harness.pause_process(meta := c.pid("meta"))
         time.sleep(15)  # The fault: the controller gets no reply from the leader for this time.
         if harness.is_running(meta):
             os.kill(meta, signal.SIGCONT)

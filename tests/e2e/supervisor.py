@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 import harness
-import keeper_work
+import supervisor_work
 from bad_input import refused
 from harness import (
     HANG_SECONDS,
@@ -33,7 +33,7 @@ from harness import (
     is_running,
     server_of,
     slow,
-    standing_still,
+    paused_process,
     stop_holders,
     supervisor_of,
     time_limit,
@@ -85,7 +85,7 @@ def work_under_kills(c, kills, more=()):
     rng, stop, a, b = random.Random(seed), c.dir.parent / "stop", c.mount("a"), c.mount("b")
     directory(a / "w")
     (a / "w/counter").write_bytes(bytes(8))
-    (a / "w/mapped").write_bytes(bytes(keeper_work.PAGE * keeper_work.PAGES))
+    (a / "w/mapped").write_bytes(bytes(supervisor_work.PAGE * supervisor_work.PAGES))
     with contextlib.closing(sqlite3.connect(a / "w/bank.db")) as db, db:
         db.executescript("create table accounts (id, sum); create table moves (note)")
         db.executemany("insert into accounts values (?, 0)", zip(range(500)))
@@ -95,7 +95,7 @@ def work_under_kills(c, kills, more=()):
         (
             name,
             subprocess.Popen(
-                [sys.executable, keeper_work.__file__, name, m / "w", stop, str(rng.random())],
+                [sys.executable, supervisor_work.__file__, name, m / "w", stop, str(rng.random())],
                 stdout=subprocess.PIPE,
             ),
         )
@@ -129,7 +129,7 @@ def work_under_kills(c, kills, more=()):
     check(int.from_bytes((b / "w/counter").read_bytes()) == rounds["counter"], "the lock has held")
     mapped = (b / "w/mapped").read_bytes()
     changes = sum(
-        int.from_bytes(mapped[at : at + 8]) for at in range(0, len(mapped), keeper_work.PAGE)
+        int.from_bytes(mapped[at : at + 8]) for at in range(0, len(mapped), supervisor_work.PAGE)
     )
     check(changes == rounds["mapping"], "each change of the mapping is there")
     with contextlib.closing(sqlite3.connect(b / "w/bank.db")) as db:
@@ -166,7 +166,7 @@ def test_a_mount_whose_servers_die_young_lets_others_append():
     with cluster() as c:
         a, b, stop = c.mount("a"), c.mount("b"), c.dir.parent / "stop"
         (a / "log").touch()
-        first = subprocess.Popen([sys.executable, keeper_work.__file__, "appends", a, stop, "1"])
+        first = subprocess.Popen([sys.executable, supervisor_work.__file__, "appends", a, stop, "1"])
         wait_for("the first line", lambda: (a / "log").stat().st_size > 0)
         replace_server(a)
         second = subprocess.Popen(["sh", "-c", f"echo second >> {b}/log"])
@@ -226,7 +226,7 @@ print(leased.read(), os.pread(gone.fileno(), 9, 0).decode(), *os.listdir(above))
         return f"the supervisor has {own} KiB, and {shared} KiB of the program's file"
 
 
-def test_a_successor_knows_directories_that_are_removed_or_moved():
+def test_the_next_server_knows_directories_that_are_removed_or_moved():
     with cluster(nodes=1) as c:
         a, b = c.mount("a"), c.mount("b")
         for path in ("x/d", "y", "z", "gone"):
@@ -257,7 +257,7 @@ print(flush=True); print(ctypes.CDLL(None).flock(fd, 2))
             a / "locked",
         )
         wait_for("it to wait for the lock", lambda: calls_begun(a, "setlk") == 1)
-        harness.stand_still(server_of(a))
+        harness.pause_process(server_of(a))
         before = calls_begun(b, "release")
         first.kill()
         p.send_signal(signal.SIGALRM)
@@ -281,7 +281,7 @@ def test_a_detached_mount_leaves_the_next_one_at_its_place_alone():
         check(os.path.ismount(m), "the new mount is still there")
 
 
-def test_a_dead_keeper_is_replaced_and_the_death_of_both_ends_the_mount():
+def test_a_dead_supervisor_is_replaced_and_the_death_of_both_ends_the_mount():
     with cluster(nodes=1) as c:
         m = c.mount()
         first, p = supervisor_of(m), python(UNSYNCED, m / "f")
@@ -308,7 +308,7 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
     with cluster(nodes=1) as c:
         m = c.mount()
         p = python(UNSYNCED, m / "f")
-        with standing_still(c.pid("meta")):
+        with paused_process(c.pid("meta")):
             first = server_of(m)
             os.kill(first, signal.SIGKILL)
             wait_for("the next server", lambda: server_of(m) != first)
@@ -321,7 +321,7 @@ def test_calls_wait_while_the_cluster_is_away_during_a_takeover():
 
 
 @slow
-def test_a_keeper_gives_up_if_no_server_stays_alive():
+def test_a_supervisor_gives_up_if_no_server_stays_alive():
     with cluster(nodes=1) as c:
         m = c.mount()
         log = Path(os.readlink(f"/proc/{supervisor_of(m)}/fd/2"))
@@ -333,7 +333,7 @@ def test_a_keeper_gives_up_if_no_server_stays_alive():
 
 
 @slow
-def test_a_successor_needs_no_token_file_and_waits_for_a_new_token():
+def test_the_next_server_needs_no_token_file_and_waits_for_a_new_token():
     with cluster(nodes=1) as c:
         ada, _ = team(c)
         m = ada.mount()
@@ -344,7 +344,7 @@ def test_a_successor_needs_no_token_file_and_waits_for_a_new_token():
         check(finish(p) == "synced and not", "the mount goes on without the file")
 
         p = python(UNSYNCED, m / "users/ada/g")
-        with standing_still(supervisor_of(m)):
+        with paused_process(supervisor_of(m)):
             os.kill(server_of(m), signal.SIGKILL)
             short = User(c, "ada", "--for", "1s")
             ada.file.write_text(short.token)
@@ -414,7 +414,7 @@ def test_a_cluster_keeps_its_program_when_another_is_installed_over_it():
             check(runs_the_old_program(c.pid(name)), f"{name} runs another program")
             check(Path(f"/proc/{c.pid(name)}/comm").read_text() == "ebb\n", f"the name of {name}")
         check("runs the program that started it" in said, said)
-        with standing_still(c.pid("meta")):
+        with paused_process(c.pid("meta")):
             down = subprocess.Popen([new, "down"], env=c.env(), stdout=subprocess.PIPE)
             wait_for("the old program to do the work", lambda: runs_the_old_program(down.pid))
         check(b"everything is in the bucket" in down.communicate()[0], "`ebb down`")
@@ -439,7 +439,7 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
         for above in c.dir.parents[:2]:
             above.chmod(above.stat().st_mode | 0o011)
         refused(upgrade(new, "setpriv", "--reuid=65534"), 1, "only root and the user")
-        with standing_still(c.pid("meta")):
+        with paused_process(c.pid("meta")):
             refused(upgrade(new), 1, "the old program goes on")
         refused(c.ebb("mount", "--upgrade", c.dir, ok=False), 1, "no mount")
         refused(upgrade(shutil.copy(new, m)), 1, "copy it to a local disk")
@@ -456,7 +456,7 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
 
 
 @also_timed
-def test_another_user_cannot_stand_in_for_a_keeper():
+def test_another_user_cannot_pose_as_a_supervisor():
     with cluster(nodes=1) as c:
         m = c.mount()
         pretend = """
@@ -559,7 +559,7 @@ def test_descriptors_come_back_from_the_store_of_systemd():
         c.mounts.clear()
 
 
-def test_a_user_other_than_root_has_a_keeper_too():
+def test_a_user_other_than_root_has_a_supervisor_too():
     if not os.stat("/dev/fuse").st_mode & 0o002:
         raise Skipped("only root may open /dev/fuse")
     with cluster(nodes=1) as c:

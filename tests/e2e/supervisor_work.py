@@ -1,4 +1,4 @@
-"""Programs that work on a mount while its server is killed: `keeper_work.py NAME DIR STOP SEED`.
+"""Programs that work on a mount while its server is killed: `supervisor_work.py NAME DIR STOP SEED`.
 
 Each works in DIR until the file STOP exists, and prints its number of rounds. No call may fail.
 """

@@ -268,7 +268,7 @@ def test_the_day_of_two_users_on_the_page_works_and_its_bill_is_right():
 
 @slow
 def test_the_bill_has_the_cached_bytes_and_outlives_the_cluster():
-    with cluster(s3="any", nodes=2, census_ms=200, meta_shards=3, outside_ms=3_600_000) as c:
+    with cluster(s3="any", nodes=2, usage_scan_ms=200, meta_shards=3, outside_ms=3_600_000) as c:
         ada, bob = team(c)
         m = ada.mount()
         (m / "users/ada/data").write_bytes(os.urandom(24 << 20))

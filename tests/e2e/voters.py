@@ -17,7 +17,7 @@ from pathlib import Path
 
 import cloud
 import harness
-from harness import Failure, check, cluster, slow, standing_still, wait_for
+from harness import Failure, check, cluster, slow, paused_process, wait_for
 from partitions import in_namespaces, machines
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "1"))
@@ -188,7 +188,7 @@ def test_kill9_and_pauses_of_the_leader_fail_no_call():
             old = c.pid(name)
             if n % 3 == 2:
                 pauses += 1
-                with standing_still(old):
+                with paused_process(old):
                     loads.wait_for_progress()
                     check(leader(c) != name, "another voter leads")
             else:
@@ -411,7 +411,7 @@ def test_a_follower_that_was_away_costs_the_leader_little_memory_and_disk():
         m, name = c.mount(), leader(c)
         pid = c.pid(name)
         away = next(process(v) for v in voters(c) if v["role"] == "follower")
-        with standing_still(c.pid(away)):
+        with paused_process(c.pid(away)):
             write_small_files(m / "scratch", 3000, 100)
             log = sum(file.stat().st_size for file in (c.dir / name / "log").glob("*.log"))
             check(log < 200 << 20, f"the log has {log >> 20} MiB")

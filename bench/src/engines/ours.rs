@@ -185,7 +185,7 @@ impl Target for Ours {
         };
         let context = DataContext {
             generation: self.grant.generation,
-            view_version: self.grant.layout.version,
+            layout_version: self.grant.layout.version,
             map_version: self.map.version,
             pg_epoch,
             content: self.grant.layout.content,

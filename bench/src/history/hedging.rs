@@ -4,8 +4,8 @@
 //! again and again, so it reaches a new leader at once. Some requests are given up without an
 //! answer.
 
-use super::rng::Rng;
 use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
+use super::rng::Rng;
 use super::{CallResult, Plan, worker};
 use crate::BenchError;
 use ebb_dataplane_protocol::auth::Role;

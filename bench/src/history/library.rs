@@ -1,7 +1,7 @@
 //! A client that uses the client library.
 
-use super::rng::Rng;
 use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
+use super::rng::Rng;
 use super::{CallResult, Plan};
 use crate::BenchError;
 use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, OpenFlags, Owner, SetAttr};

@@ -16,20 +16,20 @@
 //! answer to the `Recorder` (`record.rs`). An operation whose result is unknown is recorded without
 //! an answer. Retries belong to their operation.
 
-mod rng;
 mod hedging;
 mod library;
 mod reader;
 mod record;
+mod rng;
 
 use crate::BenchError;
 use crate::report::{Report, Row, ToReport};
-use rng::Rng;
 use ebb_client::{Cluster, Config, FileSystem, InodeId, Owner};
 use ebb_history::history::{Answer, Line, Operation};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::Credential;
 use record::Recorder;
+use rng::Rng;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,9 +5,9 @@
 //! new leader from another socket. So only the first request of a socket is a good test. Therefore
 //! a reader has several connections, and switches to the next one when the current one stalls.
 
-use super::rng::Rng;
 use super::hedging::{query, result_of};
 use super::record::{ClientName, Recorder};
+use super::rng::Rng;
 use super::{CallResult, Plan};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{SessionId, Status};

@@ -120,10 +120,8 @@ impl Cluster {
     /// Opens a session: with the token, or without one as the operator.
     pub(crate) async fn session(&self, token: Option<Token>) -> Result<Session> {
         let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
-        let (addresses, config) = (
-            self.meta.addresses().to_vec(),
-            Config { timeout: CALL_TIMEOUT, ..Config::default() },
-        );
+        let (addresses, config) =
+            (self.meta.addresses().to_vec(), Config { timeout: CALL_TIMEOUT, ..Config::default() });
         let cluster = ebb_client::Cluster::connect(addresses, credential, "ebb-csi", config).await;
         Ok(Session(FileSystem::new(&cluster.map_err(failed)?)))
     }

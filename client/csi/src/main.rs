@@ -14,13 +14,13 @@
 mod cluster;
 mod controller;
 mod grpc;
-mod supervisor;
 mod messages;
 mod mounter;
 mod node;
 mod rights;
 mod servers;
 mod settings;
+mod supervisor;
 
 use clap::{Args, Parser};
 use std::error::Error;

@@ -5,11 +5,11 @@
 
 use crate::cluster::{Cluster, failed};
 use crate::grpc::{InFlight, Result, required};
-use crate::supervisor::Supervisor;
 use crate::messages::{self, Publish, Published, Stats, Usage};
 use crate::rights::{self, Access};
 use crate::servers::Mount;
 use crate::settings::{self, Options, digest, from_kubernetes};
+use crate::supervisor::Supervisor;
 use ebb_client::{JobInfo, Journal, SetAttr};
 use ebb_fuse::MountConfig;
 use ebb_fuse::driver::{Mounted, attach, mount_table, raise_read_ahead};

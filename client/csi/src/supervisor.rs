@@ -148,8 +148,8 @@ fn connect(socket: &Path, wanted: &str) -> Option<Link> {
     // Connect through the descriptor. The socket's full path would also be too long for an address.
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()));
     let link = Link::connect(&address.ok()?).ok()?;
-    link.set_patience(Some(HELLO_TIMEOUT)).ok()?;
+    link.set_timeout(Some(HELLO_TIMEOUT)).ok()?;
     let (Message::Hello(shown), _) = link.receive()? else { return None };
-    link.set_patience(None).ok()?;
+    link.set_timeout(None).ok()?;
     (digest(&shown) == wanted).then_some(link)
 }

@@ -17,7 +17,7 @@
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
 //!
-//! [`mount`] serves a mount in this process. With a supervisor ([`keep`], [`ToKeeper`]) the mount
+//! [`mount`] serves a mount in this process. With a supervisor ([`keep`], [`SupervisorLink`]) the mount
 //! outlives the process that serves it.
 
 mod answer;
@@ -25,7 +25,6 @@ mod connection;
 mod convert;
 mod directory;
 mod filesystem;
-mod supervisor;
 mod kernel;
 mod kernel_cache;
 mod locks;
@@ -39,19 +38,20 @@ mod session;
 mod shim;
 mod stale;
 mod stats;
+mod supervisor;
 mod versions;
 mod xattr;
 
-pub use supervisor::{Handover, Role, ToKeeper, become_keeper, supervise, upgrade};
 pub use mount::{
     MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
     stop_signal, unmount,
 };
 pub use stats::{BOUNDS_US, Calls, Meter, MountStats};
+pub use supervisor::{Handover, Role, SupervisorLink, become_supervisor, supervise, upgrade};
 
 /// For a program that mounts, keeps the descriptors, and starts `ebb mount --fd` with them.
 pub mod driver {
-    pub use crate::supervisor::{Link, UNSEEN_IS_DEAD, is_connected};
     pub use crate::mount::{attach, mount_table, raise_read_ahead};
     pub use crate::mountinfo::Mounted;
+    pub use crate::supervisor::{Link, UNSEEN_IS_DEAD, is_connected};
 }

@@ -35,6 +35,7 @@ mod keys;
 mod list;
 mod listings;
 mod login;
+mod metrics;
 mod multipart;
 mod peers;
 mod put;
@@ -48,7 +49,6 @@ mod sums;
 mod tree;
 mod upload_lists;
 mod uploads;
-mod metrics;
 
 pub use access::{S3Key, is_gateway_key};
 pub use config::{GatewayConfig, Issuer};

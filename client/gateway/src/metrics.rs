@@ -1,6 +1,6 @@
 //! The metrics and the readiness of a gateway. Neither opens a session.
 
-use ebb_http::metrics::{BoxFuture, Sheet, MetricsSource};
+use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource};
 use ebb_http::port::Replies;
 use ebb_rpc::LeaderClient;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ pub(crate) struct GatewayMetrics {
 }
 
 impl MetricsSource for GatewayMetrics {
-    fn write(&self, sheet: &mut Sheet) {
+    fn write(&self, sheet: &mut MetricSet) {
         ebb_http::metrics::replies(sheet, &self.replies);
     }
 

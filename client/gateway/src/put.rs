@@ -97,7 +97,9 @@ impl Tree {
             };
             let (mode, owner) = owner_in(&dir, FileKind::File);
             let new = ebb_client::NewFile { mode, owner, replace };
-            match self.limited_call(self.fs.name_object(file.handle, dir.inode, name, new, object)).await
+            match self
+                .limited_call(self.fs.name_object(file.handle, dir.inode, name, new, object))
+                .await
             {
                 // Another request has changed the object, or removed the folder.
                 Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}

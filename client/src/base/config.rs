@@ -9,9 +9,9 @@ const WRITE_WINDOW_DEFAULT: usize = 16;
 /// The default of [`Config::read_cache_bytes`].
 const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
 /// The default of [`Config::patience`].
-const PATIENCE_DEFAULT: Duration = Duration::from_secs(60);
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How long a write waits for space while nothing is flushed, before it fails with ENOSPC.
-pub(crate) const SPACE_PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one data request. A read of data that no node caches waits for S3.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read-ahead data older than this is fetched again.
@@ -69,7 +69,7 @@ impl Default for Config {
             read_cache_bytes: READ_CACHE_BYTES_DEFAULT,
             read_window_bytes: 8 << 20,
             read_block_bytes: 1 << 20,
-            timeout: PATIENCE_DEFAULT,
+            timeout: TIMEOUT_DEFAULT,
             queues_changes: false,
             compare_age_max: Duration::from_secs(1),
             keeps_small_files: true,

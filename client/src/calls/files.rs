@@ -364,9 +364,9 @@ impl FileSystem {
         committed?;
         // `sync FILE` opens the file for reading. The reply to such an open doesn't say whether the
         // file is write-through.
-        let must_ask = !file.write && !file.inode.state().is_through;
-        if must_ask && self.is_through(file.inode.id).await? {
-            file.inode.state().is_through = true;
+        let must_ask = !file.write && !file.inode.state().is_write_through;
+        if must_ask && self.is_write_through(file.inode.id).await? {
+            file.inode.state().is_write_through = true;
             file.inode.flush_if_write_through().await?;
         }
         Ok(())
@@ -418,7 +418,7 @@ impl FileSystem {
         }
         let must_flush = file.write && {
             let state = inode.state();
-            state.is_through && state.flush_requested_at != Some(state.changes)
+            state.is_write_through && state.flush_requested_at != Some(state.changes)
         };
         let stored = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());

@@ -76,7 +76,7 @@ impl FileSystem {
         }
         cluster
             .request_delegation(|core, now| {
-                core.holds(parent).then(|| core.before_look(parent, now))?
+                core.holds(parent).then(|| core.before_lookup(parent, now))?
             })
             .await?;
         let query =
@@ -112,7 +112,7 @@ impl FileSystem {
         if cluster.synthetic_path(inode).is_some() {
             Some(crate::connection::synthetic_dirs::AGE_MAX)
         } else if self.shared.inode(inode).is_some() {
-            cluster.kernel_ttl(inode, |core, _| core.awaits_body(inode))
+            cluster.kernel_ttl(inode, |core, _| core.awaits_inline_data(inode))
         } else {
             let held =
                 || cluster.kernel_ttl(inode, |core, now| core.attr(inode, now) == Some(attr));
@@ -214,7 +214,7 @@ impl FileSystem {
     }
 
     async fn page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
-        self.shared.cluster.request_delegation(|core, now| core.before_look(dir, now)).await?;
+        self.shared.cluster.request_delegation(|core, now| core.before_lookup(dir, now)).await?;
         match self.shared.cluster.query(query).await? {
             QueryReply::Page { mut entries, end } => {
                 for entry in &mut entries {

@@ -6,11 +6,11 @@ use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::known::contents::Content;
 use crate::known::leased::{OpenLease, Opening};
-use crate::lease::Borrowed;
-use crate::open::prefetch::read_ahead;
+use crate::lease::LeasedOpen;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
 use crate::open::phase::Phase;
+use crate::open::prefetch::read_ahead;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
@@ -85,7 +85,10 @@ impl FileSystem {
 
     /// Registers an open file for an open lease. `None`: the lease was recalled, or there is a new
     /// leader.
-    fn register_leased(&self, Borrowed { file, lease, ticket }: Borrowed) -> Option<OpenedFile> {
+    fn register_leased(
+        &self,
+        LeasedOpen { file, lease, ticket }: LeasedOpen,
+    ) -> Option<OpenedFile> {
         let (cluster, id) = (&self.shared.cluster, file.attr.inode);
         let (session, epoch) = cluster.session.current();
         let grant = GrantState::new(file.grant, epoch).ok().filter(|g| g.grant.session == session);
@@ -93,7 +96,7 @@ impl FileSystem {
             cluster.leased.end_open_lease(id);
             return None;
         };
-        let content = match grant.grant.whole_body() {
+        let content = match grant.grant.whole_inline_data() {
             Some(data) => {
                 let content = Content::of_inline_data(&file.attr, data);
                 if cluster.config.keeps_small_files {

@@ -12,13 +12,13 @@
 
 pub(crate) mod advise;
 pub(crate) mod append;
-pub(crate) mod leased_open;
 pub(crate) mod files;
 pub(crate) mod fs;
+pub(crate) mod leased_open;
 pub(crate) mod locks;
-pub(crate) mod tmpfile;
 pub(crate) mod object;
 pub(crate) mod put;
 pub(crate) mod queued;
 pub(crate) mod takeover;
+pub(crate) mod tmpfile;
 pub(crate) mod xattr;

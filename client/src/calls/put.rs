@@ -42,8 +42,7 @@ impl FileSystem {
         // file.
         if !wait && !matches!(replace, Replace::Version(..)) {
             let new = New { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
-            let queued =
-                self.queue_in(dir.inode, |core, now| core.make(dir.inode, name, new, now));
+            let queued = self.queue_in(dir.inode, |core, now| core.make(dir.inode, name, new, now));
             if let Some(attr) = queued.await? {
                 return Ok(attr);
             }

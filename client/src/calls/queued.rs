@@ -4,8 +4,8 @@
 use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::connection::queue::Core;
-use crate::journal::call::{begin_effect, replayed_inode};
 use crate::delegated::{Decided, New, Now};
+use crate::journal::call::{begin_effect, replayed_inode};
 use crate::open::file::{OpenFlags, OpenedFile, Owner};
 use crate::open::phase::Phase;
 use ebb_dataplane_protocol::InodeId;
@@ -62,7 +62,8 @@ impl FileSystem {
             return Ok(None);
         }
         let Owner { uid, gid } = owner;
-        let (new, mut file) = (New { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
+        let (new, mut file) =
+            (New { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
         let made = self.queue_in(parent, |core, now| {
             let decided = core.make(parent, name, new, now);
             // Under the queue's lock, so that a return of the directory finds the open file.
@@ -106,7 +107,7 @@ impl FileSystem {
             // only after that close has returned.
             let open = self.shared.inode(inode);
             let state = open.as_ref().map(|open| open.state());
-            let is_busy = state.as_ref().is_some_and(|s| !s.is_only_here() || s.can_defer_attrs());
+            let is_busy = state.as_ref().is_some_and(|s| !s.is_only_local() || s.can_defer_attrs());
             if is_busy || core.attr(inode, now.instant).is_none() || begin_effect().is_err() {
                 return Decided::Ask;
             }

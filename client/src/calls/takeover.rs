@@ -20,7 +20,7 @@ use crate::journal::sequence::Ticket;
 use crate::open::append::Claim;
 use crate::open::buffer::JournalCopy;
 use crate::open::file::FileHandle;
-use crate::open::inode::{OpenInode, SessionHandle, InodeState};
+use crate::open::inode::{InodeState, OpenInode, SessionHandle};
 use crate::open::owners::Locker;
 use crate::open::phase::Phase;
 use async_recursion::async_recursion as boxed;
@@ -29,7 +29,7 @@ use ebb_metaplane_protocol::batch::ALL;
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, OpReply, Query, QueryReply};
-use ebb_rpc::{Credential, Seldom};
+use ebb_rpc::{Credential, LogLimiter};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -151,7 +151,7 @@ impl FileSystem {
         let setup = JournalSetup { journal: Arc::clone(&journal), session, cached_until };
         let may_be_renewed =
             session.is_some() && matches!(credential, Credential::Token { file: Some(_), .. });
-        let warnings = Seldom::default();
+        let warnings = LogLimiter::default();
         let (cluster, leader) = loop {
             let (addresses, credential, setup) =
                 (addresses.clone(), credential.clone(), Some(setup.clone()));
@@ -391,8 +391,8 @@ impl InodeState {
         (self.mtime, self.ctime, self.set) = (saved.mtime, saved.ctime, saved.set);
         (self.last_write, self.last_set) = (saved.last_write, saved.last_set);
         self.changes = saved.last_write.max(saved.last_set);
-        (self.lock_epoch, self.stale, self.is_through) =
-            (saved.lock_epoch, saved.stale, saved.is_through);
+        (self.lock_epoch, self.stale, self.is_write_through) =
+            (saved.lock_epoch, saved.stale, saved.is_write_through);
         self.failures = saved.failures;
         self.failure = (saved.failures > 0).then_some(ClientError::UnsyncedLost);
         if self.uncommitted() {

@@ -26,9 +26,9 @@ impl FileSystem {
 
     /// Whether an inode is write-through: its changes are in the bucket when their calls return.
     /// That is so if the inode, or a directory above it, has `user.ebb.durability=through`.
-    pub async fn is_through(&self, inode: InodeId) -> Result<bool> {
-        let reply = self.shared.cluster.query(Query::IsThrough(inode)).await?;
-        Ok(reply == QueryReply::IsThrough(true))
+    pub async fn is_write_through(&self, inode: InodeId) -> Result<bool> {
+        let reply = self.shared.cluster.query(Query::IsWriteThrough(inode)).await?;
+        Ok(reply == QueryReply::IsWriteThrough(true))
     }
 
     /// The value of an extended attribute. ENODATA if it doesn't exist.

@@ -109,7 +109,7 @@ impl Shared {
         let watch = async {
             loop {
                 tokio::time::sleep(STORE_POLL_INTERVAL).await;
-                self.query(Query::IsThrough(inode)).await?;
+                self.query(Query::IsWriteThrough(inode)).await?;
             }
         };
         let store = async {

@@ -4,11 +4,11 @@ use crate::Result;
 use crate::base::config::Config;
 use crate::base::error::{ClientError, unexpected};
 use crate::base::stats::Counters;
-use crate::connection::synthetic_dirs::SyntheticDirs;
 use crate::connection::map::MapCache;
 use crate::connection::pool::Pool;
 use crate::connection::queue::Batches;
 use crate::connection::session::Session;
+use crate::connection::synthetic_dirs::SyntheticDirs;
 use crate::connection::watch::watch;
 use crate::journal::call::unless_aborted;
 use crate::journal::file::Journal;
@@ -187,7 +187,7 @@ impl Cluster {
 
     /// Whether this is a synthetic directory: one above the volumes of the client's token. The
     /// cluster doesn't know this inode number.
-    pub fn is_made_up(&self, inode: InodeId) -> bool {
+    pub fn is_synthetic_dir(&self, inode: InodeId) -> bool {
         self.shared.synthetic_path(inode).is_some()
     }
 
@@ -311,7 +311,7 @@ impl Shared {
         if self.session.reopen(&self.meta, &self.label, epoch, deadline).await? {
             tracing::warn!(label = self.label, "the session had expired, and a new one was opened");
             self.map.forget();
-            self.meta.begin_anew();
+            self.meta.reset_membership();
             self.pool.clear();
             self.leased.reset();
         }

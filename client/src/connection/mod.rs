@@ -11,7 +11,6 @@
 //! Meanwhile `watch.rs` renews the session and the leases, and receives recalls. A read or write
 //! finds its core in `map.rs`, and its connection in `pool.rs`. `job.rs` begins and ends jobs.
 
-pub(crate) mod synthetic_dirs;
 pub(crate) mod change;
 pub(crate) mod cluster;
 pub(crate) mod job;
@@ -20,4 +19,5 @@ pub(crate) mod pool;
 pub(crate) mod queue;
 pub(crate) mod sender;
 pub(crate) mod session;
+pub(crate) mod synthetic_dirs;
 pub(crate) mod watch;

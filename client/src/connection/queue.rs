@@ -7,7 +7,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::Shared;
-use crate::delegated::{Decided, Delegated, LENT, Now, Observer, Queue};
+use crate::delegated::{Decided, Delegated, KERNEL_CACHE_TTL, Now, Observer, Queue};
 use crate::journal::batches::BatchCopy;
 use crate::journal::call::{SystemCall, unless_interrupted};
 use crate::journal::file::{Entry, Journal};
@@ -275,7 +275,8 @@ impl Shared {
     ) -> Option<Duration> {
         let (mut state, now) = (self.queue(), Instant::now());
         let left = self.usable(&mut state, inode)?;
-        (is_known(&state.core, now) && state.core.allow_kernel_cache(inode, now)).then_some(left.min(LENT))
+        (is_known(&state.core, now) && state.core.allow_kernel_cache(inode, now))
+            .then_some(left.min(KERNEL_CACHE_TTL))
     }
 
     /// Lets `request` ask for delegations, and waits for the batch whose number it returns.

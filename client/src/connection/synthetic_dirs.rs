@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// The token's rights are fetched again at this age. So a new volume appears within this time.
 pub(crate) const AGE_MAX: Duration = Duration::from_secs(1);
 /// Limit of cached root directories of volumes and jobs. Beyond it all are dropped.
-const TOPS_MAX: usize = 16_384;
+const VOLUME_ROOTS_MAX: usize = 16_384;
 /// The times of all synthetic directories are in the first second of 2026.
 const SYNTHETIC_TIME: Time = Time(1_767_225_600_000_000_000);
 
@@ -198,7 +198,7 @@ impl Shared {
                 QueryReply::Attr(self.synthetic_dir(synthetic, parent))
             }
             Query::Xattrs(_) => QueryReply::Xattrs(Vec::new()),
-            Query::IsThrough(_) => QueryReply::IsThrough(false),
+            Query::IsWriteThrough(_) => QueryReply::IsWriteThrough(false),
             Query::ReadLink(_) => return Err(FsError::Invalid("not a symbolic link".into()).into()),
             Query::Locked(..) | Query::Closing(_) => QueryReply::Locked(None),
             Query::Fetch(..) => return Err(FsError::IsDirectory.into()),
@@ -234,7 +234,7 @@ impl Shared {
             return Err(ClientError::Metadata("no attributes in the reply".into()));
         };
         let (parent, mut state) = (synthetic.inode_of(dir), synthetic.state());
-        if state.parents.len() >= TOPS_MAX {
+        if state.parents.len() >= VOLUME_ROOTS_MAX {
             (state.volume_roots, state.parents) = Default::default();
         }
         state.volume_roots.insert(path, attr.inode);

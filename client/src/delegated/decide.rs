@@ -1,8 +1,8 @@
 //! The changes that the holder of a delegation makes without a request. The holder never refuses a
 //! change: if the change might fail, the caller sends it to the leader as a request.
 
-use super::{Delegated, DelegatedDir, KNOWN_MAX, CachedInode, Now, Observer};
-use ebb_dataplane_protocol::{InlineData, ContentId, Generation, InodeId, Lineage, NAME_BYTES_MAX};
+use super::{CachedInode, Delegated, DelegatedDir, KNOWN_MAX, Now, Observer};
+use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use ebb_metaplane_protocol::batch::{Act, Change, Stat, origin_on_devices};
 use ebb_metaplane_protocol::object::Etag;
@@ -63,7 +63,9 @@ fn later(ctime: Time, at: Time) -> Time {
 impl New<'_> {
     fn is_valid(&self) -> bool {
         match (self.kind, self.inline_data) {
-            (FileKind::File, inline_data) => inline_data.is_none_or(|inline_data| inline_data.len() <= InlineData::BYTES_MAX),
+            (FileKind::File, inline_data) => {
+                inline_data.is_none_or(|inline_data| inline_data.len() <= InlineData::BYTES_MAX)
+            }
             (FileKind::Directory, None) => true,
             (FileKind::Symlink, Some(to)) => self.kind.may_hold(to) && to.len() <= TARGET_BYTES_MAX,
             _ => false,
@@ -169,7 +171,7 @@ impl<O: Observer> Delegated<O> {
         let origin = if avoids_memory { origin_on_devices(dir) } else { dir.origin() };
         let inode = InodeId(number).with_origin(origin);
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
-        let awaits_body = kind == FileKind::File && new.inline_data.is_none();
+        let awaits_inline_data = kind == FileKind::File && new.inline_data.is_none();
         held.names.insert(name.to_vec(), Some(inode));
         // The leader compares a directory with the bucket whenever a batch creates a name in it.
         // But a batch doesn't wait for S3. So a create only extends a recent comparison, which a
@@ -177,15 +179,17 @@ impl<O: Observer> Delegated<O> {
         if now.instant < held.compared.max(held.looked_up) + KNOWN_MAX {
             held.compared = held.compared.max(now.instant);
         }
-        held.open.extend(awaits_body.then(|| (inode, name.to_vec())));
+        held.open.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
         if is_dir {
-            let below = DelegatedDir::new(attr.clone(), held.key_headroom - name.len() - 1, now.instant);
+            let below =
+                DelegatedDir::new(attr.clone(), held.key_headroom - name.len() - 1, now.instant);
             self.held.insert(inode, below);
         }
         self.names += 1;
         let (known, since) = (KnownPart::Attrs, now.instant);
-        self.add_node(CachedInode { dir, attr: attr.clone(), known, since, awaits_body });
-        let (name, inline_data) = (name.to_vec(), new.inline_data.map(|inline_data| InlineData(inline_data.to_vec())));
+        self.add_node(CachedInode { dir, attr: attr.clone(), known, since, awaits_inline_data });
+        let (name, inline_data) =
+            (name.to_vec(), new.inline_data.map(|inline_data| InlineData(inline_data.to_vec())));
         let act = Act::Make { name, at, kind, stat: Stat::from(&attr), inline_data };
         self.queue_change(Change { dir, inode, act }, now.instant);
         Decided::Made(attr)
@@ -193,7 +197,8 @@ impl<O: Observer> Delegated<O> {
 
     pub(super) fn add_node(&mut self, node: CachedInode) {
         if self.nodes.len() >= NODES_MAX {
-            self.nodes.retain(|inode, node| node.awaits_body || self.held.contains_key(inode));
+            self.nodes
+                .retain(|inode, node| node.awaits_inline_data || self.held.contains_key(inode));
         }
         self.nodes.insert(node.attr.inode, node);
     }
@@ -218,11 +223,11 @@ impl<O: Observer> Delegated<O> {
     }
 
     /// Whether a file was created without inline data, and can still get it.
-    pub fn awaits_body(&self, file: InodeId) -> bool {
-        self.nodes.get(&file).is_some_and(|node| node.awaits_body)
+    pub fn awaits_inline_data(&self, file: InodeId) -> bool {
+        self.nodes.get(&file).is_some_and(|node| node.awaits_inline_data)
     }
 
-    /// Gives a file that [`Self::awaits_body`] its attributes, and its inline data of at most
+    /// Gives a file that [`Self::awaits_inline_data`] its attributes, and its inline data of at most
     /// [`InlineData::BYTES_MAX`]. If `inline_data` returns `None`, the file goes on waiting.
     pub fn fill(
         &mut self,
@@ -232,7 +237,11 @@ impl<O: Observer> Delegated<O> {
         now: Now,
     ) -> Decided {
         let stat = Stat { ctime: stat.ctime.min(self.time(now)), ..stat };
-        if self.awaits_body(file) { self.restat(file, stat, inline_data, now) } else { Decided::Ask }
+        if self.awaits_inline_data(file) {
+            self.restat(file, stat, inline_data, now)
+        } else {
+            Decided::Ask
+        }
     }
 
     fn restat(
@@ -247,19 +256,23 @@ impl<O: Observer> Delegated<O> {
         if let Some(obstacle) = self.obstacle(dir).or_else(own) {
             return obstacle;
         }
-        let (Some(node), inline_data) = (self.nodes.get_mut(&inode), inline_data()) else { return Decided::Ask };
+        let (Some(node), inline_data) = (self.nodes.get_mut(&inode), inline_data()) else {
+            return Decided::Ask;
+        };
         let attr = self.held.get_mut(&inode).map_or(&mut node.attr, |held| &mut held.attr);
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.dirty) = (stat.atime, stat.mtime, true);
         attr.is_implied = false;
         // A program may have read the ctime of a file that it closes without a change.
-        if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty()) || stat.ctime > attr.ctime {
+        if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
+            || stat.ctime > attr.ctime
+        {
             attr.ctime = later(attr.ctime, stat.ctime);
         }
         if let Some(inline_data) = &inline_data {
             attr.size = inline_data.0.len() as u64;
             attr.etag = Etag::default().next(inode, attr.ctime);
-            (node.awaits_body, node.since) = (false, now.instant);
+            (node.awaits_inline_data, node.since) = (false, now.instant);
         }
         let attr = attr.clone();
         let act = Act::Set { lineage: attr.lineage, stat: Stat::from(&attr), inline_data };
@@ -271,7 +284,8 @@ impl<O: Observer> Delegated<O> {
     /// client has a file open.
     pub fn remove(
         &mut self,
-        dir: InodeId, name: &[u8],
+        dir: InodeId,
+        name: &[u8],
         is_dir: bool,
         is_open: impl FnOnce(InodeId) -> bool,
         now: Now,

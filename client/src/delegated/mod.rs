@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 /// may change the bucket, and the leader checks the bucket only when it gets a request.
 const KNOWN_MAX: Duration = Duration::from_secs(1);
 /// How long the kernel may cache names and attributes of a delegated directory.
-pub const LENT: Duration = Duration::from_millis(60);
+pub const KERNEL_CACHE_TTL: Duration = Duration::from_millis(60);
 
 /// A moment on both clocks of the client.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ struct CachedInode {
     /// When the inode was listed or created.
     since: Instant,
     /// The inode is an open file that was created without inline data.
-    awaits_body: bool,
+    awaits_inline_data: bool,
 }
 
 /// A delegated directory.
@@ -232,7 +232,8 @@ impl<O: Observer> Delegated<O> {
         let node = self.nodes.get(&inode)?;
         // Other clients may change a subdirectory that isn't held.
         let is_exact = node.known == KnownPart::Attrs && node.attr.kind != FileKind::Directory;
-        (is_exact && (node.awaits_body || now < node.since + KNOWN_MAX)).then_some(&node.attr)
+        (is_exact && (node.awaits_inline_data || now < node.since + KNOWN_MAX))
+            .then_some(&node.attr)
     }
 
     /// The inode of a name, or `Some(None)` if the name doesn't exist. `None`: not known here.
@@ -243,7 +244,7 @@ impl<O: Observer> Delegated<O> {
             Some(inode) => {
                 let node = self.nodes.get(&(*inode)?)?;
                 let is_sure = self.holds(node.attr.inode) || now < node.since + KNOWN_MAX;
-                (is_sure || node.awaits_body).then_some(*inode)
+                (is_sure || node.awaits_inline_data).then_some(*inode)
             }
         }
     }
@@ -293,12 +294,12 @@ impl<O: Observer> Delegated<O> {
         Some((entries, rest.next().is_none()))
     }
 
-    /// Lets the kernel cache the attributes of an inode, and the names in it, for [`LENT`]. Returns
+    /// Lets the kernel cache the attributes of an inode, and the names in it, for [`KERNEL_CACHE_TTL`]. Returns
     /// `false` if the delegation that covers them may end sooner.
     pub fn allow_kernel_cache(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self.nodes.get(&inode).map(|node| node.dir).filter(|_| !self.holds(inode));
         let held = self.held.get_mut(&parent.unwrap_or(inode)).filter(|held| !held.is_closing);
-        held.map(|held| held.kernel_cached_until = now + LENT).is_some()
+        held.map(|held| held.kernel_cached_until = now + KERNEL_CACHE_TTL).is_some()
     }
 
     /// Announces a change that is sent as a request. Returns the request's number, for

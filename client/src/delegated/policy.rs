@@ -1,11 +1,11 @@
 //! Decides when a client asks for a delegation, and when it returns one. Both go through the queue,
 //! so a late reply can't bring back a delegation that has ended.
 
-use super::{Delegated, DelegatedDir, KNOWN_MAX, ShardState, CachedInode, Observer};
+use super::{CachedInode, Delegated, DelegatedDir, KNOWN_MAX, Observer, ShardState};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
-    ALL, Batch, Batched, Change, KEY_ROOM, LISTED_MAX, Listing, WANTED_MAX, Wanted,
+    ALL, Batch, Batched, Change, KEY_HEADROOM_BYTES, LISTED_MAX, Listing, WANTED_MAX, Wanted,
 };
 use ebb_metaplane_protocol::shards::of_inode;
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ impl<O: Observer> Delegated<O> {
     /// bring the directory's delegation.
     pub fn before_change(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         if self.holds(dir) {
-            return self.before_look(dir, now);
+            return self.before_lookup(dir, now);
         }
         // A program that has emptied a delegated directory is likely to continue in its parent.
         let emptied = self
@@ -92,7 +92,7 @@ impl<O: Observer> Delegated<O> {
     /// Must be called before a listing, and before a lookup in a delegated directory. While a
     /// program is removing a tree, returns a batch to wait for, which asks for the directories that
     /// the program will need next.
-    pub fn before_look(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
+    pub fn before_lookup(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         let (last, _) = self.removing.filter(|(_, at)| now < *at + IDLE)?;
         let Some(held) = self.held.get_mut(&dir) else {
             let dirs = self.next_to_remove(dir)?;
@@ -161,7 +161,8 @@ impl<O: Observer> Delegated<O> {
                 shard_state.may_hold |= !applied.delegated.is_empty();
                 shard_state.numbers = applied.numbers;
                 shard_state.numbers.skip_to(shard_state.next);
-                let is_recalled = shard_state.may_hold && applied.is_recalled || shard_state.is_recalled;
+                let is_recalled =
+                    shard_state.may_hold && applied.is_recalled || shard_state.is_recalled;
                 listings.into_iter().for_each(|new| self.install(new, batch.wanted.is_deep, now));
                 if is_recalled {
                     self.recall(batch.shard, ALL);
@@ -185,12 +186,14 @@ impl<O: Observer> Delegated<O> {
         expects_removals: bool,
         now: Instant,
     ) {
-        let (dir, mut held) = (attr.inode, DelegatedDir::new(attr, KEY_ROOM, now));
+        let (dir, mut held) = (attr.inode, DelegatedDir::new(attr, KEY_HEADROOM_BYTES, now));
         held.expected_removals = if expects_removals { WANTED_MAX } else { 0 };
-        if let Some(DelegatedDir { open, kernel_cached_until, is_closing, expected_removals, .. }) =
-            self.take_held(dir)
+        if let Some(DelegatedDir {
+            open, kernel_cached_until, is_closing, expected_removals, ..
+        }) = self.take_held(dir)
         {
-            held = DelegatedDir { open, kernel_cached_until, is_closing, expected_removals, ..held };
+            held =
+                DelegatedDir { open, kernel_cached_until, is_closing, expected_removals, ..held };
         }
         for entry in entries {
             let (attr, known) = (entry.attr, entry.known);
@@ -198,7 +201,13 @@ impl<O: Observer> Delegated<O> {
             let is_covered = attr.nlink == 1 || attr.kind == FileKind::Directory;
             held.names.insert(entry.name, is_covered.then_some(attr.inode));
             if is_covered {
-                self.add_node(CachedInode { dir, attr, known, since: now, awaits_body: false });
+                self.add_node(CachedInode {
+                    dir,
+                    attr,
+                    known,
+                    since: now,
+                    awaits_inline_data: false,
+                });
             }
         }
         self.names += held.names.len();

@@ -105,7 +105,7 @@ pub(crate) struct SavedInode {
     pub(crate) lock_epoch: Option<u64>,
     pub(crate) failures: u64,
     pub(crate) stale: bool,
-    pub(crate) is_through: bool,
+    pub(crate) is_write_through: bool,
 }
 
 /// A batch of the queue. Its extent has each [`SavedChange`] after its length (4 bytes).

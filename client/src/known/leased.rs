@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::known::contents::{Content, Contents};
-use crate::lease::{Borrowed, Cache, Counts, Ticket};
+use crate::lease::{Cache, Counts, LeasedOpen, Ticket};
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
@@ -46,7 +46,7 @@ pub(crate) struct OpenLease {
 /// The next step of an open for reading.
 pub(crate) enum Opening {
     /// The cache has an open lease, so no request is needed.
-    Cached(Box<Borrowed>),
+    Cached(Box<LeasedOpen>),
     /// Ask the leader for an open lease, and for these files ahead.
     Fetch(Ticket, Ahead),
     /// The client has no lease now, so the file needs a handle.
@@ -136,7 +136,7 @@ impl MetadataCache {
     /// An open lease for a file that an earlier process had open.
     pub(crate) fn inherit_open_lease(&self, inode: InodeId) -> OpenLease {
         let mut cache = self.cache();
-        cache.begin_loan(inode, 0);
+        cache.begin_lease_use(inode, 0);
         let ticket = cache.asks(Instant::now());
         OpenLease { lease: INHERITED, ticket }
     }
@@ -277,12 +277,17 @@ impl MetadataCache {
 
     /// Caches the reply to an open, and returns the open lease. Leaves in `fetched.ahead` only the
     /// files whose leases may be used.
-    pub(crate) fn store_fetched(&self, ticket: Ticket, fetched: &mut Fetched) -> Option<Borrowed> {
+    pub(crate) fn store_fetched(
+        &self,
+        ticket: Ticket,
+        fetched: &mut Fetched,
+    ) -> Option<LeasedOpen> {
         let (mut cache, lease) = (self.cache(), fetched.lease);
-        fetched.ahead.retain(|file| cache.store_lent(ticket, lease, file));
+        fetched.ahead.retain(|file| cache.store_leased_file(ticket, lease, file));
         cache.store_listings(ticket, lease, &fetched.listings);
-        let own = cache.store_lent(ticket, lease, &fetched.file).then(|| fetched.file.clone());
-        cache.borrow_fetched(own?, Instant::now())
+        let own =
+            cache.store_leased_file(ticket, lease, &fetched.file).then(|| fetched.file.clone());
+        cache.open_fetched(own?, Instant::now())
     }
 
     /// Like [`Self::store_fetched`], for a file that was fetched by its name.
@@ -292,7 +297,7 @@ impl MetadataCache {
         dir: InodeId,
         name: &[u8],
         fetched: &mut Fetched,
-    ) -> Option<Borrowed> {
+    ) -> Option<LeasedOpen> {
         let mut cache = self.cache();
         cache.store_entry(ticket, fetched.lease, dir, name, Some(&fetched.file.attr));
         let is_full = cache.is_full();
@@ -305,7 +310,7 @@ impl MetadataCache {
 
     /// All bytes of a file, if an open and a read would need no request.
     pub(crate) fn small_file_bytes(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
-        let attr = self.cache().glance(inode, Instant::now(), age_max)?.clone();
+        let attr = self.cache().open_and_close(inode, Instant::now(), age_max)?.clone();
         self.contents.bytes_of(&attr)
     }
 
@@ -324,12 +329,12 @@ impl MetadataCache {
     /// Whether an open lease is still valid: it was not recalled since the request, and the leader
     /// has not changed.
     pub(crate) fn may_use(&self, open_lease: &OpenLease, inode: InodeId) -> bool {
-        self.cache().may_borrow(open_lease.ticket, open_lease.lease, inode)
+        self.cache().may_use_open_lease(open_lease.ticket, open_lease.lease, inode)
     }
 
     /// Ends one use of an open lease.
     pub(crate) fn end_open_lease(&self, inode: InodeId) {
-        self.cache().end_loan(inode);
+        self.cache().end_lease_use(inode);
     }
 
     /// Records that a watch call got no reply, so that the next call repeats its returns.

@@ -8,8 +8,8 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::SignedGrant;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::FileKind;
-use ebb_metaplane_protocol::lease::{LENT_PER_SESSION_MAX, Lease, Watched};
-use ebb_metaplane_protocol::query::{AHEAD_MAX, DirEntry, KnownPart, LeasedPage, LentFile};
+use ebb_metaplane_protocol::lease::{Lease, OPEN_LEASES_PER_SESSION_MAX, Watched};
+use ebb_metaplane_protocol::query::{AHEAD_MAX, DirEntry, KnownPart, LeasedFile, LeasedPage};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -21,9 +21,9 @@ const TOP: InodeId = InodeId(2);
 const FILES: usize = 2_000;
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-pub(super) fn leased_file(inode: InodeId) -> LentFile {
+pub(super) fn leased_file(inode: InodeId) -> LeasedFile {
     let grant = SignedGrant { bytes: Vec::new(), mac: Default::default() };
-    LentFile { attr: super::tests::attr(inode.0 as usize, 0), grant }
+    LeasedFile { attr: super::tests::attr(inode.0 as usize, 0), grant }
 }
 
 struct Program {
@@ -87,15 +87,15 @@ impl Program {
                     self.cache.store_listings(ticket, lease, &[(next, entries.clone())]);
                     ahead.next.extend(entries.iter().rev().map(|entry| entry.attr.inode));
                 } else {
-                    assert!(self.cache.store_lent(ticket, lease, &leased_file(next)));
+                    assert!(self.cache.store_leased_file(ticket, lease, &leased_file(next)));
                     self.fetched.insert(next);
                     ahead.files -= 1;
                 }
             }
-            assert!(self.cache.store_lent(ticket, lease, &leased_file(file)));
-            self.cache.borrow_fetched(leased_file(file), self.now).expect("its open lease is cached");
+            assert!(self.cache.store_leased_file(ticket, lease, &leased_file(file)));
+            self.cache.open_fetched(leased_file(file), self.now).expect("its open lease is cached");
         }
-        self.cache.end_loan(file);
+        self.cache.end_lease_use(file);
     }
 
     /// As grep does, or with `files_first` as Python's `os.walk`.
@@ -202,9 +202,9 @@ fn only_a_whole_page_that_was_compared_is_a_listing() {
 }
 
 #[test]
-fn offers_are_bounded_and_each_loan_is_returned() {
+fn cached_open_leases_are_bounded_and_each_is_returned() {
     let mut p = Program::new(&mut StdRng::seed_from_u64(1));
-    let (files, mut returned) = (LENT_PER_SESSION_MAX as u64, 0);
+    let (files, mut returned) = (OPEN_LEASES_PER_SESSION_MAX as u64, 0);
     for file in 0..files {
         p.read(InodeId(1_000_000 + file));
         returned += p.cache.watch(0).returned.len() as u64;

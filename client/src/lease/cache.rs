@@ -1,7 +1,7 @@
 //! The client's cache of attributes, names, listings and open leases.
 
+use super::open_leases::OpenLeases;
 use super::prefetch::Streak;
-use super::open_leases::Loans;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
@@ -104,7 +104,7 @@ pub struct Cache {
     grantors: BTreeMap<u8, Grantor>,
     pub(super) attrs: HashMap<InodeId, Known>,
     pub(super) dirs: HashMap<InodeId, Dir>,
-    pub(super) open_leases: Loans,
+    pub(super) open_leases: OpenLeases,
     pub(super) open_streak: Streak,
     pub(super) lookup_streak: Streak,
     names: usize,
@@ -192,7 +192,7 @@ impl Cache {
     }
 
     fn clear(&mut self) {
-        self.open_leases.cached.clear().into_iter().for_each(|inode| self.end_loan(inode));
+        self.open_leases.cached.clear().into_iter().for_each(|inode| self.end_lease_use(inode));
         self.attrs.clear();
         self.dirs.clear();
         self.names = 0;
@@ -244,7 +244,8 @@ impl Cache {
     /// How long a cached name is valid, if it belongs to that inode.
     pub fn lease_on_name(
         &self,
-        dir: InodeId, name: &[u8],
+        dir: InodeId,
+        name: &[u8],
         inode: InodeId,
         now: Instant,
     ) -> Option<Duration> {
@@ -351,7 +352,8 @@ impl Cache {
         &mut self,
         ticket: Ticket,
         lease: Lease,
-        dir: InodeId, name: &[u8],
+        dir: InodeId,
+        name: &[u8],
         attr: Option<&Attr>,
     ) {
         if let Some(attr) = attr {
@@ -405,12 +407,7 @@ impl Cache {
     }
 
     /// Caches the reply to a request for the page after a name.
-    pub fn store_listed(
-        &mut self,
-        ticket: Ticket,
-        dir: InodeId, after: &[u8],
-        page: &LeasedPage,
-    ) {
+    pub fn store_listed(&mut self, ticket: Ticket, dir: InodeId, after: &[u8], page: &LeasedPage) {
         let is_all = page.compared && page.end && after.is_empty();
         self.store_page(ticket, page.lease, dir, &page.entries, is_all);
         if page.compared && !is_all {

@@ -23,5 +23,5 @@ mod recent;
 pub(crate) mod tests;
 
 pub use cache::{Cache, Counts, Ticket};
-pub use open_leases::Borrowed;
+pub use open_leases::LeasedOpen;
 pub use recent::Recent;

@@ -9,7 +9,7 @@ use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{LEASE, Lease, Watch, Watched};
-use ebb_voter::leases::{Leases, Lent};
+use ebb_voter::leases::{Leases, OpenLeaseTable};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -54,7 +54,7 @@ enum Message {
         files: Vec<InodeId>,
         ask: (u64, Ticket),
     },
-    Lent {
+    OpenLeaseTable {
         files: Vec<InodeId>,
         ask: (u64, Ticket),
         lease: Option<Lease>,
@@ -111,7 +111,7 @@ struct Sim {
     without: Break,
     now: Instant,
     leases: Leases,
-    open_leases: Lent,
+    open_leases: OpenLeaseTable,
     term: u64,
     serves_from: Instant,
     files: BTreeMap<InodeId, File>,
@@ -137,7 +137,7 @@ impl Sim {
             without,
             now,
             leases: Leases::default(),
-            open_leases: Lent::default(),
+            open_leases: OpenLeaseTable::default(),
             term: 0,
             serves_from: now,
             files: BTreeMap::new(),
@@ -218,7 +218,7 @@ impl Sim {
         while let Some(i) = self.net.iter().position(|m| {
             let to_client = matches!(
                 m.2,
-                Message::Lent { .. } | Message::Watched { .. } | Message::Opened { .. }
+                Message::OpenLeaseTable { .. } | Message::Watched { .. } | Message::Opened { .. }
             );
             let paused = self.clients[m.1].paused.is_some_and(|until| until > self.now);
             m.0 <= self.now && !(to_client && paused)
@@ -303,7 +303,7 @@ impl Sim {
         let Some(local) = locals.choose(&mut self.rng) else { return };
         let c = &mut self.clients[client];
         match c.open.remove(local) {
-            Some((file, Hold::Leased(_) | Hold::Taking(_))) => c.cache.end_loan(file),
+            Some((file, Hold::Leased(_) | Hold::Taking(_))) => c.cache.end_lease_use(file),
             Some((file, Hold::Handle)) => self.release(client, file),
             // A client that gives up an open doesn't wait for the reply.
             Some((_, Hold::Asked)) | None => {}
@@ -337,7 +337,7 @@ impl Sim {
                 *hold = Hold::Taking(lease);
                 out.push(Message::Open { file: *file, local: *local });
                 if without == Break::HandleComesLater {
-                    c.cache.end_loan(*file);
+                    c.cache.end_lease_use(*file);
                 }
             }
         }
@@ -367,9 +367,9 @@ impl Sim {
                 files.retain(|f| {
                     lease.is_some_and(|l| self.open_leases.grant(session(client), *f, l.number))
                 });
-                self.send(client, Message::Lent { files, ask, lease });
+                self.send(client, Message::OpenLeaseTable { files, ask, lease });
             }
-            Message::Lent { files, ask: (local, mut ticket), lease } => {
+            Message::OpenLeaseTable { files, ask: (local, mut ticket), lease } => {
                 let c = &mut self.clients[client];
                 // Each request has one reply.
                 let Some(&(own, Hold::Asked)) = c.open.get(&local) else { return };
@@ -379,16 +379,18 @@ impl Sim {
                     ticket = c.cache.asks(now);
                 }
                 for file in files {
-                    if !c.cache.store_lent(ticket, lease, &leased_file(file)) {
+                    if !c.cache.store_leased_file(ticket, lease, &leased_file(file)) {
                         continue;
                     }
                     if file == own && !c.open.contains_key(&local) {
-                        c.cache.borrow_fetched(leased_file(file), now).expect("its open lease is cached");
+                        c.cache
+                            .open_fetched(leased_file(file), now)
+                            .expect("its open lease is cached");
                         c.open.insert(local, (file, Hold::Leased(lease)));
                         self.counts[0] += 1;
                     }
                     if without == Break::CachedLeaseIsNoUse {
-                        c.cache.end_loan(file);
+                        c.cache.end_lease_use(file);
                     }
                 }
             }
@@ -432,14 +434,14 @@ impl Sim {
                     Some((_, hold @ Hold::Taking(_))) if exists => {
                         *hold = Hold::Handle;
                         if without != Break::HandleComesLater {
-                            c.cache.end_loan(file);
+                            c.cache.end_lease_use(file);
                         }
                         self.counts[1] += 1;
                     }
                     _ if exists => self.release(client, file),
                     Some(_) => {
                         c.open.remove(&local);
-                        c.cache.end_loan(file);
+                        c.cache.end_lease_use(file);
                     }
                     None => {}
                 }

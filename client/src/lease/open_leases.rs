@@ -9,12 +9,12 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lease::{Lease, RETURNED_MAX, Watch, shard_of};
-use ebb_metaplane_protocol::query::{DirEntry, LentFile};
+use ebb_metaplane_protocol::query::{DirEntry, LeasedFile};
 use std::time::{Duration, Instant};
 
 /// Maximum number of cached open leases. A file with inline data counts once more for each KiB of
 /// it. A session may have twice as many open leases in all.
-const OFFERS_MAX: usize = 32_768;
+const CACHED_LEASES_MAX: usize = 32_768;
 /// Maximum age of a cached open lease.
 const CACHED_LEASE_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -27,20 +27,20 @@ pub(super) struct CachedOpenLease {
     pub(super) opened: Option<Instant>,
 }
 
-/// One use of an open lease, by an open. It must be ended with [`Cache::end_loan`].
+/// One use of an open lease, by an open. It must be ended with [`Cache::end_lease_use`].
 #[derive(Debug)]
-pub struct Borrowed {
+pub struct LeasedOpen {
     /// The file's attributes and grant.
-    pub file: LentFile,
+    pub file: LeasedFile,
     /// The lease whose number the open lease has.
     pub lease: Lease,
-    /// For [`Cache::may_borrow`].
+    /// For [`Cache::may_use_open_lease`].
     pub ticket: Ticket,
 }
 
 /// A client's open leases, and the returns that it has not reported yet.
 #[derive(Default)]
-pub(super) struct Loans {
+pub(super) struct OpenLeases {
     /// For each file: the number of uses, and the highest number of its open leases. If two
     /// metadata shards have granted one, only one shard gets the return; the other has to recall
     /// its lease.
@@ -57,13 +57,13 @@ pub(super) struct Loans {
 
 impl Cache {
     /// Begins a use of the open lease with this number.
-    pub fn begin_loan(&mut self, inode: InodeId, number: u64) {
+    pub fn begin_lease_use(&mut self, inode: InodeId, number: u64) {
         let (uses, latest) = self.open_leases.files.entry(inode).or_default();
         (*uses, *latest) = (*uses + 1, number.max(*latest));
     }
 
     /// Ends a use: the file was closed, or has a handle in the log.
-    pub fn end_loan(&mut self, inode: InodeId) {
+    pub fn end_lease_use(&mut self, inode: InodeId) {
         let Some((uses, number)) = self.open_leases.files.get_mut(&inode) else { return };
         *uses -= 1;
         if *uses > 0 {
@@ -82,17 +82,17 @@ impl Cache {
 
     /// Whether an open lease may be used: the present leader has granted it, and the file was
     /// neither recalled nor returned since the request.
-    pub fn may_borrow(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+    pub fn may_use_open_lease(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         self.may_keep(ticket, lease, inode)
     }
 
     /// Caches the open lease on a file from a reply. Returns `false` if the lease may not be used;
     /// it is then given back.
-    pub fn store_lent(&mut self, ticket: Ticket, lease: Lease, file: &LentFile) -> bool {
+    pub fn store_leased_file(&mut self, ticket: Ticket, lease: Lease, file: &LeasedFile) -> bool {
         let inode = file.attr.inode;
-        self.begin_loan(inode, lease.number);
-        if !self.may_borrow(ticket, lease, inode) {
-            self.end_loan(inode);
+        self.begin_lease_use(inode, lease.number);
+        if !self.may_use_open_lease(ticket, lease, inode) {
+            self.end_lease_use(inode);
             return false;
         }
         self.store(ticket, lease, &file.attr);
@@ -109,7 +109,7 @@ impl Cache {
             .insert(inode, cached, 1 + file.grant.bytes.len() / 1_024)
             .is_some()
         {
-            self.end_loan(inode);
+            self.end_lease_use(inode);
         }
         true
     }
@@ -125,18 +125,28 @@ impl Cache {
     }
 
     /// Opens a file under its cached open lease. `None`: the open needs a request.
-    pub fn open_cached(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<Borrowed> {
+    pub fn open_cached(
+        &mut self,
+        inode: InodeId,
+        now: Instant,
+        age_max: Duration,
+    ) -> Option<LeasedOpen> {
         if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }
         let attr = self.good_attr(inode, now)?.clone();
         let grant = self.open_leases.cached.get(inode)?.grant.clone();
-        self.borrow_fetched(LentFile { attr, grant }, now)
+        self.open_fetched(LeasedFile { attr, grant }, now)
     }
 
     /// Counts as an open and a close of a file under its cached open lease. Returns the file's
     /// attributes.
-    pub fn glance(&mut self, inode: InodeId, now: Instant, age_max: Duration) -> Option<&Attr> {
+    pub fn open_and_close(
+        &mut self,
+        inode: InodeId,
+        now: Instant,
+        age_max: Duration,
+    ) -> Option<&Attr> {
         if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }
@@ -145,13 +155,13 @@ impl Cache {
         self.good_attr(inode, now)
     }
 
-    /// Opens a file right after [`Self::store_lent`] has cached it, however long the request took.
-    pub fn borrow_fetched(&mut self, file: LentFile, now: Instant) -> Option<Borrowed> {
+    /// Opens a file right after [`Self::store_leased_file`] has cached it, however long the request took.
+    pub fn open_fetched(&mut self, file: LeasedFile, now: Instant) -> Option<LeasedOpen> {
         let cached = self.open_leases.cached.get_mut(file.attr.inode)?;
         cached.opened = Some(now);
         let lease = cached.lease;
-        self.begin_loan(file.attr.inode, lease.number);
-        Some(Borrowed { file, lease, ticket: self.asks(now) })
+        self.begin_lease_use(file.attr.inode, lease.number);
+        Some(LeasedOpen { file, lease, ticket: self.asks(now) })
     }
 
     /// Notes that a listing has compared these files with their objects.
@@ -167,24 +177,24 @@ impl Cache {
     /// Drops the cached open lease of a file.
     pub fn withdraw(&mut self, inode: InodeId) {
         if self.open_leases.cached.remove(inode).is_some() {
-            self.end_loan(inode);
+            self.end_lease_use(inode);
         }
     }
 
     /// Drops cached open leases that are too old, or beyond the limit.
     pub fn expire(&mut self, now: Instant) {
-        let dropped = self.open_leases.cached.trim(now, OFFERS_MAX, CACHED_LEASE_AGE_MAX);
-        dropped.into_iter().for_each(|inode| self.end_loan(inode));
+        let dropped = self.open_leases.cached.trim(now, CACHED_LEASES_MAX, CACHED_LEASE_AGE_MAX);
+        dropped.into_iter().for_each(|inode| self.end_lease_use(inode));
     }
 
     /// Handles the leader's recalls of open leases, each with its number. Files that aren't in use
     /// are returned.
     pub fn wanted(&mut self, files: &[(InodeId, u64)]) {
         for &(inode, number) in files {
-            self.begin_loan(inode, number);
+            self.begin_lease_use(inode, number);
             // The file may still have its name, and so a cached open lease (R143).
             self.withdraw(inode);
-            self.end_loan(inode);
+            self.end_lease_use(inode);
         }
     }
 
@@ -204,7 +214,7 @@ impl Cache {
     }
 }
 
-impl Loans {
+impl OpenLeases {
     /// Adds the returns to a call that is about to be sent to a metadata shard.
     pub(super) fn add_returns(&mut self, shard: u8, watch: &mut Watch) {
         let own = self.returned.extract_if(.., |(_, number)| shard_of(*number) == shard);

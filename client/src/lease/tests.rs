@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
 use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, Watched};
-use ebb_voter::leases::{RecallExemption, Leases};
+use ebb_voter::leases::{Leases, RecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;

@@ -8,7 +8,7 @@
 use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
-use crate::open::inode::{OpenInode, InodeState};
+use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::Shared;
 use crate::open::writer::{Unsent, check_end};
 use ebb_metaplane_protocol::lock::{LockMode, NO_FILE, end};

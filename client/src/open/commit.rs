@@ -144,8 +144,11 @@ impl OpenInode {
             let _own = self.own_commit(&commit);
             let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
             match reply {
-                Ok((ref reply @ (OpReply::Attr(ref attr) | OpReply::WriteThrough(ref attr)), _)) => {
-                    self.state().is_through |= matches!(reply, OpReply::WriteThrough(_));
+                Ok((
+                    ref reply @ (OpReply::Attr(ref attr) | OpReply::WriteThrough(ref attr)),
+                    _,
+                )) => {
+                    self.state().is_write_through |= matches!(reply, OpReply::WriteThrough(_));
                     // The new attributes are stored before the pending changes are removed. So a
                     // `stat` in between still sees the changes.
                     self.state().update_attr(attr);
@@ -172,7 +175,7 @@ impl OpenInode {
     pub(crate) async fn flush_if_write_through(&self) -> Result<()> {
         {
             let mut state = self.state();
-            if !state.is_through {
+            if !state.is_write_through {
                 return Ok(());
             }
             state.flush_requested_at = Some(state.committed_changes);

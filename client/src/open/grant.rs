@@ -223,7 +223,7 @@ impl OpenInode {
             return Err(ClientError::Stale);
         }
         state.update_attr(&opened.attr);
-        state.is_through |= opened.is_through;
+        state.is_write_through |= opened.is_write_through;
         if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
             state.grant = Some(Arc::clone(&grant));
         }

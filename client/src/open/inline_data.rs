@@ -6,9 +6,9 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::journal::call::unless_aborted;
 use crate::delegated::Decided;
-use crate::open::inode::{OpenInode, InodeState};
+use crate::journal::call::unless_aborted;
+use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::Phase;
 use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::batch::Stat;
@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::batch::Stat;
 impl InodeState {
     /// Whether the metadata plane doesn't know that the file is open: it is open at most once,
     /// without a handle and without a grant. Also `false` during a truncate, and for a stale inode.
-    pub(crate) fn is_only_here(&self) -> bool {
+    pub(crate) fn is_only_local(&self) -> bool {
         let is_unknown = self.phases.values().all(Phase::is_local);
         is_unknown && self.opens <= 1 && self.grant.is_none() && !self.is_truncating && !self.stale
     }
@@ -24,7 +24,7 @@ impl InodeState {
     /// Whether all written bytes can still become the file's inline data.
     pub(crate) fn can_inline(&self) -> bool {
         self.phases.values().any(Phase::awaits_inline_data)
-            && self.is_only_here()
+            && self.is_only_local()
             && self.failures == 0
             && self.buffer.is_unsent()
             && self.size() <= InlineData::BYTES_MAX as u64

@@ -126,7 +126,7 @@ pub(crate) struct InodeState {
     /// When a write last failed for lack of space.
     pub(crate) last_no_space: Option<Instant>,
     /// A reply has said that the file is write-through (PROTOCOL R109).
-    pub(crate) is_through: bool,
+    pub(crate) is_write_through: bool,
     /// The value of `committed_changes` when a write-through flush was last requested. `None` after
     /// a truncate.
     pub(crate) flush_requested_at: Option<u64>,
@@ -244,7 +244,7 @@ impl InodeState {
             is_new: false,
             failure: None,
             last_no_space: None,
-            is_through: false,
+            is_write_through: false,
             flush_requested_at: None,
             failures: 0,
             is_truncating: false,
@@ -272,7 +272,7 @@ impl InodeState {
             lock_epoch: self.lock_epoch,
             failures: self.failures,
             stale: self.stale,
-            is_through: self.is_through,
+            is_write_through: self.is_write_through,
         };
         let record = || Record::Inode(Box::new(now.clone()));
         match &mut self.saved {

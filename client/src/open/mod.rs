@@ -15,17 +15,17 @@
 //! `open_lease.rs` and `prefetch.rs` save requests for files that are only read. `refresh.rs` drops
 //! cached bytes that another client has changed. `owners.rs` tracks who may have locks.
 
-pub(crate) mod prefetch;
 pub(crate) mod append;
-pub(crate) mod inline_data;
 pub(crate) mod buffer;
 pub(crate) mod commit;
 pub(crate) mod file;
 pub(crate) mod grant;
+pub(crate) mod inline_data;
 pub(crate) mod inode;
 pub(crate) mod open_lease;
 pub(crate) mod owners;
 pub(crate) mod phase;
+pub(crate) mod prefetch;
 pub(crate) mod readahead;
 pub(crate) mod reader;
 pub(crate) mod refresh;

@@ -12,7 +12,7 @@ use crate::open::transfer::{SMALL_LANE, check_read, context_of, exchange};
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::FLAG_MISSED;
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, Status};
-use ebb_metaplane_protocol::query::LentFile;
+use ebb_metaplane_protocol::query::LeasedFile;
 use ebb_rpc::Frame;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ struct Prefetch {
 
 /// Starts to prefetch each file that is small and not cached yet. `epoch` is the epoch of the
 /// session that has the open leases.
-pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LentFile], epoch: u64) {
+pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LeasedFile], epoch: u64) {
     let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Prefetch>>::new());
     let map = cluster.map.get();
     for file in files {
@@ -50,16 +50,16 @@ pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LentFile
 fn plan(
     cluster: &Shared,
     map: &ClusterMap,
-    file: &LentFile,
+    file: &LeasedFile,
     epoch: u64,
 ) -> Option<(CoreRef, Prefetch)> {
     let (inode, chunk) = (file.attr.inode, ChunkIndex(0));
     let grant = GrantState::new(file.grant.clone(), epoch).ok();
-    let grant = grant.filter(|grant| grant.grant.whole_body().is_none())?;
+    let grant = grant.filter(|grant| grant.grant.whole_inline_data().is_none())?;
     let filling = cluster.leased.contents.fill(&file.attr)?;
     // R22: the map must be at least as new as the grant demands.
     let (pg, entry) =
-        map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.least_map_version)?;
+        map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.min_map_version)?;
     let length = file.attr.size as u32;
     let header = Header { pg, inode, chunk, length, ..Header::request(Opcode::Read, 0) };
     let body = Bytes::copy_from_slice(&context_of(&grant, map, entry).encode());

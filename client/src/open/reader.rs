@@ -8,7 +8,7 @@ use crate::Result;
 use crate::base::config::READ_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::known::contents::Content;
-use crate::open::inode::{Fetch, OpenInode, InodeState};
+use crate::open::inode::{Fetch, InodeState, OpenInode};
 use crate::open::readahead::{PatternDetector, lay_over};
 use crate::open::transfer;
 use async_recursion::async_recursion as boxed;

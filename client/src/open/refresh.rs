@@ -6,7 +6,7 @@
 //! cached bytes are old.
 
 use crate::Result;
-use crate::open::inode::{OpenInode, InodeState};
+use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::{Shared, TICK};
 use ebb_dataplane_protocol::{GrantMode, InodeId};
 use ebb_metaplane_protocol::attr::Attr;
@@ -103,7 +103,7 @@ impl InodeState {
     /// Whether the metadata plane may have another version of the file than the known one.
     fn may_be_old(&self, leased: Option<&Attr>) -> bool {
         // The file was created in a delegated directory, so no other client can have changed it.
-        let is_queued = self.made_in.is_some() && self.is_only_here();
+        let is_queued = self.made_in.is_some() && self.is_only_local();
         !leased.is_some_and(|attr| self.has_version_of(attr))
             && !is_queued
             && !self.refresh.is_over

@@ -51,7 +51,7 @@ pub(crate) fn action(status: Status, retry_after_ms: u32) -> Option<Action> {
     Some(match status {
         Status::Ok => return None,
         Status::NeedGrant => Action::Present,
-        Status::StaleView | Status::StaleGeneration => Action::Regrant,
+        Status::StaleLayout | Status::StaleGeneration => Action::Regrant,
         Status::StaleEpoch => Action::MapAndRegrant,
         Status::NoLease => Action::WaitThenMap(pause(retry_after_ms)),
         Status::Frozen => Action::WaitThenMap(pause(retry_after_ms)),

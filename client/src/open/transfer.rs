@@ -6,7 +6,7 @@
 //! the core can recognise it. Only a definite refusal lets it continue under a new grant (I5, I7).
 
 use crate::Result;
-use crate::base::config::{LANES, REQUEST_TIMEOUT, SPACE_PATIENCE};
+use crate::base::config::{LANES, REQUEST_TIMEOUT, SPACE_TIMEOUT};
 use crate::base::error::ClientError;
 use crate::connection::cluster::Shared;
 use crate::connection::pool::{Address, Link};
@@ -130,7 +130,7 @@ pub(crate) fn check_read(
 pub(crate) fn context_of(grant: &GrantState, map: &ClusterMap, entry: &PgEntry) -> DataContext {
     DataContext {
         generation: grant.grant.generation,
-        view_version: grant.grant.layout.version,
+        layout_version: grant.grant.layout.version,
         map_version: map.version,
         pg_epoch: entry.epoch,
         content: grant.grant.layout.content,
@@ -310,9 +310,9 @@ impl<'a> Transfer<'a> {
                 }
             };
             let mut map = self.shared.map.get();
-            if map.version < grant.grant.least_map_version {
+            if map.version < grant.grant.min_map_version {
                 map = self.map_newer_than(&map, false).await?;
-                if map.version < grant.grant.least_map_version {
+                if map.version < grant.grant.min_map_version {
                     self.wait_longer("the cluster map is older than the grant".into()).await?;
                     continue;
                 }
@@ -546,7 +546,7 @@ impl<'a> Transfer<'a> {
     async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
         let now = Instant::now();
         let space = self.space.get_or_insert(SpaceWait {
-            until: now + SPACE_PATIENCE,
+            until: now + SPACE_TIMEOUT,
             polled: now,
             seen: None,
         });
@@ -562,7 +562,7 @@ impl<'a> Transfer<'a> {
                 // Full nodes take no new data, so a change means that flushes make progress.
                 let seen = (s.dirty_bytes, s.upload_steps);
                 if space.seen.replace(seen).is_some_and(|before| before != seen) {
-                    space.until = Instant::now() + SPACE_PATIENCE;
+                    space.until = Instant::now() + SPACE_TIMEOUT;
                     self.deadline = self.deadline.max(space.until + PAUSE_MAX);
                 }
             }

@@ -7,7 +7,7 @@ use crate::base::config::Config;
 use crate::base::error::ClientError;
 use crate::journal::call::{begin_effect, replayed_write_offset, unless_aborted};
 use crate::open::buffer::SegmentId;
-use crate::open::inode::{OpenInode, InodeState};
+use crate::open::inode::{InodeState, OpenInode};
 use crate::open::transfer;
 use bytes::Bytes;
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;

@@ -121,7 +121,7 @@ impl TestCluster {
         capacity_bytes: u64,
         proxied: Option<(String, String)>,
         shards: u8,
-        census_ms: u64,
+        usage_scan_ms: u64,
         is_hidden: bool,
     ) -> Self {
         let _ = tracing_subscriber::fmt()
@@ -160,7 +160,7 @@ impl TestCluster {
             meta.listen.clone()
         });
         meta.shards = shards;
-        meta.timings.census_ms = census_ms;
+        meta.timings.usage_scan_ms = usage_scan_ms;
         meta.ready_file = Some(ready.clone());
         let meta = tokio::spawn(async move {
             ebb_metaplane::run(meta, told(stopped)).await.expect("the metadata server runs");

@@ -50,7 +50,7 @@ pub struct Conditions {
     /// The credentials lack s3:GetObjectTagging.
     pub tags_denied: bool,
     /// Whether the requests of [`Bucket::brief`] work, and expire.
-    pub brief_requests: bool,
+    pub short_lived_requests: bool,
     /// The server has folders of its own, as SeaweedFS has. There a key that ends in '/' keeps no
     /// metadata, can't be copied, and exists for If-None-Match as soon as a key below it does.
     pub bare_markers: bool,
@@ -73,7 +73,7 @@ impl Conditions {
         delete_denied: false,
         abort_denied: false,
         tags_denied: false,
-        brief_requests: true,
+        short_lived_requests: true,
         bare_markers: false,
     };
 
@@ -278,7 +278,7 @@ impl Probe<'_> {
             Box::pin(self.copy("copy-match", source, Condition::IfMatch(wrong()))),
             Box::pin(self.part_copy()),
             Box::pin(self.part_copy_if_match(source)),
-            Box::pin(self.brief_requests()),
+            Box::pin(self.short_lived_requests()),
             Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
             Box::pin(self.bare_markers()),
         ];
@@ -290,9 +290,9 @@ impl Probe<'_> {
         let (complete_if_absent, complete_if_match) = (next()?, next()?);
         let (copy_source_if_match, copy_if_absent, copy_if_match) = (next()?, next()?, next()?);
         let (part_copy, part_copy_if_match) = (next()?, next()?);
-        let (brief_requests, tags_denied) = (next()?, next()?);
+        let (short_lived_requests, tags_denied) = (next()?, next()?);
         Ok(Conditions {
-            brief_requests,
+            short_lived_requests,
             tags_denied,
             bare_markers: next()?,
             put_if_absent,
@@ -365,11 +365,12 @@ impl Probe<'_> {
             && worked(self.copy_part("parts-match", Some(source)).await?)?)
     }
 
-    async fn brief_requests(&self) -> Result<bool, S3Error> {
+    async fn short_lived_requests(&self) -> Result<bool, S3Error> {
         let (from, to) = (&self.key("copy-source"), &self.key("brief"));
         let copy =
             |by: Bucket| async move { by.copy(from, None, to, None, &Condition::None).await };
-        let Some((short_lived, expired)) = self.bucket.short_lived().zip(self.bucket.expired()) else {
+        let Some((short_lived, expired)) = self.bucket.short_lived().zip(self.bucket.expired())
+        else {
             return Ok(false);
         };
         let is_refused = match copy(expired).await {

@@ -10,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const BATCH_MAX: usize = 1000;
 /// A usage scan reports all files of a core that has at most this many. Otherwise it reports a
 /// sample of this size.
-pub const CENSUS_FILES: usize = 4_096;
+pub const USAGE_SCAN_FILES: usize = 4_096;
 /// Writes of jobs wait while [`CoreStats::pressure_permille`] is above this. The remaining space is
 /// reserved for other files, even while S3 is unavailable (R90).
 pub const JOBS_PERMILLE_MAX: u16 = 900;
@@ -44,7 +44,7 @@ pub enum Control {
     FlushAborted(MapVersion, Vec<(InodeId, Generation)>),
     /// Installs newer layouts: journals their pending truncates and drops the truncated data. The
     /// grants have mode `Read`. Reply `Done`.
-    ApplyViews(Vec<SignedGrant>),
+    ApplyLayouts(Vec<SignedGrant>),
     /// Drops all data and state of deleted inodes. The map version means the same as in
     /// [`Control::FlushDone`]. Reply `Done`.
     DropInodes(MapVersion, Vec<InodeId>),
@@ -79,8 +79,8 @@ pub enum Control {
     /// Fetches chunks of a file into the cache. The grant has mode `Read`. Reply `Done`.
     Warm(SignedGrant, ByteRange),
     /// Asks for a page of the usage scan: the files that the core holds, with their bytes. Reply
-    /// [`ControlReply::Census`].
-    UsageScan(CensusAt),
+    /// [`ControlReply::UsageScan`].
+    UsageScan(UsageScanCursor),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
     /// Asks how much of a file the core has in the groups that it leads, from this chunk on. Clean
@@ -140,7 +140,7 @@ pub struct PutObject {
     pub grant: SignedGrant,
     /// Key to write.
     pub key: String,
-    /// Bytes of the file; at most [`RUN_BYTES`].
+    /// Bytes of the file; at most [`STRIPE_BYTES`].
     pub size: u64,
     /// Object metadata, the nonce included.
     pub metadata: Vec<(String, String)>,
@@ -164,7 +164,7 @@ pub struct UploadPart {
     /// S3's part number: the stripe's index plus one.
     pub part_number: u32,
     /// The stripe to upload.
-    pub stripe: RunIndex,
+    pub stripe: StripeIndex,
     /// Bytes of the part (the last one is short).
     pub length: u32,
 }
@@ -371,7 +371,7 @@ pub enum ControlReply {
 
 /// The position at which a usage scan continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CensusAt {
+pub struct UsageScanCursor {
     /// The first inode.
     pub from: InodeId,
     /// Selects the sample. It is random for the first page.
@@ -395,5 +395,5 @@ pub struct UsageScan {
     /// The files.
     pub files: Vec<FileUsage>,
     /// `None`: this is the last page.
-    pub next: Option<CensusAt>,
+    pub next: Option<UsageScanCursor>,
 }

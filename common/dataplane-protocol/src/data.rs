@@ -20,7 +20,7 @@ pub struct DataContext {
     /// Generation of the caller's grant. A write is stored under this generation.
     pub generation: Generation,
     /// Version of the layout that the caller uses.
-    pub view_version: ViewVersion,
+    pub layout_version: LayoutVersion,
     /// Version of the caller's cluster map; never older than its grant's.
     pub map_version: MapVersion,
     /// Epoch of the placement group in that map.
@@ -42,7 +42,7 @@ impl DataContext {
         let mut b = [0u8; CONTEXT_BYTES];
         let fields = [
             self.generation.0,
-            self.view_version.0,
+            self.layout_version.0,
             self.map_version.0,
             self.pg_epoch.0,
             self.content.0,
@@ -63,7 +63,7 @@ impl DataContext {
         Some((
             Self {
                 generation: Generation(v(0)),
-                view_version: ViewVersion(v(1)),
+                layout_version: LayoutVersion(v(1)),
                 map_version: MapVersion(v(2)),
                 pg_epoch: PgEpoch(v(3)),
                 content: ContentId(v(4)),
@@ -139,7 +139,7 @@ mod tests {
     fn contexts_round_trip_and_short_ones_are_refused() {
         let c = DataContext {
             generation: Generation(1),
-            view_version: ViewVersion(2),
+            layout_version: LayoutVersion(2),
             map_version: MapVersion(3),
             pg_epoch: PgEpoch(4),
             content: ContentId(5),

@@ -7,7 +7,7 @@ use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Limit of pending truncates in a layout. A further truncate waits.
-pub const CUTS_MAX: usize = 8;
+pub const PENDING_TRUNCATES_MAX: usize = 8;
 
 /// Where the clean bytes of a file are in S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -68,9 +68,9 @@ pub struct ByteRange {
 /// Where a file's clean bytes are, and which truncates are pending: everything that a node needs to
 /// serve the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct FileView {
+pub struct FileLayout {
     /// Grows with every change of the layout; requests name it.
-    pub version: ViewVersion,
+    pub version: LayoutVersion,
     /// Identifies the clean content. A clean chunk with another content id is stale.
     pub content: ContentId,
     /// Increases when another writer replaces the object in S3.
@@ -88,14 +88,14 @@ pub struct FileView {
     pub inline_data: InlineData,
 }
 
-impl FileView {
+impl FileLayout {
     /// Bytes of the file that are in its object or its inline data.
     pub fn valid_bytes(&self) -> u64 {
         self.backing.as_ref().map_or(self.inline_bytes.into(), Backing::valid_bytes)
     }
 
     /// Whether the file has inline data that is not filled in here.
-    pub fn lacks_body(&self) -> bool {
+    pub fn lacks_inline_data(&self) -> bool {
         self.inline_data.0.len() != self.inline_bytes as usize
     }
 }
@@ -125,11 +125,11 @@ pub struct Grant {
     /// The session that the grant is for.
     pub session: SessionId,
     /// The file's layout when the grant was issued.
-    pub layout: FileView,
+    pub layout: FileLayout,
     /// The cluster map's version when the grant was issued. A node refuses the grant for a group
     /// with a newer `since_map_version`. So a generation that the old primary sealed stays sealed
     /// at the new primary.
-    pub least_map_version: MapVersion,
+    pub min_map_version: MapVersion,
     /// Writes must end at or below this byte, which grows by doubling. Seals and truncates go only
     /// to the groups below it.
     pub alloc_limit: u64,
@@ -141,21 +141,22 @@ pub struct Grant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantTag {
     /// Version of [`Grant::view`].
-    pub layout: ViewVersion,
+    pub layout: LayoutVersion,
     /// [`Grant::generation`].
     pub generation: Generation,
     /// [`Grant::alloc_limit`].
     pub alloc_limit: u64,
-    /// [`Grant::least_map_version`].
-    pub least_map_version: MapVersion,
+    /// [`Grant::min_map_version`].
+    pub min_map_version: MapVersion,
     /// [`Grant::mode`].
     pub mode: GrantMode,
 }
 
 impl Grant {
     /// All bytes of the file, if it has inline data and was neither written nor truncated since.
-    pub fn whole_body(&self) -> Option<&[u8]> {
-        Some(self.layout.inline_data.0.as_slice()).filter(|body| !body.is_empty() && self.alloc_limit == 0)
+    pub fn whole_inline_data(&self) -> Option<&[u8]> {
+        Some(self.layout.inline_data.0.as_slice())
+            .filter(|body| !body.is_empty() && self.alloc_limit == 0)
     }
 
     /// The part that requests are checked against.
@@ -164,7 +165,7 @@ impl Grant {
             layout: self.layout.version,
             generation: self.generation,
             alloc_limit: self.alloc_limit,
-            least_map_version: self.least_map_version,
+            min_map_version: self.min_map_version,
             mode: self.mode,
         }
     }
@@ -224,9 +225,9 @@ mod tests {
             mode: GrantMode::Write,
             generation: Generation(3),
             session: SessionId(4),
-            layout: FileView::default(),
-            least_map_version: MapVersion(1),
-            alloc_limit: RUN_BYTES,
+            layout: FileLayout::default(),
+            min_map_version: MapVersion(1),
+            alloc_limit: STRIPE_BYTES,
         };
         let signed = SignedGrant::sign(&grant, &key);
         assert_eq!(signed.open(&key).expect("own signature"), grant);

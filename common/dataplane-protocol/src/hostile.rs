@@ -10,7 +10,9 @@ use crate::auth::{ClusterKey, Ends, Hello, Proof, Role, Welcome};
 use crate::codec;
 use crate::control::{Control, ControlReply, CoreStats, FlushDone, SealItem, WindowEntry};
 use crate::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
-use crate::grant::{Backing, ByteRange, PendingTruncate, FileView, Grant, GrantMode, SignedGrant};
+use crate::grant::{
+    Backing, ByteRange, FileLayout, Grant, GrantMode, PendingTruncate, SignedGrant,
+};
 use crate::header::{HEADER_BYTES, Header, Opcode};
 use crate::ids::*;
 use crate::map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry};
@@ -239,7 +241,8 @@ pub fn auth(bytes: &[u8]) {
 fn some_grant() -> Grant {
     let backing = Backing { key: "a/b".into(), etag: "\"e\"".into(), length: 9000, limit: 8000 };
     let truncate = PendingTruncate { generation: Generation(2), at: 4096 };
-    let layout = FileView { backing: Some(backing), truncates: vec![truncate], ..FileView::default() };
+    let layout =
+        FileLayout { backing: Some(backing), truncates: vec![truncate], ..FileLayout::default() };
     Grant {
         cluster: ClusterId(5),
         inode: InodeId(9),
@@ -247,8 +250,8 @@ fn some_grant() -> Grant {
         generation: Generation(3),
         session: SessionId(4),
         layout,
-        least_map_version: MapVersion(1),
-        alloc_limit: RUN_BYTES,
+        min_map_version: MapVersion(1),
+        alloc_limit: STRIPE_BYTES,
     }
 }
 
@@ -261,7 +264,7 @@ fn headers() -> Vec<Vec<u8>> {
 fn datas() -> Vec<Vec<u8>> {
     let context = DataContext {
         generation: Generation(1),
-        view_version: ViewVersion(2),
+        layout_version: LayoutVersion(2),
         map_version: MapVersion(3),
         pg_epoch: PgEpoch(4),
         content: ContentId(5),
@@ -296,7 +299,7 @@ fn controls() -> Vec<Vec<u8>> {
     let calls = [
         Control::Seal(MapVersion(1), vec![SealItem { inode, generation, alloc_limit: 9 }]),
         Control::FlushDone(MapVersion(1), vec![done]),
-        Control::ApplyViews(vec![signed.clone()]),
+        Control::ApplyLayouts(vec![signed.clone()]),
         Control::TakeWindows(PgId(1), PgEpoch(2), vec![entry]),
         Control::Warm(signed, range),
     ];

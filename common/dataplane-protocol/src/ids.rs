@@ -8,16 +8,16 @@ pub const BLOCK_BYTES: u32 = 4096;
 pub const CHUNK_BYTES: u32 = 4 << 20;
 /// Chunks in a stripe, the unit of placement. One node holds a whole stripe, so that it can upload
 /// it as one multipart part.
-pub const RUN_CHUNKS: u32 = 4;
+pub const STRIPE_CHUNKS: u32 = 4;
 /// Bytes in a stripe (16 MiB): also the multipart part size and the limit of a single PUT.
-pub const RUN_BYTES: u64 = CHUNK_BYTES as u64 * RUN_CHUNKS as u64;
+pub const STRIPE_BYTES: u64 = CHUNK_BYTES as u64 * STRIPE_CHUNKS as u64;
 /// Largest file: 5 TiB, which is S3's limit for an object.
 pub const FILE_BYTES_MAX: u64 = 5 << 40;
 /// Longest name of a directory entry, in bytes (NAME_MAX).
 pub const NAME_BYTES_MAX: usize = 255;
 
 const _: () = assert!(CHUNK_BYTES.is_multiple_of(BLOCK_BYTES));
-const _: () = assert!(RUN_BYTES >= 5 << 20, "S3 refuses smaller parts");
+const _: () = assert!(STRIPE_BYTES >= 5 << 20, "S3 refuses smaller parts");
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
@@ -47,8 +47,8 @@ id!(
 );
 id!(/// The generation of an inode: fences writes against flushes and truncates.
     Generation(u64));
-id!(/// Version of a [`crate::FileView`]; grows with every change of the layout.
-    ViewVersion(u64));
+id!(/// Version of a [`crate::FileLayout`]; grows with every change of the layout.
+    LayoutVersion(u64));
 id!(/// Names the content of a clean chunk; grows with each flush commit and adopted outside change.
     ContentId(u64));
 id!(/// Grows when the object was replaced from outside: older handles get ESTALE.
@@ -78,7 +78,7 @@ id!(/// How often this bucket's cluster was started; part of every inode id.
 id!(/// Index of a 4 MiB chunk in its file.
     ChunkIndex(u32));
 id!(/// Index of a 16 MiB stripe in its file.
-    RunIndex(u32));
+    StripeIndex(u32));
 
 /// Identity of a cluster: 128 random bits made by `ebb up`.
 #[derive(
@@ -275,23 +275,23 @@ impl ChunkIndex {
         self.0 as u64 * CHUNK_BYTES as u64
     }
     /// The stripe that this chunk belongs to.
-    pub const fn stripe(self) -> RunIndex {
-        RunIndex(self.0 / RUN_CHUNKS)
+    pub const fn stripe(self) -> StripeIndex {
+        StripeIndex(self.0 / STRIPE_CHUNKS)
     }
 }
 
-impl RunIndex {
+impl StripeIndex {
     /// The stripe that holds byte `offset` of a file.
     pub const fn of_offset(offset: u64) -> Self {
-        Self((offset / RUN_BYTES) as u32)
+        Self((offset / STRIPE_BYTES) as u32)
     }
     /// First byte of this stripe in its file.
     pub const fn start(self) -> u64 {
-        self.0 as u64 * RUN_BYTES
+        self.0 as u64 * STRIPE_BYTES
     }
     /// Number of stripes that cover `bytes` bytes.
     pub const fn count_for(bytes: u64) -> u32 {
-        bytes.div_ceil(RUN_BYTES) as u32
+        bytes.div_ceil(STRIPE_BYTES) as u32
     }
 }
 
@@ -409,7 +409,7 @@ impl Copies {
 impl PgId {
     /// The placement group of a stripe: `pool * groups + hash(inode, stripe) mod groups`. This
     /// function is part of the format: after a change of it, stored data isn't found.
-    pub fn of(inode: InodeId, run: RunIndex, count: impl Into<PgCount>) -> Self {
+    pub fn of(inode: InodeId, run: StripeIndex, count: impl Into<PgCount>) -> Self {
         let count = count.into();
         let h = mix(mix(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ run.0 as u64);
         let within = (h % count.per_pool() as u64) as u16;
@@ -502,10 +502,10 @@ mod tests {
         assert_eq!((count.per_pool(), count.total()), (64, 1024));
         for counter in 0..500 {
             let ids = [0, 3 << 8 | 0x7f, 15 << 8].map(|s| InodeId::new(s, Incarnation(1), counter));
-            let [first, fourth, last] = ids.map(|i| PgId::of(i, RunIndex(2), count).0);
+            let [first, fourth, last] = ids.map(|i| PgId::of(i, StripeIndex(2), count).0);
             assert!(first < 64 && (192..256).contains(&fourth) && (960..1024).contains(&last));
             // Clusters without pools ignore the pool bits.
-            assert!(PgId::of(ids[2], RunIndex(2), 64).0 < 64);
+            assert!(PgId::of(ids[2], StripeIndex(2), 64).0 < 64);
         }
         // Too many groups for several pools.
         assert_eq!((PgCount::new(4096).total(), PgCount::new(256).total()), (4096, 4096));

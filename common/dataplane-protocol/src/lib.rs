@@ -21,7 +21,6 @@ pub mod codec;
 pub mod control;
 pub mod data;
 pub mod disk;
-pub mod stats;
 pub mod grant;
 pub mod hash;
 pub mod header;
@@ -33,11 +32,15 @@ pub mod replica;
 #[cfg(feature = "testing")]
 pub mod seeds;
 pub mod share;
+pub mod stats;
 pub mod status;
 pub mod token;
 
 pub use checksum::{crc32c, crc32c_append};
-pub use grant::{Backing, InlineData, ByteRange, PendingTruncate, FileView, Grant, GrantMode, GrantTag, SignedGrant};
+pub use grant::{
+    Backing, ByteRange, FileLayout, Grant, GrantMode, GrantTag, InlineData, PendingTruncate,
+    SignedGrant,
+};
 pub use header::{Header, Opcode};
 pub use ids::*;
 pub use map::{ClusterMap, CoreRef, Medium, NodeInfo, NodeState, PgEntry};

@@ -78,7 +78,7 @@ pub enum Ship {
         /// The inode.
         inode: InodeId,
         /// Version of the layout.
-        version: ViewVersion,
+        version: LayoutVersion,
         /// Content of the layout.
         content: ContentId,
         /// Valid bytes of the object.
@@ -172,7 +172,7 @@ pub struct CopiedScope {
     /// The lowest generation that may write, as raised by seals, truncates and fences.
     pub min_generation: Generation,
     /// Version of the newest layout.
-    pub layout: ViewVersion,
+    pub layout: LayoutVersion,
     /// The newest content id.
     pub content: ContentId,
     /// Sealed generations and their high-water marks.
@@ -183,14 +183,14 @@ pub struct CopiedScope {
 
 /// Limit of the membership requests of each kind in one heartbeat. The others follow in later
 /// heartbeats.
-pub const WISHES_MAX: usize = 1024;
+pub const MEMBERSHIP_REQUESTS_MAX: usize = 1024;
 
 /// Membership changes that a node's cores request, as primaries of their groups. Each heartbeat
 /// repeats the requests until they are done or obsolete. A request changes nothing by itself: a
 /// command of the metadata plane changes the members, and only if the group is still in the
 /// request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Wishes {
+pub struct MembershipRequests {
     /// Syncing members that acknowledged the end mark of a copy and every mutation since. They
     /// should become in-sync, as the last in the order (R47). The primary already needs their acks.
     pub in_sync: Vec<MembershipRequest>,
@@ -202,7 +202,7 @@ pub struct Wishes {
     /// Cores that request a new primary term in all their groups, so that they can forget the
     /// minimum generations of files without data (R96). Each request is valid for the map version
     /// that the core has.
-    pub new_leads: Vec<(CoreRef, MapVersion)>,
+    pub new_primary_terms: Vec<(CoreRef, MapVersion)>,
 }
 
 /// A request to change the state of one member of a group.

@@ -14,7 +14,7 @@ pub enum Status {
     /// and retry.
     NeedGrant = 3,
     /// The core knows a newer layout of the inode: fetch a fresh grant from the metadata plane.
-    StaleView = 4,
+    StaleLayout = 4,
     /// The generation is sealed or truncated: fetch a fresh grant.
     StaleGeneration = 5,
     /// Another epoch or another primary: fetch the cluster map.
@@ -62,7 +62,7 @@ impl Status {
             1 => Self::BadRequest,
             2 => Self::Forbidden,
             3 => Self::NeedGrant,
-            4 => Self::StaleView,
+            4 => Self::StaleLayout,
             5 => Self::StaleGeneration,
             6 => Self::StaleEpoch,
             7 => Self::NoLease,

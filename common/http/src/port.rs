@@ -49,11 +49,11 @@ const IDLE: Duration = Duration::from_secs(300);
 /// A connection is closed if its client takes nothing of a reply for this time.
 const STALL: Duration = Duration::from_secs(60);
 /// Time for the rest of its last reply, for a connection that must make room.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connections that get this time at once. Each delays the next accept.
 const LEAVING_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(8);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The pause after a failed accept, for example without file descriptors, and between two checks for
 /// a free connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -88,7 +88,11 @@ impl Spare {
     /// Takes the connection that makes room in a port of this size.
     fn take(&mut self, size: usize) -> Option<Arc<Notify>> {
         let [unauthenticated, idle] = &mut self.seats;
-        let seats = if unauthenticated.len() * 4 >= size || idle.is_empty() { unauthenticated } else { idle };
+        let seats = if unauthenticated.len() * 4 >= size || idle.is_empty() {
+            unauthenticated
+        } else {
+            idle
+        };
         seats.pop_first().map(|(_, leave)| leave)
     }
 }
@@ -203,7 +207,7 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
     }
     drop(listener);
     let ended = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_PATIENCE, ended).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
         tracing::warn!("connections that are busy at the shutdown are closed");
     }
     connections.shutdown().await;
@@ -261,8 +265,8 @@ async fn requests(
     tokio::pin!(connection);
     let (timeout, leaving) = tokio::select! {
         ended = connection.as_mut() => return ended.map_err(io::Error::other),
-        () = seat.leave.notified() => (LEAVE_PATIENCE, Arc::clone(&lock(&seat.spare).leaving)),
-        () = stopped(&mut stop) => (SHUTDOWN_PATIENCE, Arc::default()),
+        () = seat.leave.notified() => (LEAVE_TIMEOUT, Arc::clone(&lock(&seat.spare).leaving)),
+        () = stopped(&mut stop) => (SHUTDOWN_TIMEOUT, Arc::default()),
     };
     if !lock(&seat.state).0 || Arc::strong_count(&leaving) > 1 + LEAVING_MAX {
         return Ok(());

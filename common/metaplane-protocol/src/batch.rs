@@ -19,7 +19,7 @@ pub const WANTED_MAX: usize = 32;
 pub const LISTED_MAX: u32 = 4_096;
 /// The keys that a client makes without a request are at most this many bytes longer than the
 /// prefix of the directory that the leader has delegated to it.
-pub const KEY_ROOM: usize = 400;
+pub const KEY_HEADROOM_BYTES: usize = 400;
 /// Stands for all delegations of a session in a metadata shard. The root is never delegated.
 pub const ALL: InodeId = InodeId::ROOT;
 /// The reason in `Again` when a directory is delegated to another session.
@@ -125,7 +125,9 @@ impl Change {
 
     /// An upper bound on the size of the change in a request.
     pub fn bytes(&self) -> usize {
-        CHANGE_BYTES + self.name().map_or(0, <[u8]>::len) + self.inline_data().map_or(0, |b| b.0.len())
+        CHANGE_BYTES
+            + self.name().map_or(0, <[u8]>::len)
+            + self.inline_data().map_or(0, |b| b.0.len())
     }
 }
 

@@ -90,4 +90,4 @@ pub struct Line {
 pub type Hours = Vec<(u64, Vec<Line>)>;
 
 /// The result of a usage scan: the bytes that data nodes hold of each volume.
-pub type Census = Vec<(VolumeId, Cached)>;
+pub type UsageScan = Vec<(VolumeId, Cached)>;

@@ -11,8 +11,8 @@ use crate::job::JobInfo;
 use crate::node::NodeCall;
 use crate::op::{Name, Op};
 use crate::rights::Holder;
-use crate::user_table::Roster;
 use crate::shards::{OutboxMessage, Shard};
+use crate::user_table::UserTable;
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::*;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -110,7 +110,7 @@ pub enum Command {
     /// Replaces the lost member of a group. The replacement doesn't know the group's session
     /// windows. Works like `SetPg`, but is refused if the lost node may have the only copy of any
     /// data (PROTOCOL R23, R24).
-    StandIn {
+    ReplaceMember {
         /// The group.
         pg: PgId,
         /// Epoch that the decision is based on.
@@ -124,7 +124,7 @@ pub enum Command {
     AbandonInodes {
         /// The node.
         node: NodeId,
-        /// As in `StandIn`.
+        /// As in `ReplaceMember`.
         cut_off: u64,
         /// The inodes.
         inodes: Vec<InodeId>,
@@ -134,7 +134,7 @@ pub enum Command {
     RemoveNode {
         /// The node.
         node: NodeId,
-        /// As in `StandIn`.
+        /// As in `ReplaceMember`.
         cut_off: u64,
     },
     /// Sets how many copies dirty data has: the wanted members of each group, and the in-sync
@@ -217,7 +217,7 @@ pub enum Command {
     KeyBegin(Vec<(String, u128)>),
     /// Begins the final checks (R32) of keys whose lost requests have expired. Works like
     /// `KeyBegin`.
-    LookBegin(Vec<(String, u128)>),
+    FinalCheckBegin(Vec<(String, u128)>),
     /// Results of deletes and lookups, each with its nonce.
     KeyDone(Vec<(u128, AttemptResult)>),
     /// Results of LIST and HEAD (§10).
@@ -261,15 +261,15 @@ pub enum Command {
     /// Corrects the volume ids of up to this many more inodes, after a volume was made or removed.
     Stamp(u32),
     /// Reports the bytes of each volume that data nodes hold, and brings the bill up to date.
-    Census(crate::bill::Census),
+    UsageScan(crate::bill::UsageScan),
     /// Ends the grants to write these files, which may be deleted already (PROTOCOL R123).
     EndGrants(Vec<InodeId>),
     /// Deletes the bill's lines of this hour, because the bucket has them now.
     ForgetHour(u64),
     /// Replaces the user table, unless the present one has the same or a higher version.
-    SetRoster {
+    SetUserTable {
         /// The new user table.
-        roster: Box<Roster>,
+        user_table: Box<UserTable>,
         /// The version that the new table was derived from. The command is refused if that isn't
         /// the present version. `None`: the table is a copy.
         after: Option<u64>,
@@ -286,7 +286,7 @@ pub enum Command {
     },
     /// Forgets keys that no path could show, because they are no longer in the bucket (PROTOCOL
     /// R77).
-    UnshownGone(Vec<String>),
+    UnmappableGone(Vec<String>),
     /// S3 has begun this upload for a flush (R97).
     UploadBegun(crate::flush::Upload),
     /// The upload is complete, or aborted.
@@ -307,7 +307,7 @@ pub enum Command {
     JobStep(u32),
     /// Begins a new epoch and a new primary term in each group of which this core is the primary
     /// (PROTOCOL R96). Refused unless the map has this version.
-    LeadAnew(CoreRef, MapVersion),
+    NewPrimaryTerm(CoreRef, MapVersion),
     /// Extends the holds of all jobs by this many milliseconds: the leader has stalled, so their
     /// holders couldn't reach it (PROTOCOL R101).
     ExtendHolds(u64),

@@ -4,7 +4,7 @@
 use crate::attr::{Attr, FileKind};
 use crate::xattr::Xattrs;
 use ebb_dataplane_protocol::control::{PutCondition, StoreOutcome};
-use ebb_dataplane_protocol::{ContentId, FileView, Generation, InodeId, Lineage, RUN_BYTES};
+use ebb_dataplane_protocol::{ContentId, FileLayout, Generation, InodeId, Lineage, STRIPE_BYTES};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// An inode whose flush began.
@@ -23,14 +23,14 @@ pub struct FlushTicket {
 }
 
 /// Seconds for which S3 accepts the short-lived PUT of a small object (R32).
-pub const BRIEF_PUT_S: u64 = 40;
+pub const SHORT_LIVED_PUT_S: u64 = 40;
 /// Maximum size of a PUT that counts as short-lived. S3 checks a signature before it reads the
 /// request's body. So a larger PUT may take effect long after it has expired, unless its sender is
 /// known to have stopped.
-pub const BRIEF_PUT_BYTES_MAX: u64 = 1 << 20;
-/// A short-lived PUT takes effect within this many ms, or never: [`BRIEF_PUT_S`], plus 10 s for
+pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
+/// A short-lived PUT takes effect within this many ms, or never: [`SHORT_LIVED_PUT_S`], plus 10 s for
 /// S3's work on a request that it has accepted.
-pub const BRIEF_PUT_LANDS_MS: u64 = (BRIEF_PUT_S + 10) * 1_000;
+pub const SHORT_LIVED_PUT_LANDS_MS: u64 = (SHORT_LIVED_PUT_S + 10) * 1_000;
 
 /// Result of the seals of an inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub struct SealedInode {
     pub high_water: u64,
     /// 128 random bits for the attempt, made by the leader.
     pub nonce: u128,
-    /// When the PUT expires: [`BRIEF_PUT_S`] from now, in seconds since 1970 by S3's clock. `None`:
+    /// When the PUT expires: [`SHORT_LIVED_PUT_S`] from now, in seconds since 1970 by S3's clock. `None`:
     /// S3 doesn't support short-lived requests.
     pub expires_s: Option<u64>,
 }
@@ -86,7 +86,7 @@ pub struct StorePlan {
     /// The nonce of this attempt.
     pub nonce: u128,
     /// The file's layout before this flush, which says where the clean bytes are.
-    pub layout: FileView,
+    pub layout: FileLayout,
     /// Whether the object's bytes are written anew, because data is dirty or the size has changed;
     /// clean stripes may still be copied. False: a server-side copy with new metadata is enough.
     pub has_data: bool,
@@ -136,7 +136,7 @@ impl StorePlan {
             Way::Multipart
         } else if !self.is_on_nodes() {
             Way::LeaderPut
-        } else if size > RUN_BYTES {
+        } else if size > STRIPE_BYTES {
             // Larger objects always have parts. So it is known where their checksums are.
             Way::Multipart
         } else if !self.has_data && self.layout.backing.is_some() {
@@ -440,7 +440,7 @@ pub enum Notice {
     },
     /// A truncate has changed the layout. When every primary has journaled the new layout, the
     /// pending truncate is removed.
-    ApplyView {
+    ApplyLayout {
         /// The inode.
         inode: InodeId,
         /// When the notice is done, all pending truncates up to this generation are acknowledged.
@@ -472,7 +472,7 @@ impl Notice {
         match self {
             Self::FlushDone { inode, .. }
             | Self::FlushAborted { inode, .. }
-            | Self::ApplyView { inode, .. }
+            | Self::ApplyLayout { inode, .. }
             | Self::Drop { inode, .. }
             | Self::Fence { inode, .. } => *inode,
         }
@@ -497,7 +497,7 @@ pub enum KeyWorkKind {
     Delete,
     /// The final check: requests that were given up have expired, so check whether one of them took
     /// effect. Report `LeftOver` if one did, `Failed` if the lookup failed, else `Deleted`. Begins
-    /// with `LookBegin`.
+    /// with `FinalCheckBegin`.
     FinalCheck,
     /// A request's outcome is unknown (leader died, reply lost): look it up (HEAD, nonce) and
     /// report.

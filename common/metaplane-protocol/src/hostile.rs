@@ -57,7 +57,8 @@ fn publish() -> Op {
 }
 
 fn batch() -> Op {
-    let (name, inline_data) = (b"name".to_vec(), ebb_dataplane_protocol::InlineData(b"bytes".to_vec()));
+    let (name, inline_data) =
+        (b"name".to_vec(), ebb_dataplane_protocol::InlineData(b"bytes".to_vec()));
     let (kind, stat) = (attr::FileKind::File, batch::Stat::default());
     let act = batch::Act::Make { name, at: Time(5), kind, stat, inline_data: Some(inline_data) };
     let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };

@@ -25,7 +25,7 @@ pub const HOLD: Duration = Duration::from_millis(300);
 pub const RECALLS_MAX: usize = 1_000;
 
 /// Maximum number of open leases of one session.
-pub const LENT_PER_SESSION_MAX: usize = 65_536;
+pub const OPEN_LEASES_PER_SESSION_MAX: usize = 65_536;
 /// Maximum number of files that one [`Watch`] call returns.
 pub const RETURNED_MAX: usize = 8_192;
 

@@ -7,7 +7,7 @@
 //!
 //! A create, for example, is an `Op::Create` (`op`) in a `Request::Mutate`. `shards` says which
 //! metadata shard gets it. There `rights` says what a token needs for it, according to the users
-//! and volumes of `roster`, and `touches` lists the names that it concerns. The leader wraps it in
+//! and volumes of `user_table`, and `touches` lists the names that it concerns. The leader wraps it in
 //! a `command` for the log. The reply has the file's `attr`, or an `error`, and `lease` lets the
 //! client cache it. Later the leader stores the file in S3, with the plans and results of `flush`.
 //! In a delegated directory, the same create is one change of a `batch`.
@@ -39,9 +39,9 @@ pub mod op;
 pub mod placement;
 pub mod query;
 pub mod rights;
-pub mod user_table;
 pub mod shards;
 pub mod touches;
+pub mod user_table;
 pub mod xattr;
 
 pub use admin::{AdminCall, AdminReply, ClusterStatus};

@@ -3,8 +3,8 @@
 use crate::attr::Time;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::control::CoreStats;
+use ebb_dataplane_protocol::replica::MembershipRequests;
 use ebb_dataplane_protocol::stats::S3Requests;
-use ebb_dataplane_protocol::replica::Wishes;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, PgId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ pub enum NodeCall {
         dirty_groups: Vec<PgId>,
         /// Changes of membership that the node's cores ask for, in groups of which they are
         /// primary.
-        membership_requests: Wishes,
+        membership_requests: MembershipRequests,
         /// The last S3 request that failed or got no reply: what, and how many ms ago.
         s3_error: Option<(String, u64)>,
         /// The requests of this process to S3.

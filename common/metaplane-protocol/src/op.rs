@@ -6,7 +6,7 @@ use crate::job::{JobHints, JobInfo, Purpose};
 use crate::lock::Lock;
 use crate::object::{Deleted, NewObject};
 use crate::xattr::XattrMode;
-use ebb_dataplane_protocol::{InlineData, Generation, HandleId, InodeId, Lineage, SignedGrant};
+use ebb_dataplane_protocol::{Generation, HandleId, InlineData, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Rename must not replace an existing target (RENAME_NOREPLACE).
@@ -54,7 +54,7 @@ pub enum Op {
         /// How.
         open: OpenMode,
     },
-    /// Asks for a fresh grant for an open handle: after `NeedGrant`, `StaleView`,
+    /// Asks for a fresh grant for an open handle: after `NeedGrant`, `StaleLayout`,
     /// `StaleGeneration`, a new map, or for the first write of a handle opened without `write`.
     /// `Stale` if the lineage changed. Reply [`OpReply::Opened`].
     Regrant {
@@ -328,7 +328,9 @@ impl Op {
     /// The inline data of the file that the operation publishes, if any.
     pub fn inline_data(&self) -> Option<&InlineData> {
         match self {
-            Self::Publish(Publish { source: Source::InlineData(inline_data), .. }) => Some(inline_data),
+            Self::Publish(Publish { source: Source::InlineData(inline_data), .. }) => {
+                Some(inline_data)
+            }
             _ => None,
         }
     }
@@ -367,7 +369,7 @@ pub struct Opened {
     /// After [`Op::Append`]: other sessions have the file open for writing.
     pub has_other_writers: bool,
     /// The file is new or open for writing, and write-through: see [`OpReply::Through`].
-    pub is_through: bool,
+    pub is_write_through: bool,
 }
 
 /// Replies to mutations. The state machine returns [`crate::command::OpOutcome`]; the server signs

@@ -70,8 +70,8 @@ pub enum Query {
     Closing(InodeId),
     /// Extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
-    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply [`QueryReply::IsThrough`].
-    IsThrough(InodeId),
+    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply [`QueryReply::IsWriteThrough`].
+    IsWriteThrough(InodeId),
     /// Opens a file for reading under an open lease, which needs no log entry: the leader notes it
     /// in memory (docs/change/PROTOCOL.md, R59). Also grants open leases on files that may be opened next.
     /// Only for sessions with a cache. Reply [`QueryReply::Fetched`].
@@ -192,7 +192,7 @@ pub enum QueryReply {
     /// Extended attributes, at most [`XATTRS_TEXT_BYTES_MAX`](crate::xattr::XATTRS_TEXT_BYTES_MAX).
     Xattrs(Xattrs),
     /// Whether the inode is write-through.
-    IsThrough(bool),
+    IsWriteThrough(bool),
     /// An open file; `None`: open it with a handle instead.
     Fetched(Option<Box<Fetched>>),
     /// At most [`JOBS_MAX`](crate::job::JOBS_MAX) jobs.
@@ -220,7 +220,7 @@ pub struct LeasedPage {
 
 /// A file with an open lease: the client may open it for reading without a handle.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct LentFile {
+pub struct LeasedFile {
     /// Attributes.
     pub attr: Attr,
     /// The grant to read it.
@@ -234,9 +234,9 @@ pub struct Fetched {
     /// Covers the whole reply. The open leases have this lease's number.
     pub lease: Lease,
     /// The file of the query.
-    pub file: LentFile,
+    pub file: LeasedFile,
     /// Files that may be opened next.
-    pub ahead: Vec<LentFile>,
+    pub ahead: Vec<LeasedFile>,
     /// Directories, each with all its entries; at most [`PAGE_ENTRIES_MAX`] entries in all.
     pub listings: Vec<(InodeId, Vec<DirEntry>)>,
 }

@@ -7,7 +7,7 @@ use crate::admin::AdminCall;
 use crate::lock::{END_OWNER, LockMode, end};
 use crate::op::{Op, Source};
 use crate::query::Query;
-use crate::user_table::{Change, Right, Roster, is_within};
+use crate::user_table::{Change, Right, UserTable, is_within};
 use crate::{FsError, FsResult, xattr};
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};
@@ -47,7 +47,7 @@ pub fn read_only() -> FsError {
     FsError::Denied("the token may only read here".into())
 }
 
-impl Roster {
+impl UserTable {
     /// The rights of a token whose secret was proved. The caller checks [`Claims::until`].
     pub fn rights(&self, claims: &Claims) -> FsResult<Rights> {
         // The epochs of users begin at 1.
@@ -274,7 +274,7 @@ impl Query {
             | Self::Locked(inode, _)
             | Self::Closing(inode)
             | Self::Xattrs(inode)
-            | Self::IsThrough(inode)
+            | Self::IsWriteThrough(inode)
             | Self::Held(inode)
             | Self::Fetch(inode, _) => Some(Need::Inode(*inode, Right::Read)),
             Self::Rights(Some(_)) => Some(Need::Operator("the rights of another token")),

@@ -17,7 +17,7 @@ use crate::op::{Name, Op};
 use crate::placement::mix;
 use crate::query::{DirEntry, Query};
 use crate::rights::Holder;
-use crate::user_table::{Roster, VolumeUse};
+use crate::user_table::{UserTable, VolumeUse};
 use crate::{FsError, FsResult, Request, Response};
 use ebb_dataplane_protocol::{
     ClusterMap, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
@@ -166,7 +166,7 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
             | Query::Locked(inode, _)
             | Query::Closing(inode)
             | Query::Xattrs(inode)
-            | Query::IsThrough(inode)
+            | Query::IsWriteThrough(inode)
             | Query::Held(inode)
             | Query::Fetch(inode, _) => of_inode(*inode, count),
             Query::Jobs => of_name(RESERVED, count),
@@ -217,7 +217,7 @@ pub enum ShardCall {
     /// Removes the voter. Reply `Done`.
     RemoveVoter(u64),
     /// Asks the voter to become the leader. Reply `Done`, whether it does or not.
-    LeadBy(u64),
+    TransferLeadership(u64),
     /// The sequence of the shard's state machine, after all requests answered so far. Reply
     /// `Number`.
     Sequence,
@@ -263,7 +263,7 @@ pub enum ShardCall {
     Messages(u8, Vec<OutboxMessage>),
     /// Recalls the open leases on files that have left this shard and were unlinked since (R95).
     /// Reply `Inodes`: the files on which a session may still have an open lease.
-    RecallLoans(Vec<InodeId>),
+    RecallOpenLeases(Vec<InodeId>),
     /// The root's attributes, from the names that this shard has there, for a client with a cache.
     /// Reply `Root`.
     Root(SessionId),
@@ -325,7 +325,7 @@ pub struct Followed {
     /// The cluster map, if it is newer.
     pub map: Option<ClusterMap>,
     /// The user table, if it is newer.
-    pub roster: Option<Roster>,
+    pub user_table: Option<UserTable>,
     /// Incarnation of the cluster.
     pub incarnation: Incarnation,
     /// Whether this cluster may change the bucket.

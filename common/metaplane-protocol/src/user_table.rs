@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 /// Limit of the encoded user table, which is one log entry. About 3,000 users with a volume each
 /// fit.
-pub const ROSTER_BYTES_MAX: usize = 512 << 10;
+pub const USER_TABLE_BYTES_MAX: usize = 512 << 10;
 /// Maximum length of a volume's path, in bytes. It leaves half of an S3 key for the names below.
 const PATH_BYTES_MAX: usize = 512;
 
@@ -169,7 +169,7 @@ pub fn is_within(path: &str, dir: &str) -> bool {
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct Roster {
+pub struct UserTable {
     /// Grows with each change, to at least the time in ms. So even a table that is started anew
     /// repeats no epoch. 0: there was no change yet.
     pub version: u64,
@@ -235,7 +235,7 @@ fn invalid<T>(why: String) -> FsResult<T> {
     Err(FsError::Invalid(why))
 }
 
-impl Roster {
+impl UserTable {
     /// The user of a name.
     pub fn user(&self, name: &str) -> FsResult<&User> {
         let found = self.users.iter().find(|user| user.name == name);
@@ -268,9 +268,9 @@ impl Roster {
             return Ok(next);
         }
         next.version = version;
-        let bytes = |roster: &Self| codec::encode(roster).len();
-        if bytes(&next) > ROSTER_BYTES_MAX.max(bytes(self)) {
-            let most = ROSTER_BYTES_MAX >> 10;
+        let bytes = |user_table: &Self| codec::encode(user_table).len();
+        if bytes(&next) > USER_TABLE_BYTES_MAX.max(bytes(self)) {
+            let most = USER_TABLE_BYTES_MAX >> 10;
             return invalid(format!("users, volumes and shares take {most} KiB already"));
         }
         for user in &mut next.users {

@@ -116,7 +116,7 @@ fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
 }
 
 /// Whether a directory's attributes set [`DURABILITY`] to `through`. `None`: they don't set it.
-pub fn is_through_of(xattrs: &Xattrs) -> Option<bool> {
+pub fn is_write_through_of(xattrs: &Xattrs) -> Option<bool> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == DURABILITY)?;
     is_write_through_of_text(value)
 }

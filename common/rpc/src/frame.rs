@@ -17,7 +17,7 @@ pub(crate) const REQUESTS_READ_AHEAD_BYTES: usize = 16 << 10;
 const USERS_BODY_BYTES_MAX: u32 = 192 << 10;
 /// A connection with a token is closed if the transfer of one request or reply takes this long
 /// (R122).
-pub(crate) const USERS_FRAME_MAX: Duration = Duration::from_secs(5);
+pub(crate) const USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes of a payload that are read at a time if checksums are needed. This many still fit into the
 /// CPU core's cache.
@@ -88,7 +88,7 @@ impl Frame {
         if header.payload_bytes > 0 {
             return Err(std::io::Error::other("a payload").into());
         }
-        let rest = crate::awake::timeout(USERS_FRAME_MAX, Self::read_rest(from, header)).await;
+        let rest = crate::awake::timeout(USER_FRAME_TIMEOUT, Self::read_rest(from, header)).await;
         rest.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Some)
     }
 

@@ -25,9 +25,9 @@ mod credential;
 mod error;
 mod frame;
 pub mod handshake;
-mod meta;
 mod keepalive;
 mod log_limiter;
+mod meta;
 pub mod server;
 mod shards;
 mod socket;
@@ -40,8 +40,8 @@ pub use credential::Credential;
 pub use error::RpcError;
 pub use frame::Frame;
 pub use handshake::Identity;
+pub use log_limiter::LogLimiter;
 pub use meta::LeaderClient;
-pub use log_limiter::Seldom;
 pub use shards::MetaClient;
 
 /// The target of `tracing` events for the audit trail (docs/change/PROTOCOL.md, R125).

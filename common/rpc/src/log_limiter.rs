@@ -8,7 +8,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 
 /// The rate limit of one kind of log line.
 #[derive(Debug, Default)]
-pub struct Seldom(Mutex<LimiterState>);
+pub struct LogLimiter(Mutex<LimiterState>);
 
 #[derive(Debug, Default)]
 struct LimiterState {
@@ -16,7 +16,7 @@ struct LimiterState {
     omitted: u64,
 }
 
-impl Seldom {
+impl LogLimiter {
     /// Whether a line may be written now. Returns the number of lines omitted since the last one.
     pub fn due(&self) -> Option<u64> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn of_a_flood_of_lines_one_is_written_and_the_others_are_counted() {
-        let lines = Seldom::default();
+        let lines = LogLimiter::default();
         assert_eq!(lines.due(), Some(0));
         assert!((0..1000).all(|_| lines.due().is_none()));
         lines.0.lock().expect("not poisoned").last = Instant::now().checked_sub(PAUSE);

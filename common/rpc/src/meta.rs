@@ -168,7 +168,7 @@ impl LeaderClient {
 
     /// Accepts the next list of voters even if its log index is lower, because a new cluster starts
     /// a new log.
-    pub fn begin_anew(&self) {
+    pub fn reset_membership(&self) {
         self.inner.known().membership = 0;
     }
 

@@ -6,10 +6,10 @@
 //! (R150). Requests of one connection run concurrently up to a limit. Above it the port stops
 //! reading from the connection, which slows the sender.
 
-use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USERS_FRAME_MAX};
+use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USER_FRAME_TIMEOUT};
 use crate::handshake::Port;
 use crate::keepalive::Keepalives;
-use crate::log_limiter::Seldom;
+use crate::log_limiter::LogLimiter;
 use crate::socket::Socket;
 use crate::users::Users;
 use crate::writer::FrameWriter;
@@ -65,7 +65,7 @@ pub struct Counters {
     pub over_limit: AtomicU64,
     /// Requests handled.
     pub requests: AtomicU64,
-    refusals: Seldom,
+    refusals: LogLimiter,
 }
 
 /// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
@@ -220,9 +220,9 @@ impl<H: Handler> Serving<H> {
                 return std::future::pending().await;
             };
             while self.handler.is_valid(claims) {
-                tokio::time::sleep(USERS_FRAME_MAX).await;
+                tokio::time::sleep(USER_FRAME_TIMEOUT).await;
             }
-            tokio::time::sleep(USERS_FRAME_MAX).await;
+            tokio::time::sleep(USER_FRAME_TIMEOUT).await;
         };
         tokio::select! {
             biased;
@@ -279,7 +279,7 @@ impl<H: Handler> Serving<H> {
                 match room {
                     None => drop(sent.await),
                     Some((_room, ended)) => {
-                        if crate::awake::timeout(USERS_FRAME_MAX, sent).await.is_err() {
+                        if crate::awake::timeout(USER_FRAME_TIMEOUT, sent).await.is_err() {
                             ended.cancel();
                         }
                     }

@@ -62,10 +62,10 @@ impl MetaClient {
     }
 
     /// Must be called when there may be a new cluster at the same addresses.
-    pub fn begin_anew(&self) {
-        self.first.begin_anew();
+    pub fn reset_membership(&self) {
+        self.first.reset_membership();
         let clients = self.others.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        clients.values().for_each(LeaderClient::begin_anew);
+        clients.values().for_each(LeaderClient::reset_membership);
     }
 
     /// The client of one shard.

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 /// Largest frame that may be queued.
 const SMALL_BYTES_MAX: usize = 16 << 10;
 /// Limit of queued bytes. Further callers wait for the socket.
-const LINE_BYTES_MAX: usize = 256 << 10;
+const SEND_QUEUE_BYTES_MAX: usize = 256 << 10;
 
 /// Sends frames. When it is dropped, this direction of the connection is closed.
 pub(crate) struct FrameWriter {
@@ -60,7 +60,7 @@ impl Shared {
     /// the queue is full.
     fn enqueue(&self, bytes: usize, pieces: &mut VecDeque<Bytes>) -> Option<bool> {
         let mut queue = self.queue();
-        if queue.bytes + bytes > LINE_BYTES_MAX {
+        if queue.bytes + bytes > SEND_QUEUE_BYTES_MAX {
             return None;
         }
         queue.bytes += bytes;

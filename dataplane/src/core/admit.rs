@@ -8,7 +8,7 @@ use super::placement::{Claim, Refusal};
 use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, FILE_BYTES_MAX, FileView, GrantMode, GrantTag, Header, Status,
+    CHUNK_BYTES, FILE_BYTES_MAX, FileLayout, GrantMode, GrantTag, Header, Status,
 };
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub(crate) struct Admitted {
     pub(crate) context: DataContext,
     pub(crate) claim: Claim,
-    pub(crate) layout: Arc<FileView>,
+    pub(crate) layout: Arc<FileLayout>,
 }
 
 impl<B: Buffer> Core<B> {
@@ -48,30 +48,30 @@ impl<B: Buffer> Core<B> {
         };
         let since = self.placement.admit(&claim, write, self.now_ms)?;
         if self.dropped.peek(&header.inode).is_some() {
-            return Err(Refusal::of(Status::StaleView));
+            return Err(Refusal::of(Status::StaleLayout));
         }
         let Some(held) = self.grants.grant(header.inode, context.session) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
         // A grant from before this primary term is refused here, because the store may lack the
         // minimum generations that would refuse it (R26, R96).
-        if held.least_map_version < since {
+        if held.min_map_version < since {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleEpoch));
         }
         let Some(layout) = self.grants.layout(header.inode) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        if context.view_version < layout.version || !self.is_current(header.inode, &layout) {
-            return Err(Refusal::of(Status::StaleView));
+        if context.layout_version < layout.version || !self.is_current(header.inode, &layout) {
+            return Err(Refusal::of(Status::StaleLayout));
         }
-        if context.view_version > layout.version {
+        if context.layout_version > layout.version {
             return Err(Refusal::of(Status::NeedGrant));
         }
         if write {
             self.admit_write(&held, &context, end)?;
         } else if context.content != layout.content {
-            return Err(Refusal::of(Status::StaleView));
+            return Err(Refusal::of(Status::StaleLayout));
         }
         Ok(Admitted { context, claim, layout })
     }

@@ -18,7 +18,7 @@ use super::{
     Buffer, Buffers, Command, Core, Pending, Piece, Purpose, RETRY_BUSY_MS, Starved, Waiter,
 };
 use ebb_dataplane_protocol::checksum::crc32c;
-use ebb_dataplane_protocol::{ChunkIndex, FileView, Generation, InodeId, Status};
+use ebb_dataplane_protocol::{ChunkIndex, FileLayout, Generation, InodeId, Status};
 use ebb_store::{BLOCK, PieceSource, ReadGuard, ReadPlan, zero_block_crc};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -40,7 +40,7 @@ pub(crate) struct Wanted {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) blocks: Range<u32>,
-    pub(crate) layout: Arc<FileView>,
+    pub(crate) layout: Arc<FileLayout>,
     /// A sealed generation; `None`: the current data.
     pub(crate) pinned: Option<Generation>,
     /// Read from the handover cache: the range is in a group that this core has released.
@@ -185,7 +185,7 @@ impl<B: Buffer> Core<B> {
         let (wanted, then) = (a.wanted.clone(), a.then);
         let current = wanted.pinned.is_none() && !wanted.from_handover_cache;
         if current && !self.is_current(wanted.inode, &wanted.layout) {
-            self.fail_assembly(id, Refusal::of(Status::StaleView));
+            self.fail_assembly(id, Refusal::of(Status::StaleLayout));
             return true;
         }
         let Some(plan) = self.plan(&wanted) else {

@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::control::{
 };
 use ebb_dataplane_protocol::replica::Ship;
 use ebb_dataplane_protocol::{
-    FileView, Generation, Grant, InodeId, MapVersion, PgEpoch, PgId, SignedGrant, Status, codec,
+    FileLayout, Generation, Grant, InodeId, MapVersion, PgEpoch, PgId, SignedGrant, Status, codec,
 };
 use ebb_store::{ControlError, LayoutUpdate, Scope, Ticket};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(crate) enum Step {
     FlushAborted(Scope, Generation),
     Layout(LayoutUpdate),
     /// Starts to serve requests under the layout. Runs when all steps before it are durable.
-    Install(InodeId, Arc<FileView>),
+    Install(InodeId, Arc<FileLayout>),
     /// The inode is removed: none of its grants and layouts serves any more.
     Forget(InodeId),
     Drop(Scope),
@@ -143,7 +143,7 @@ impl<B: Buffer> Core<B> {
             Control::PutObjects(v) => v.len(),
             Control::FlushDone(_, v) => v.len(),
             Control::FlushAborted(_, v) => v.len(),
-            Control::ApplyViews(v) => v.len(),
+            Control::ApplyLayouts(v) => v.len(),
             Control::DropInodes(_, v) | Control::EvictClean(v) => v.len(),
             _ => 1,
         };
@@ -220,7 +220,7 @@ impl<B: Buffer> Core<B> {
                 let steps = steps.collect();
                 self.run_by_map(by_map, reply_to, steps, Finish::Done);
             }
-            Control::ApplyViews(grants) => self.apply_layouts(reply_to, &grants, body),
+            Control::ApplyLayouts(grants) => self.apply_layouts(reply_to, &grants, body),
             Control::DropInodes(_, inodes) => {
                 let again = inodes.iter().any(|inode| self.dropped.peek(inode).is_some());
                 let steps = inodes.into_iter().flat_map(|inode| {
@@ -280,8 +280,8 @@ impl<B: Buffer> Core<B> {
                 let Some(grant) = self.open_meta_grant(&grant, None) else {
                     return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
                 };
-                if self.placement.version() < grant.least_map_version {
-                    return self.await_map(grant.least_map_version, reply_to, None, body);
+                if self.placement.version() < grant.min_map_version {
+                    return self.await_map(grant.min_map_version, reply_to, None, body);
                 }
                 match self.layout_steps(&grant) {
                     Err(refusal) => self.io.refuse(reply_to, refusal),
@@ -313,8 +313,8 @@ impl<B: Buffer> Core<B> {
             let Some(grant) = self.open_meta_grant(signed, None) else {
                 return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
             };
-            if self.placement.version() < grant.least_map_version {
-                return self.await_map(grant.least_map_version, reply_to, None, body);
+            if self.placement.version() < grant.min_map_version {
+                return self.await_map(grant.min_map_version, reply_to, None, body);
             }
             // A layout that is not newer, or whose inode is gone, changes nothing. But the reply
             // must still wait: a client may have presented the same layout just now, and its effect

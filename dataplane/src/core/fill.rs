@@ -21,7 +21,8 @@ use super::{Buffer, Command, FetchError, Job, Pending, Purpose, Starved, Waiter,
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    InlineData, CHUNK_BYTES, ChunkIndex, ContentId, FileView, InodeId, RUN_CHUNKS, SessionId, Status,
+    CHUNK_BYTES, ChunkIndex, ContentId, FileLayout, InlineData, InodeId, STRIPE_CHUNKS, SessionId,
+    Status,
 };
 use ebb_store::{BLOCK, FillId, FillOp, WriteError};
 use std::collections::VecDeque;
@@ -76,7 +77,7 @@ enum FillState<B> {
 #[derive(Debug)]
 pub(crate) struct FillTask<B> {
     pub(crate) key: FillKey,
-    pub(crate) layout: Arc<FileView>,
+    pub(crate) layout: Arc<FileLayout>,
     /// The fill's blocks in the chunk.
     pub(crate) blocks: Range<u32>,
     /// How many bytes of these blocks the object has.
@@ -164,7 +165,7 @@ impl ReadAhead {
 }
 
 /// How many bytes of a chunk the object has.
-fn valid_in_chunk(layout: &FileView, chunk: ChunkIndex) -> u32 {
+fn valid_in_chunk(layout: &FileLayout, chunk: ChunkIndex) -> u32 {
     layout.valid_bytes().saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
 }
 
@@ -174,7 +175,7 @@ impl<B: Buffer> Filler<'_, B> {
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
-        layout: &Arc<FileView>,
+        layout: &Arc<FileLayout>,
         blocks: Range<u32>,
         sequential: bool,
         to: Target,
@@ -221,7 +222,7 @@ impl<B: Buffer> Filler<'_, B> {
             if end <= at {
                 // The fill has a newer layout with fewer valid bytes, so the caller's layout is
                 // stale.
-                return self.attach_failed(to, Refusal::of(Status::StaleView));
+                return self.attach_failed(to, Refusal::of(Status::StaleLayout));
             }
             self.attach(no, to, at..end);
             at = end;
@@ -233,9 +234,9 @@ impl<B: Buffer> Filler<'_, B> {
     }
 
     /// Starts the fills that a sequential reader needs next, within its stripe.
-    fn fetch_ahead(&mut self, inode: InodeId, layout: &Arc<FileView>, from: u64) {
+    fn fetch_ahead(&mut self, inode: InodeId, layout: &Arc<FileLayout>, from: u64) {
         let stripe_end =
-            (ChunkIndex::of_offset(from.saturating_sub(1)).0 / RUN_CHUNKS + 1) * RUN_CHUNKS;
+            (ChunkIndex::of_offset(from.saturating_sub(1)).0 / STRIPE_CHUNKS + 1) * STRIPE_CHUNKS;
         let mut at = from;
         while at < from + AHEAD_BYTES && self.fills.read_ahead.alive < AHEAD_MAX {
             let chunk = ChunkIndex::of_offset(at);
@@ -271,7 +272,7 @@ impl<B: Buffer> Filler<'_, B> {
     fn new_fill(
         &mut self,
         key: FillKey,
-        layout: &Arc<FileView>,
+        layout: &Arc<FileLayout>,
         granule: u32,
         to_block: u32,
         ahead: bool,

@@ -8,9 +8,9 @@
 
 use super::lru::Lru;
 use ebb_dataplane_protocol::{
-    FileView, Grant, GrantTag, InodeId, Lineage, MapVersion, SessionId, ViewVersion,
+    FileLayout, Grant, GrantTag, InodeId, LayoutVersion, Lineage, MapVersion, SessionId,
 };
-use ebb_store::BaseView;
+use ebb_store::BaseLayout;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -36,13 +36,13 @@ pub(crate) enum Freshness {
 }
 
 /// The part of a layout that the store needs.
-pub(crate) fn base_of(layout: &FileView) -> BaseView {
-    BaseView { content: layout.content, valid_bytes: layout.valid_bytes() }
+pub(crate) fn base_of(layout: &FileLayout) -> BaseLayout {
+    BaseLayout { content: layout.content, valid_bytes: layout.valid_bytes() }
 }
 
 /// A layout, and the map version at which it was installed.
 struct Known {
-    layout: Arc<FileView>,
+    layout: Arc<FileLayout>,
     at: MapVersion,
 }
 
@@ -70,12 +70,12 @@ impl Grants {
         }
     }
 
-    pub(crate) fn layout(&mut self, inode: InodeId) -> Option<Arc<FileView>> {
+    pub(crate) fn layout(&mut self, inode: InodeId) -> Option<Arc<FileLayout>> {
         let served_from = self.served_from;
         self.layouts.get(&inode).filter(|v| v.at >= served_from).map(|v| Arc::clone(&v.layout))
     }
 
-    pub(crate) fn freshness(&self, inode: InodeId, version: ViewVersion) -> Freshness {
+    pub(crate) fn freshness(&self, inode: InodeId, version: LayoutVersion) -> Freshness {
         match self.layouts.peek(&inode) {
             Some(known) if known.layout.version > version => Freshness::Stale,
             Some(known) if known.layout.version == version && known.at >= self.served_from => {
@@ -87,7 +87,12 @@ impl Grants {
     }
 
     /// Installs a layout at map version `at`, unless a newer layout is there.
-    pub(crate) fn install_layout(&mut self, inode: InodeId, layout: Arc<FileView>, at: MapVersion) {
+    pub(crate) fn install_layout(
+        &mut self,
+        inode: InodeId,
+        layout: Arc<FileLayout>,
+        at: MapVersion,
+    ) {
         if self.layouts.peek(&inode).is_none_or(|known| known.layout.version <= layout.version) {
             if layout.inline_bytes == 0 {
                 self.with_inline_data.remove(&inode);
@@ -147,8 +152,8 @@ mod tests {
             mode: GrantMode::Write,
             generation: Generation(generation),
             session: SessionId(session),
-            layout: FileView { version: ViewVersion(layout), ..FileView::default() },
-            least_map_version: MapVersion(1),
+            layout: FileLayout { version: LayoutVersion(layout), ..FileLayout::default() },
+            min_map_version: MapVersion(1),
             alloc_limit: 100,
         }
     }
@@ -160,7 +165,7 @@ mod tests {
         g.install(&grant(1, 1, 4, 9));
         g.install(&grant(1, 1, 5, 6));
         let held = g.grant(InodeId(1), SessionId(1)).expect("held");
-        assert_eq!((held.layout, held.generation), (ViewVersion(5), Generation(7)));
+        assert_eq!((held.layout, held.generation), (LayoutVersion(5), Generation(7)));
         assert!(g.grant(InodeId(1), SessionId(2)).is_none(), "grants are per session");
     }
 
@@ -170,7 +175,7 @@ mod tests {
     fn of_two_grants_the_later_one_stays_and_then_the_one_for_writing() {
         let write = grant(1, 1, 5, 7);
         let read = Grant { mode: GrantMode::Read, ..write.clone() };
-        let moved = Grant { least_map_version: MapVersion(2), ..read.clone() };
+        let moved = Grant { min_map_version: MapVersion(2), ..read.clone() };
         for (first, second, stays) in
             [(&write, &read, &write), (&read, &write, &write), (&write, &moved, &moved)]
         {
@@ -202,7 +207,7 @@ mod tests {
         let mut g = Grants::new(8, LAYOUTS_MAX);
         let inodes = (0..4 * INLINE_LAYOUTS_MAX as u64).map(InodeId);
         for inode in inodes.clone() {
-            let layout = FileView { inline_bytes: inode.0 as u32 % 2, ..FileView::default() };
+            let layout = FileLayout { inline_bytes: inode.0 as u32 % 2, ..FileLayout::default() };
             g.install_layout(inode, Arc::new(layout), MapVersion(1));
         }
         let kept =
@@ -214,40 +219,40 @@ mod tests {
     fn only_the_newest_layout_stays() {
         let mut g = Grants::new(8, 8);
         let layout = |v, c| {
-            Arc::new(FileView {
-                version: ViewVersion(v),
+            Arc::new(FileLayout {
+                version: LayoutVersion(v),
                 content: ContentId(c),
-                ..FileView::default()
+                ..FileLayout::default()
             })
         };
-        assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), Freshness::Newer { lineage: None });
+        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), Freshness::Newer { lineage: None });
         g.install_layout(InodeId(1), layout(3, 30), MapVersion(1));
         g.install_layout(InodeId(1), layout(2, 20), MapVersion(1));
         assert_eq!(g.layout(InodeId(1)).map(|v| v.content), Some(ContentId(30)));
-        assert_eq!(g.freshness(InodeId(1), ViewVersion(2)), Freshness::Stale);
-        assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), Freshness::Same);
-        assert!(matches!(g.freshness(InodeId(1), ViewVersion(4)), Freshness::Newer { .. }));
+        assert_eq!(g.freshness(InodeId(1), LayoutVersion(2)), Freshness::Stale);
+        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), Freshness::Same);
+        assert!(matches!(g.freshness(InodeId(1), LayoutVersion(4)), Freshness::Newer { .. }));
     }
 
     #[test]
     fn a_layout_to_be_presented_again_is_not_served_and_its_lineage_is_known() {
         let mut g = Grants::new(8, 8);
         let layout = |v, l| {
-            Arc::new(FileView {
-                version: ViewVersion(v),
+            Arc::new(FileLayout {
+                version: LayoutVersion(v),
                 lineage: Lineage(l),
-                ..FileView::default()
+                ..FileLayout::default()
             })
         };
         g.install_layout(InodeId(1), layout(3, 9), MapVersion(4));
         g.present_again(MapVersion(5));
         assert!(g.layout(InodeId(1)).is_none());
         let newer = Freshness::Newer { lineage: Some((Lineage(9), MapVersion(4))) };
-        assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), newer, "also the same version");
-        assert_eq!(g.freshness(InodeId(1), ViewVersion(4)), newer);
-        assert_eq!(g.freshness(InodeId(1), ViewVersion(2)), Freshness::Stale);
+        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), newer, "also the same version");
+        assert_eq!(g.freshness(InodeId(1), LayoutVersion(4)), newer);
+        assert_eq!(g.freshness(InodeId(1), LayoutVersion(2)), Freshness::Stale);
         g.install_layout(InodeId(1), layout(3, 9), MapVersion(5));
         assert!(g.layout(InodeId(1)).is_some());
-        assert_eq!(g.freshness(InodeId(1), ViewVersion(3)), Freshness::Same);
+        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), Freshness::Same);
     }
 }

@@ -4,8 +4,8 @@
 //! one journal write (group commit). The order for a batch: one fdatasync if data went to the
 //! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
 
-use super::io::Io;
 use super::batch_cache::BatchCache;
+use super::io::Io;
 use super::{Buffer, Buffers, Command, Pending, Purpose, Token};
 use ebb_store::{
     AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,

@@ -30,6 +30,7 @@
 
 mod admit;
 mod assembly;
+mod batch_cache;
 mod buffer;
 mod call;
 mod control;
@@ -39,7 +40,6 @@ mod fill;
 mod grants;
 mod io;
 mod journal;
-mod batch_cache;
 mod lru;
 mod parts;
 mod peer_read;
@@ -62,7 +62,7 @@ use control::{ControlId, ControlTask};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::replica::Wishes;
+use ebb_dataplane_protocol::replica::MembershipRequests;
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterId, Header, InodeId, MapVersion, Opcode, PgId, Status,
 };
@@ -132,7 +132,7 @@ pub struct Report {
     /// Groups with dirty data or pins.
     pub dirty_groups: Vec<PgId>,
     /// The membership changes that the core requests from the metadata plane.
-    pub requests: Wishes,
+    pub requests: MembershipRequests,
 }
 
 /// A request that has no reply yet: what is needed to send the reply.
@@ -444,8 +444,8 @@ impl<B: Buffer> Core<B> {
             stats: self.counters(),
             map_version: self.placement.version(),
             dirty_groups,
-            requests: Wishes {
-                new_leads: self.request_new_terms().into_iter().collect(),
+            requests: MembershipRequests {
+                new_primary_terms: self.request_new_terms().into_iter().collect(),
                 ..self.replication.membership_requests(&self.placement, self.now_ms)
             },
         }

@@ -25,7 +25,7 @@ use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::data::{PeerRead, decode_checksums, encode_checksums};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    Backing, CHUNK_BYTES, ClusterMap, CoreRef, FileView, Header, Opcode, PgId, Status,
+    Backing, CHUNK_BYTES, ClusterMap, CoreRef, FileLayout, Header, Opcode, PgId, Status,
 };
 use ebb_store::BLOCK;
 use std::collections::VecDeque;
@@ -200,7 +200,7 @@ impl<B: Buffer> Core<B> {
             limit: ask.valid_bytes,
         };
         let layout =
-            FileView { content: ask.content, backing: Some(backing), ..FileView::default() };
+            FileLayout { content: ask.content, backing: Some(backing), ..FileLayout::default() };
         let id = self.io.next_id();
         self.peer_serves.insert(id, PeerServe { reply_to, blocks: blocks.clone() });
         let wanted = Wanted {

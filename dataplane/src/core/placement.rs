@@ -7,7 +7,7 @@
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterMap, CoreRef, InodeId, MapVersion, NodeState, PgEntry, PgEpoch, PgId,
-    RunIndex, Status,
+    Status, StripeIndex,
 };
 use std::sync::Arc;
 
@@ -160,14 +160,15 @@ impl Placement {
     pub(crate) fn groups_below(&self, inode: InodeId, limit: u64) -> Vec<PgId> {
         let Some(map) = &self.map else { return Vec::new() };
         let own = |pg: &PgId| self.own_epoch(*pg).is_some();
-        let stripes = RunIndex::count_for(limit);
+        let stripes = StripeIndex::count_for(limit);
         let many = map.pgs.len() * 4;
         // With this many stripes the file is in nearly every group. Returning all groups is correct
         // too.
         if stripes as usize > many {
             return self.groups().filter(own).collect();
         }
-        let groups = (0..stripes).map(|stripe| PgId::of(inode, RunIndex(stripe), map.pg_count()));
+        let groups =
+            (0..stripes).map(|stripe| PgId::of(inode, StripeIndex(stripe), map.pg_count()));
         let mut held: Vec<PgId> = groups.filter(own).collect();
         held.sort_unstable();
         held.dedup();

@@ -10,10 +10,10 @@ use super::grants::{Freshness, base_of};
 use super::placement::Refusal;
 use super::{Buffer, Core, PeerInfo, ReplyTo};
 use ebb_dataplane_protocol::control::FlushDone;
-use ebb_dataplane_protocol::grant::CUTS_MAX;
+use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::{
-    InlineData, ContentId, FileView, Grant, GrantMode, InodeId, Lineage, MapVersion, SignedGrant, Status,
-    codec,
+    ContentId, FileLayout, Grant, GrantMode, InlineData, InodeId, Lineage, MapVersion, SignedGrant,
+    Status, codec,
 };
 use ebb_store::{LayoutUpdate, Scope};
 use std::sync::Arc;
@@ -30,8 +30,8 @@ impl<B: Buffer> Core<B> {
                 return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
             }
         };
-        if self.placement.version() < grant.least_map_version {
-            return self.await_map(grant.least_map_version, reply_to, Some(peer), body);
+        if self.placement.version() < grant.min_map_version {
+            return self.await_map(grant.min_map_version, reply_to, Some(peer), body);
         }
         match self.layout_steps(&grant) {
             Err(refusal) => self.io.refuse(reply_to, refusal),
@@ -42,7 +42,8 @@ impl<B: Buffer> Core<B> {
     /// Returns the grant if its signature, cluster and shape are right.
     pub(crate) fn open_grant(&self, signed: &SignedGrant) -> Option<Grant> {
         let grant = signed.open(&self.key).ok()?;
-        let fits = grant.layout.truncates.len() <= CUTS_MAX && grant.layout.inline_data.0.len() <= InlineData::BYTES_MAX;
+        let fits = grant.layout.truncates.len() <= PENDING_TRUNCATES_MAX
+            && grant.layout.inline_data.0.len() <= InlineData::BYTES_MAX;
         (grant.cluster == self.cluster && fits).then_some(grant)
     }
 
@@ -64,25 +65,26 @@ impl<B: Buffer> Core<B> {
     /// Whether the layout has the newest content id that the store knows. Under an older layout,
     /// flushed data would look like a hole (I4). Every step that uses a remembered layout must
     /// check this again.
-    pub(crate) fn is_current(&self, inode: InodeId, layout: &FileView) -> bool {
+    pub(crate) fn is_current(&self, inode: InodeId, layout: &FileLayout) -> bool {
         self.store.content(inode) <= layout.content
     }
 
     /// The steps to journal before a grant's layout serves, in every group that this core leads.
     pub(crate) fn layout_steps(&self, grant: &Grant) -> Result<Vec<Step>, Refusal> {
         let (inode, layout) = (grant.inode, &grant.layout);
-        if self.dropped.peek(&inode).is_some() || layout.lacks_body() {
-            return Err(Refusal::of(Status::StaleView));
+        if self.dropped.peek(&inode).is_some() || layout.lacks_inline_data() {
+            return Err(Refusal::of(Status::StaleLayout));
         }
         let known = self.own_scopes(inode);
-        let stored = known.iter().map(|s| self.store.view_version(*s).0).max().unwrap_or_default();
+        let stored =
+            known.iter().map(|s| self.store.layout_version(*s).0).max().unwrap_or_default();
         let lineage = match self.grants.freshness(inode, layout.version) {
-            Freshness::Stale => return Err(Refusal::of(Status::StaleView)),
+            Freshness::Stale => return Err(Refusal::of(Status::StaleLayout)),
             Freshness::Same => return Ok(Vec::new()),
             Freshness::Newer { lineage } => lineage,
         };
         if stored > layout.version || !self.is_current(inode, layout) {
-            return Err(Refusal::of(Status::StaleView));
+            return Err(Refusal::of(Status::StaleLayout));
         }
         let mut steps = Vec::new();
         steps.extend(
@@ -96,7 +98,7 @@ impl<B: Buffer> Core<B> {
             self.scopes_below(inode, grant.alloc_limit)
         };
         for scope in all {
-            let (stored, durable) = self.store.view_version(scope);
+            let (stored, durable) = self.store.layout_version(scope);
             if !layout.truncates.is_empty() || stored.0 > 0 || !durable {
                 steps.push(Step::Layout(LayoutUpdate {
                     scope,
@@ -115,9 +117,10 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn applied_steps(&self, grant: &Grant) -> Vec<Step> {
         let (inode, layout) = (grant.inode, &grant.layout);
         let mut scopes = self.scopes_below(inode, grant.alloc_limit);
-        scopes.retain(|scope| self.store.view_version(*scope).0 >= layout.version);
+        scopes.retain(|scope| self.store.layout_version(*scope).0 >= layout.version);
         let again = |scope| {
-            let (version, base, truncates) = (layout.version, base_of(layout), layout.truncates.clone());
+            let (version, base, truncates) =
+                (layout.version, base_of(layout), layout.truncates.clone());
             Step::Layout(LayoutUpdate { scope, version, base, truncates })
         };
         scopes.into_iter().map(again).collect()
@@ -130,7 +133,7 @@ impl<B: Buffer> Core<B> {
     fn drop_superseded_dirty_data(
         &self,
         scope: Scope,
-        layout: &FileView,
+        layout: &FileLayout,
         known: Option<(Lineage, MapVersion)>,
     ) -> Option<Step> {
         let g = layout.clean_generation;

@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::control::{
     ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
 };
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, ChunkIndex, Generation, InodeId, RUN_BYTES, RunIndex, SignedGrant, Status,
+    CHUNK_BYTES, ChunkIndex, Generation, InodeId, STRIPE_BYTES, SignedGrant, Status, StripeIndex,
 };
 use ebb_store::BLOCK;
 use std::collections::VecDeque;
@@ -164,7 +164,7 @@ impl<B: Buffer> Core<B> {
             return self.put_progress(id);
         }
         for (i, item) in items.into_iter().enumerate() {
-            if item.size > RUN_BYTES {
+            if item.size > STRIPE_BYTES {
                 self.settle(
                     Requester::Put(id, i),
                     StoreOutcome::Failed("larger than a stripe".into()),
@@ -190,7 +190,7 @@ impl<B: Buffer> Core<B> {
     }
 
     pub(crate) fn upload_part(&mut self, reply_to: ReplyTo, part: UploadPart) {
-        if u64::from(part.length) > RUN_BYTES || part.length == 0 {
+        if u64::from(part.length) > STRIPE_BYTES || part.length == 0 {
             return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
         let kind =
@@ -201,7 +201,7 @@ impl<B: Buffer> Core<B> {
             inode: part.inode,
             generation: part.generation,
             grant: part.grant,
-            start: RunIndex(part.stripe.0).start(),
+            start: StripeIndex(part.stripe.0).start(),
             bytes: u64::from(part.length),
             parts: Vec::new(),
             outstanding: 0,

@@ -10,7 +10,7 @@ use super::placement::Refusal;
 use super::{Buffer, Core, RETRY_BUSY_MS, ReplyTo};
 use ebb_dataplane_protocol::control::ControlReply;
 use ebb_dataplane_protocol::{
-    ByteRange, CHUNK_BYTES, ChunkIndex, FileView, Grant, InodeId, Opcode, Status,
+    ByteRange, CHUNK_BYTES, ChunkIndex, FileLayout, Grant, InodeId, Opcode, Status,
 };
 use ebb_store::{BLOCK, PieceSource};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(crate) struct WarmId(u64);
 pub(crate) struct WarmTask {
     reply_to: ReplyTo,
     inode: InodeId,
-    layout: Arc<FileView>,
+    layout: Arc<FileLayout>,
     at: u64,
     end: u64,
     in_flight: usize,
@@ -47,7 +47,7 @@ impl<B: Buffer> Core<B> {
         &mut self,
         reply_to: ReplyTo,
         inode: InodeId,
-        layout: Arc<FileView>,
+        layout: Arc<FileLayout>,
         range: ByteRange,
     ) {
         if self.warms.len() >= PREFETCHES_MAX {
@@ -60,7 +60,7 @@ impl<B: Buffer> Core<B> {
         &mut self,
         reply_to: ReplyTo,
         inode: InodeId,
-        layout: Arc<FileView>,
+        layout: Arc<FileLayout>,
         range: ByteRange,
     ) {
         let end = range.end.min(base_of(&layout).valid_bytes);
@@ -113,7 +113,14 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    fn warm_step(&mut self, id: WarmId, inode: InodeId, layout: &Arc<FileView>, at: u64, end: u64) {
+    fn warm_step(
+        &mut self,
+        id: WarmId,
+        inode: InodeId,
+        layout: &Arc<FileLayout>,
+        at: u64,
+        end: u64,
+    ) {
         let chunk = ChunkIndex::of_offset(at);
         let group = self.placement.pg_of(inode, chunk);
         if group.and_then(|pg| self.placement.own_epoch(pg)).is_none() {

@@ -19,7 +19,7 @@ use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB;
 use ebb_dataplane_protocol::replica::{Ship, ShippedWrite};
-use ebb_dataplane_protocol::{FileView, Generation, PgId, RequestId, Status};
+use ebb_dataplane_protocol::{FileLayout, Generation, PgId, RequestId, Status};
 use ebb_store::{BLOCK, EdgeSource, PieceSource, WaitFor, WriteError, WriteOp, WritePlan};
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ pub(crate) struct WriteTask<B> {
     op: WriteOp,
     claim: Claim,
     pg: PgId,
-    pub(crate) layout: Arc<FileView>,
+    pub(crate) layout: Arc<FileLayout>,
     /// One checksum per block, as the client sent them.
     crcs: Vec<u32>,
     buf: Option<B>,
@@ -158,7 +158,7 @@ impl<B: Buffer> Core<B> {
         let is_job = task.reply_to.header.flags & FLAG_JOB != 0;
         // A flush may have replaced the layout's content since the first check.
         if self.store.content(inode) > layout.content {
-            self.finish_write(key, Err(Refusal::of(Status::StaleView)));
+            self.finish_write(key, Err(Refusal::of(Status::StaleLayout)));
             return true;
         }
         let scope = self.store.scope_of(inode, task.op.chunk);
@@ -240,7 +240,7 @@ impl<B: Buffer> Core<B> {
             WriteError::Wait(_) | WriteError::WindowFull => {
                 Refusal::after(Status::Busy, RETRY_BUSY_MS)
             }
-            WriteError::Dropped => Refusal::of(Status::StaleView),
+            WriteError::Dropped => Refusal::of(Status::StaleLayout),
             WriteError::Corrupt { .. } => Refusal::of(Status::Corrupt),
             WriteError::Failed => Refusal::of(Status::Io),
             WriteError::Malformed(what) => {

@@ -20,7 +20,7 @@ use ebb_bucket::{Bucket, EtagForm};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_ring::{Buf, SendRefused};
-use ebb_rpc::Seldom;
+use ebb_rpc::LogLimiter;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -40,7 +40,7 @@ const PROBE_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct LastS3Error {
     last: Mutex<Option<(String, u64)>>,
-    lines: Seldom,
+    lines: LogLimiter,
 }
 
 impl LastS3Error {

@@ -36,14 +36,14 @@ use crate::resolve::ResolveSender;
 use conn::{Conn, Lane};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::LiveSessions;
-use ebb_dataplane_protocol::stats::SyncTimes;
 use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::stats::SyncTimes;
 use ebb_ring::{
     Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,
     SetupError, TurnError, mailbox,
 };
 use ebb_rpc::handshake::Port;
-use ebb_rpc::{Seldom, awake};
+use ebb_rpc::{LogLimiter, awake};
 use ebb_store::Store;
 pub(crate) use link::Caller;
 use net::{Net, NetEvent};
@@ -173,7 +173,7 @@ pub(crate) struct Glue {
     stop: bool,
     failure: Option<&'static str>,
     /// Limits the log lines about refused peers.
-    refusals: Seldom,
+    refusals: LogLimiter,
     zero_slab: &'static [u8],
 }
 
@@ -243,7 +243,7 @@ impl Glue {
             draining_since_ms: None,
             stop: false,
             failure: None,
-            refusals: Seldom::default(),
+            refusals: LogLimiter::default(),
             zero_slab: &ZEROS,
         };
         Ok((glue, sender))

@@ -9,7 +9,7 @@ use crate::window::Applied;
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::replica::CopiedScope;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, PendingTruncate, Generation, InodeId, PgEpoch, PgId, ViewVersion,
+    ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, PendingTruncate, PgEpoch, PgId,
 };
 
 impl Index {
@@ -237,7 +237,7 @@ impl Index {
     fn apply_layout(
         &mut self,
         scope: Scope,
-        version: ViewVersion,
+        version: LayoutVersion,
         content: ContentId,
         valid_bytes: u64,
         truncates: &[PendingTruncate],

@@ -12,8 +12,8 @@ use crate::index::{Chunk, ChunkKey, Index, Inode, InodeExtra, Pin};
 use crate::types::{BLOCK, Scope};
 use crate::window::{Applied, Window};
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Generation, InodeId, NodeId, PgEpoch, PgId, Sequence, SessionId,
-    ViewVersion, crc32c,
+    ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, NodeId, PgEpoch, PgId, Sequence,
+    SessionId, crc32c,
 };
 use std::ops::Bound;
 
@@ -283,7 +283,7 @@ impl Index {
                 (usize::from(pg.0) < self.pgs.len()).then_some(())?;
                 let id = Scope { inode: InodeId(r.u64()?), pg };
                 let (min_generation, layout, content) =
-                    (Generation(r.u64()?), ViewVersion(r.u64()?), ContentId(r.u64()?));
+                    (Generation(r.u64()?), LayoutVersion(r.u64()?), ContentId(r.u64()?));
                 let mut list = |n: u8| -> Option<Vec<(Generation, u64)>> {
                     (0..n).map(|_| Some((Generation(r.u64()?), r.u64()?))).collect()
                 };

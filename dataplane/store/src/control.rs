@@ -11,7 +11,7 @@ use crate::record::Record;
 use crate::store::Store;
 use crate::types::*;
 use ebb_dataplane_protocol::control::{BATCH_MAX, FlushDone, PgHolding};
-use ebb_dataplane_protocol::grant::CUTS_MAX;
+use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::*;
 
 /// Empty scopes may take one part in this many of the index space that is available to writes.
@@ -66,8 +66,8 @@ impl Store {
         self.index.content(inode)
     }
     /// Version of the newest layout appended (durable or not), and whether it is durable.
-    pub fn view_version(&self, scope: Scope) -> (ViewVersion, bool) {
-        let durable = self.index.inodes.get(&scope).map_or(ViewVersion(0), |i| i.layout);
+    pub fn layout_version(&self, scope: Scope) -> (LayoutVersion, bool) {
+        let durable = self.index.inodes.get(&scope).map_or(LayoutVersion(0), |i| i.layout);
         match self.pending_controls.get(&scope) {
             Some(h) => (h.layout, h.layout <= durable),
             None => (durable, true),
@@ -166,7 +166,7 @@ impl Store {
     /// `Ok(None)`: there is nothing to wait for, because the layout is old and durable, or changes
     /// nothing here.
     pub fn apply_layout(&mut self, layout: &LayoutUpdate) -> Result<Option<Ticket>, ControlError> {
-        if layout.truncates.len() > CUTS_MAX {
+        if layout.truncates.len() > PENDING_TRUNCATES_MAX {
             return Err(ControlError::Malformed("more truncates than a layout has"));
         }
         let scope = layout.scope;
@@ -176,7 +176,7 @@ impl Store {
             if layout.version <= head.layout {
                 return Ok(Some(head.last));
             }
-        } else if layout.version <= self.view_version(scope).0
+        } else if layout.version <= self.layout_version(scope).0
             || (!known && layout.truncates.is_empty() && !self.writes_of(scope))
         {
             return Ok(None);

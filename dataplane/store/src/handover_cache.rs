@@ -13,7 +13,7 @@ use crate::extent::{BlockRun, Extent, ExtentList, normalise, subtract};
 use crate::index::ChunkKey;
 use crate::record::Record;
 use crate::store::Store;
-use crate::types::{BLOCK, BaseView, PieceSource, ReadPlan};
+use crate::types::{BLOCK, BaseLayout, PieceSource, ReadPlan};
 use ebb_dataplane_protocol::{ChunkIndex, InodeId, PgId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -184,7 +184,7 @@ impl Store {
         inode: InodeId,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BaseView,
+        base: BaseLayout,
     ) -> Option<ReadPlan> {
         let key = (inode, chunk);
         let pieces = match self.handover_cache.chunks.get(&key) {

@@ -9,7 +9,7 @@ use crate::journal::{BATCH_HEADER_BYTES, BatchHeader, decode_batch};
 use crate::record::Record;
 use crate::store::Store;
 use crate::superblock::{Copy, Superblock};
-use crate::types::{BLOCK, BaseView};
+use crate::types::{BLOCK, BaseLayout};
 use ebb_dataplane_protocol::hostile::Decoder;
 use ebb_dataplane_protocol::{ChunkIndex, ClusterId, ContentId, NodeId, PgEpoch, PgId, crc32c};
 use std::collections::BTreeMap;
@@ -185,7 +185,7 @@ pub fn open(bytes: &[u8]) {
     let keys: Vec<_> = [(42, 0), (42, 1), (43, 0), (44, 0)].into();
     for (inode, chunk) in keys {
         let inode = ebb_dataplane_protocol::InodeId(inode);
-        let base = BaseView { content: ContentId(5), valid_bytes: 1 << 20 };
+        let base = BaseLayout { content: ContentId(5), valid_bytes: 1 << 20 };
         let plan = store.plan_read(inode, ChunkIndex(chunk), 0..1024, base);
         if let Some(guard) = plan.guard {
             store.release(guard);

@@ -13,8 +13,8 @@ use crate::types::{BLOCK, Scope};
 use crate::window::Window;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, Generation, InodeId, NodeId, PgCount, PgEpoch, PgId, SessionId,
-    ViewVersion,
+    ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, NodeId, PgCount, PgEpoch, PgId,
+    SessionId,
 };
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -182,7 +182,7 @@ pub(crate) struct InodeExtra {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inode {
     pub(crate) min_generation: Generation,
-    pub(crate) layout: ViewVersion,
+    pub(crate) layout: LayoutVersion,
     content: ContentId,
     pub(crate) chunks: u32,
     pub(crate) captured: u64,

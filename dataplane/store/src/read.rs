@@ -43,7 +43,7 @@ impl Store {
         inode: InodeId,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BaseView,
+        base: BaseLayout,
     ) -> ReadPlan {
         let pieces = match self.index.chunks.get_mut(&(inode, chunk)) {
             Some(c) => {
@@ -68,7 +68,7 @@ impl Store {
         generation: Generation,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BaseView,
+        base: BaseLayout,
     ) -> Option<ReadPlan> {
         let known = self.index.inodes.get(&self.index.scope_of((inode, chunk)))?;
         known.seals().iter().find(|s| s.0 == generation)?;
@@ -120,7 +120,7 @@ pub(crate) fn list_pieces(
     under: Option<&ExtentList>,
     chunk: ChunkIndex,
     blocks: Range<u32>,
-    base: BaseView,
+    base: BaseLayout,
 ) -> Vec<ReadPiece> {
     let end = blocks.end.min(CHUNK_BLOCKS);
     // Number of blocks of this chunk that the backing object has, and bytes of the last one.

@@ -7,11 +7,11 @@ use crate::codec::{Put, Reader};
 use crate::extent::{BlockRun, Extent, ExtentList};
 use crate::types::{CHUNK_BLOCKS, SEALS_MAX, Scope, WINDOW_PAGE};
 use ebb_dataplane_protocol::control::{FlushDone, WindowEntry};
-use ebb_dataplane_protocol::grant::CUTS_MAX;
+use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::replica::CopiedScope;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ContentId, PendingTruncate, Generation, InodeId, NodeId, PgEpoch, PgId, Sequence, SessionId,
-    ViewVersion,
+    ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, NodeId, PendingTruncate, PgEpoch,
+    PgId, Sequence, SessionId,
 };
 
 /// Bytes of a record's header.
@@ -77,7 +77,7 @@ pub(crate) enum Record {
     },
     Layout {
         scope: Scope,
-        version: ViewVersion,
+        version: LayoutVersion,
         content: ContentId,
         valid_bytes: u64,
         truncates: Vec<PendingTruncate>,
@@ -445,10 +445,10 @@ impl Record {
             }
             5 => Record::FlushAborted { scope: get_scope(r)?, generation: generation(r)? },
             6 => {
-                let (scope, version) = (get_scope(r)?, ViewVersion(r.u64()?));
+                let (scope, version) = (get_scope(r)?, LayoutVersion(r.u64()?));
                 let (content, valid_bytes) = (ContentId(r.u64()?), r.u64()?);
                 let n = r.u64()?;
-                if n > CUTS_MAX as u64 {
+                if n > PENDING_TRUNCATES_MAX as u64 {
                     return None;
                 }
                 let mut truncates = Vec::with_capacity(n as usize);
@@ -525,7 +525,7 @@ impl Record {
             23 => {
                 let Scope { inode, pg } = get_scope(r)?;
                 let (min_generation, layout, content) =
-                    (generation(r)?, ViewVersion(r.u64()?), ContentId(r.u64()?));
+                    (generation(r)?, LayoutVersion(r.u64()?), ContentId(r.u64()?));
                 let (seals, marks) = (r.u32()?, r.u32()?);
                 if seals as usize > SEALS_MAX + 1 || marks > 16 {
                     return None;
@@ -601,7 +601,7 @@ mod tests {
             Record::FlushAborted { scope, generation },
             Record::Layout {
                 scope,
-                version: ViewVersion(1),
+                version: LayoutVersion(1),
                 content: ContentId(2),
                 valid_bytes: 3,
                 truncates: vec![PendingTruncate { generation, at: 5 }],
@@ -649,7 +649,7 @@ mod tests {
                 state: CopiedScope {
                     inode,
                     min_generation: generation,
-                    layout: ViewVersion(1),
+                    layout: LayoutVersion(1),
                     content: ContentId(2),
                     seals: vec![(generation, 3)],
                     marks: vec![(generation, 4)],

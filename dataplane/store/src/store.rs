@@ -7,10 +7,10 @@ use crate::device::OpenDevice;
 use crate::error::{CompletionError, ControlError, OpenError, WaitFor, WriteError};
 use crate::extent::BlockRun;
 use crate::geometry::{Geometry, Identity};
+use crate::handover_cache::HandoverCache;
 use crate::index::{ChunkKey, Index};
 use crate::journal::{InFlight, Journal, Share};
 use crate::record::Record;
-use crate::handover_cache::HandoverCache;
 use crate::types::*;
 use crate::unwritten::Unwritten;
 use ebb_dataplane_protocol::*;
@@ -55,7 +55,7 @@ pub(crate) struct InFlightFill {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingControl {
     pub(crate) min_generation: Generation,
-    pub(crate) layout: ViewVersion,
+    pub(crate) layout: LayoutVersion,
     pub(crate) pending: u32,
     pub(crate) last: Ticket,
 }
@@ -438,7 +438,7 @@ impl Store {
                 .index
                 .inodes
                 .get(&scope)
-                .map_or((Generation(0), ViewVersion(0)), |i| (i.min_generation, i.layout));
+                .map_or((Generation(0), LayoutVersion(0)), |i| (i.min_generation, i.layout));
             let entry = self.pending_controls.entry(scope).or_insert(PendingControl {
                 min_generation,
                 layout,

@@ -2,8 +2,8 @@
 
 use crate::device::AlignedBuf;
 use ebb_dataplane_protocol::{
-    ByteRange, ChunkIndex, ContentId, PendingTruncate, Generation, InodeId, PgCount, PgId, Sequence, SessionId,
-    ViewVersion,
+    ByteRange, ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, PendingTruncate, PgCount,
+    PgId, Sequence, SessionId,
 };
 use std::ops::Range;
 
@@ -76,7 +76,7 @@ pub enum Seen {
 
 /// Which part of the file is in S3, according to the caller's layout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BaseView {
+pub struct BaseLayout {
     /// Clean extents with any other content id are ignored.
     pub content: ContentId,
     /// `Backing::valid_bytes()`, 0 without a backing. At or past it, blocks that are not dirty are
@@ -104,7 +104,7 @@ pub struct WriteOp {
     /// The session has the answers to all sequences below this one; the store may forget them.
     pub answered_below: Sequence,
     /// The object in S3 under the dirty data; partly written blocks take their other bytes from it.
-    pub base: BaseView,
+    pub base: BaseLayout,
 }
 
 /// How to carry a write out. The caller
@@ -256,10 +256,10 @@ pub struct LayoutUpdate {
     /// The scope that the layout applies to.
     pub scope: Scope,
     /// Version of the layout.
-    pub version: ViewVersion,
+    pub version: LayoutVersion,
     /// Content and valid bytes of the layout.
-    pub base: BaseView,
-    /// The layout's pending truncates, at most `CUTS_MAX`.
+    pub base: BaseLayout,
+    /// The layout's pending truncates, at most `PENDING_TRUNCATES_MAX`.
     pub truncates: Vec<PendingTruncate>,
 }
 

@@ -8,7 +8,7 @@
 use crate::Store;
 use crate::extent::Origin;
 use crate::types::BLOCK;
-use ebb_dataplane_protocol::control::{CENSUS_FILES, UsageScan, CensusAt, FileUsage};
+use ebb_dataplane_protocol::control::{FileUsage, USAGE_SCAN_FILES, UsageScan, UsageScanCursor};
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
 /// After this many chunks, a page ends at the next file boundary. A page takes about a millisecond.
@@ -27,17 +27,21 @@ fn sample(file: FileUsage, unit: u64, phase: &mut u64) -> Option<FileUsage> {
 
 impl Store {
     /// Returns a page of the usage scan.
-    pub fn usage_scan(&self, CensusAt { from, mut phase }: CensusAt) -> UsageScan {
+    pub fn usage_scan(&self, UsageScanCursor { from, mut phase }: UsageScanCursor) -> UsageScan {
         let index = &self.index;
         let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
-        let unit = if index.inodes.len() <= CENSUS_FILES { 0 } else { bytes / CENSUS_FILES as u64 };
+        let unit = if index.inodes.len() <= USAGE_SCAN_FILES {
+            0
+        } else {
+            bytes / USAGE_SCAN_FILES as u64
+        };
         phase %= unit.max(1);
         let mut chunks = index.chunks.range((from, ChunkIndex(0))..).peekable();
         let (mut files, mut seen) = (Vec::new(), 0);
         let next = |key: &(InodeId, ChunkIndex)| key.0;
         while let Some(inode) = chunks.peek().map(|(key, _)| next(key)) {
             if seen >= PAGE_CHUNKS {
-                return UsageScan { files, next: Some(CensusAt { from: inode, phase }) };
+                return UsageScan { files, next: Some(UsageScanCursor { from: inode, phase }) };
             }
             let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
             while let Some((_, chunk)) = chunks.next_if(|(key, _)| next(key) == inode) {

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
-const NONE: BaseView = BaseView { content: ContentId(0), valid_bytes: 0 };
+const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
 const GROUPS: u16 = 8;
 const CORES: usize = 3;
 

@@ -8,8 +8,8 @@ use ebb_store::*;
 
 const VALID: u64 = 64 * 4096 - 100;
 
-fn base(content: u64, valid_bytes: u64) -> BaseView {
-    BaseView { content: ContentId(content), valid_bytes }
+fn base(content: u64, valid_bytes: u64) -> BaseLayout {
+    BaseLayout { content: ContentId(content), valid_bytes }
 }
 
 /// A store that released the group of 64 clean blocks of content 7, the last one short.
@@ -25,7 +25,7 @@ fn released() -> Rig {
     r
 }
 
-fn left(r: &mut Rig, blocks: std::ops::Range<u32>, base: BaseView) -> Option<Vec<u8>> {
+fn left(r: &mut Rig, blocks: std::ops::Range<u32>, base: BaseLayout) -> Option<Vec<u8>> {
     let plan = r.store.plan_handover_read(INODE, CHUNK, blocks, base)?;
     Some(r.bytes(plan))
 }

@@ -5,9 +5,9 @@ use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
-const NONE: BaseView = BaseView { content: ContentId(0), valid_bytes: 0 };
-fn base(content: u64, valid_bytes: u64) -> BaseView {
-    BaseView { content: ContentId(content), valid_bytes }
+const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
+fn base(content: u64, valid_bytes: u64) -> BaseLayout {
+    BaseLayout { content: ContentId(content), valid_bytes }
 }
 fn flushed(g: u64, content: u64, old: u64, valid: u64, old_valid: u64) -> FlushDone {
     FlushDone {
@@ -51,7 +51,7 @@ fn a_truncate_during_a_flush_leaves_the_pins_whole() {
     r.done(t);
     let truncate = LayoutUpdate {
         scope: SCOPE,
-        version: ViewVersion(2),
+        version: LayoutVersion(2),
         base: NONE,
         truncates: vec![PendingTruncate { generation: Generation(2), at: 5000 }],
     };
@@ -232,7 +232,7 @@ fn a_repeated_write_is_answered_under_its_first_generation_after_other_changes()
     // The reply is lost. Then another client truncates, and another writes.
     let truncate = LayoutUpdate {
         scope: SCOPE,
-        version: ViewVersion(2),
+        version: LayoutVersion(2),
         base: NONE,
         truncates: vec![PendingTruncate { generation: Generation(1), at: 100 }],
     };

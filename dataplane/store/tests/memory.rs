@@ -192,7 +192,7 @@ fn written_files_take_the_estimated_memory() {
     compare("files of 64 KiB, written", 40 << 30, |r| {
         for file in 0..100_000 {
             let op =
-                WriteOp { inode: InodeId(2 + file), ..r.op(0, 64 << 10, 1, BaseView::default()) };
+                WriteOp { inode: InodeId(2 + file), ..r.op(0, 64 << 10, 1, BaseLayout::default()) };
             write(&mut r.store, &op);
             if file % 64 == 0 {
                 settle(&mut r.store);
@@ -214,7 +214,7 @@ fn blocks_at_random_places_take_the_estimated_memory() {
         for (i, p) in places.into_iter().enumerate() {
             let op = WriteOp {
                 chunk: ChunkIndex(p / 1024),
-                ..r.op(p % 1024 * 4096, 4096, 1, BaseView::default())
+                ..r.op(p % 1024 * 4096, 4096, 1, BaseLayout::default())
             };
             write(&mut r.store, &op);
             if i % 64 == 0 {

@@ -4,7 +4,7 @@ use crate::support::*;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
-const NONE: BaseView = BaseView { content: ContentId(0), valid_bytes: 0 };
+const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
 
 fn open(disk: &Memory) -> Result<Store, OpenError> {
     Store::open(&mut disk.clone(), CLUSTER)
@@ -122,7 +122,7 @@ fn counters_say_how_many_mutations_shared_a_batch() {
     let before = r.store.stats();
     for group in [1, 5, 2] {
         for n in 0..group {
-            let op = r.op(n * 4096, 4096, 1, BaseView::default());
+            let op = r.op(n * 4096, 4096, 1, BaseLayout::default());
             r.write_op(&op, b'a').expect("accepted");
         }
         r.settle();

@@ -6,7 +6,7 @@ use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
 /// No data is in S3.
-const NONE: BaseView = BaseView { content: ContentId(0), valid_bytes: 0 };
+const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
 
 /// Writes files of one block until the store refuses, or `most` files. Returns their number, and
 /// the last pressure seen.

@@ -17,8 +17,8 @@ use std::path::PathBuf;
 
 const DEVICE: u64 = 16 << 20;
 /// The object under the writes: 310 blocks, of which the last has 77 bytes.
-const BASE: BaseView = BaseView { content: ContentId(5), valid_bytes: 309 * 4096 + 77 };
-const NONE: BaseView = BaseView { content: ContentId(0), valid_bytes: 0 };
+const BASE: BaseLayout = BaseLayout { content: ContentId(5), valid_bytes: 309 * 4096 + 77 };
+const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
 const OTHER: InodeId = InodeId(43);
 const GONE: InodeId = InodeId(44);
 
@@ -96,8 +96,8 @@ fn make() -> Rig {
     r.settle();
     let layout = LayoutUpdate {
         scope: scope(OTHER),
-        version: ViewVersion(4),
-        base: BaseView { content: ContentId(11), valid_bytes: 100 },
+        version: LayoutVersion(4),
+        base: BaseLayout { content: ContentId(11), valid_bytes: 100 },
         truncates: vec![PendingTruncate { generation: Generation(9), at: 50 }],
     };
     let t = r.store.apply_layout(&layout);
@@ -151,7 +151,7 @@ fn check(r: &mut Rig) {
     let stale = r.op(0, 1, 1, BASE);
     let refused = r.store.begin_write(&stale);
     assert!(matches!(refused, Err(WriteError::StaleGeneration { .. })), "{refused:?}");
-    assert_eq!(r.store.view_version(scope(OTHER)).0, ViewVersion(4));
+    assert_eq!(r.store.layout_version(scope(OTHER)).0, LayoutVersion(4));
     assert_eq!(r.store.content(OTHER), ContentId(11));
     // Windows: applied writes, answered writes, and entries that came with a group.
     let seen = |session, n| r.store.seen(SessionId(session), Sequence(n));
@@ -207,11 +207,11 @@ fn an_image_of_this_version_opens_with_every_byte_generation_and_window() {
     };
     let t = r.store.flush_done(SCOPE.pg, &done);
     r.done(t);
-    r.write(0, 4096, 3, b'z', BaseView { content: next, ..BASE });
+    r.write(0, 4096, 3, b'z', BaseLayout { content: next, ..BASE });
     r.checkpoint();
     r.reopen();
-    assert_eq!(r.read(0..1, BaseView { content: next, ..BASE }), vec![b'z'; 4096]);
-    assert_eq!(r.read(5..6, BaseView { content: next, ..BASE }), vec![b'a'; 4096]);
+    assert_eq!(r.read(0..1, BaseLayout { content: next, ..BASE }), vec![b'z'; 4096]);
+    assert_eq!(r.read(5..6, BaseLayout { content: next, ..BASE }), vec![b'a'; 4096]);
     assert_eq!(r.read(500..501, NONE), vec![0; 4096]);
 }
 

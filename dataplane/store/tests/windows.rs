@@ -4,7 +4,7 @@ use crate::support::*;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
-const NONE: BaseView = BaseView { content: ContentId(0), valid_bytes: 0 };
+const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
 
 /// Overwrites one block. `below` is the session's first sequence without an answer.
 fn write(r: &mut Rig, session: SessionId, sequence: u64, below: u64) -> Result<(), WriteError> {

@@ -12,7 +12,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(20);
 pub struct File {
     pub inode: InodeId,
     pub generation: Generation,
-    pub layout: FileView,
+    pub layout: FileLayout,
     pub mode: GrantMode,
     pub least_map: MapVersion,
     pub alloc_limit: u64,
@@ -23,10 +23,10 @@ impl File {
         Self {
             inode: InodeId(inode),
             generation: Generation(1),
-            layout: FileView {
-                version: ViewVersion(1),
+            layout: FileLayout {
+                version: LayoutVersion(1),
                 content: ContentId(1),
-                ..FileView::default()
+                ..FileLayout::default()
             },
             mode: GrantMode::Write,
             least_map: MapVersion(1),
@@ -48,7 +48,7 @@ impl File {
             generation: self.generation,
             session,
             layout: self.layout.clone(),
-            least_map_version: self.least_map,
+            min_map_version: self.least_map,
             alloc_limit: self.alloc_limit,
         }
     }
@@ -117,7 +117,7 @@ impl Client {
     pub fn context(&self, file: &File, sequence: Sequence) -> DataContext {
         DataContext {
             generation: file.generation,
-            view_version: file.layout.version,
+            layout_version: file.layout.version,
             map_version: self.map_version,
             pg_epoch: self.epoch,
             content: file.layout.content,

@@ -48,7 +48,7 @@ pub struct MetaState {
     pub acks: std::collections::BTreeMap<NodeId, MapVersion>,
     /// The changes of members that each node asked for.
     pub membership_requests:
-        std::collections::BTreeMap<NodeId, ebb_dataplane_protocol::replica::Wishes>,
+        std::collections::BTreeMap<NodeId, ebb_dataplane_protocol::replica::MembershipRequests>,
     /// Whether each registered store is a node of its own, with ids from [`NODE`] on. Otherwise
     /// only the last one exists.
     pub many: bool,

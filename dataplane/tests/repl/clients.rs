@@ -38,7 +38,7 @@ const CELLS: [(u32, u64, usize); 8] = [
 ];
 const RUNS: usize = 2;
 /// The length of each stripe.
-const LENGTHS: [u64; RUNS] = [RUN_BYTES, CHUNK_BYTES as u64 + 70_077];
+const LENGTHS: [u64; RUNS] = [STRIPE_BYTES, CHUNK_BYTES as u64 + 70_077];
 /// The size and number of the writes that fill a device.
 const PIECE_BYTES: u64 = 1 << 19;
 const PIECES: u32 = 24;
@@ -65,7 +65,7 @@ pub enum Request {
     Part(usize, Generation, usize),
     Notice(usize, usize),
     /// A truncate, and the version of the layout that has it.
-    Cut(usize, usize, ViewVersion),
+    Cut(usize, usize, LayoutVersion),
     /// The removal of an inode.
     Drop(InodeId, usize),
     /// A step of a primary's hand-over.
@@ -135,7 +135,7 @@ enum Told {
 struct File {
     inode: InodeId,
     generation: Generation,
-    layout: FileView,
+    layout: FileLayout,
     /// The newest generation of which a client sent a write.
     written: Generation,
     /// The map version of the last change to generation or layout: their grants name no older one.
@@ -233,15 +233,15 @@ fn is_done(reply: &Reply<AlignedBuf>) -> bool {
 fn next_inode(last: &mut InodeId, groups: std::ops::Range<u16>) -> InodeId {
     loop {
         last.0 += 1;
-        let of = |run| PgId::of(*last, RunIndex(run), PGS).0;
+        let of = |run| PgId::of(*last, StripeIndex(run), PGS).0;
         if (0..RUNS as u32).all(|run| groups.contains(&of(run))) {
             return *last;
         }
     }
 }
 
-fn first_layout() -> FileView {
-    FileView { version: ViewVersion(1), content: ContentId(1), ..FileView::default() }
+fn first_layout() -> FileLayout {
+    FileLayout { version: LayoutVersion(1), content: ContentId(1), ..FileLayout::default() }
 }
 
 /// The offset of a cell in its file.
@@ -257,11 +257,11 @@ fn bytes_of(value: u64, len: usize) -> Vec<u8> {
 
 impl World {
     fn pg(&self, file: usize, run: usize) -> PgId {
-        PgId::of(self.files.all[file].inode, RunIndex(run as u32), PGS)
+        PgId::of(self.files.all[file].inode, StripeIndex(run as u32), PGS)
     }
 
     fn pg_of(&self, file: usize, cell: usize) -> PgId {
-        self.pg(file, CELLS[cell].0 as usize / RUN_CHUNKS as usize)
+        self.pg(file, CELLS[cell].0 as usize / STRIPE_CHUNKS as usize)
     }
 
     fn grant(
@@ -279,8 +279,8 @@ impl World {
             generation: f.generation,
             session,
             layout: f.layout.clone(),
-            least_map_version: least,
-            alloc_limit: 2 * RUN_BYTES,
+            min_map_version: least,
+            alloc_limit: 2 * STRIPE_BYTES,
         };
         SignedGrant::sign(&grant, &key())
     }
@@ -291,7 +291,7 @@ impl World {
         let below = session.open.iter().copied().min().unwrap_or(sequence);
         DataContext {
             generation: f.generation,
-            view_version: f.layout.version,
+            layout_version: f.layout.version,
             map_version: session.map.version,
             pg_epoch: session.map.pgs[usize::from(self.pg_of(file, cell).0)].epoch,
             content: f.layout.content,
@@ -451,7 +451,8 @@ impl World {
                 self.trace(|| format!("the device of node {n} fills up"));
                 let inode = next_inode(&mut self.files.last_inode, SHARED..PGS);
                 let inode = (inode.0..).map(InodeId);
-                let inode = inode.into_iter().find(|i| PgId::of(*i, RunIndex(0), PGS).0 == group);
+                let inode =
+                    inode.into_iter().find(|i| PgId::of(*i, StripeIndex(0), PGS).0 == group);
                 let inode = inode.expect("some inode is");
                 self.files.last_inode = inode;
                 self.files.ballast.insert(n, (inode, 0, false));
@@ -488,13 +489,13 @@ impl World {
             generation: Generation(1),
             session,
             layout: first_layout(),
-            least_map_version: self.map.version,
-            alloc_limit: RUN_BYTES,
+            min_map_version: self.map.version,
+            alloc_limit: STRIPE_BYTES,
         };
         let grant = codec::encode(&SignedGrant::sign(&grant, &key()));
         let header = Header::request(Opcode::Present, 0);
         self.ask(n, Role::Client, session, (header, grant, None), Request::Ballast);
-        let pg = PgId::of(inode, RunIndex(0), PGS);
+        let pg = PgId::of(inode, StripeIndex(0), PGS);
         let header = Header {
             inode,
             chunk: ChunkIndex((at / u64::from(CHUNK_BYTES)) as u32),
@@ -505,7 +506,7 @@ impl World {
         };
         let context = DataContext {
             generation: Generation(1),
-            view_version: ViewVersion(1),
+            layout_version: LayoutVersion(1),
             map_version: self.map.version,
             pg_epoch: self.map.pgs[usize::from(pg.0)].epoch,
             content: ContentId(1),
@@ -673,7 +674,7 @@ impl World {
         let old_valid_bytes = f.layout.backing.as_ref().map_or(0, Backing::valid_bytes);
         let old_content = f.layout.content;
         f.layout.content = ContentId(old_content.0 + 1);
-        f.layout.version = ViewVersion(f.layout.version.0 + 1);
+        f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.layout.clean_generation = g;
         f.layout.backing = Some(Backing { key, etag, length: FILE_BYTES, limit: FILE_BYTES });
         f.flush = Flush::None;

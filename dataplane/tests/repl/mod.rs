@@ -9,7 +9,7 @@ use super::device::Device;
 use clients::{Files, Request as Asked, S3};
 use ebb_dataplane::core::*;
 use ebb_dataplane_protocol::auth::{ClusterKey, PeerHello, Role};
-use ebb_dataplane_protocol::replica::{Shipped, MembershipRequest};
+use ebb_dataplane_protocol::replica::{MembershipRequest, Shipped};
 use ebb_dataplane_protocol::*;
 use ebb_store::{AlignedBuf, Geometry, Identity, Store, format_device};
 use rand::rngs::SmallRng;

@@ -55,7 +55,7 @@ pub enum What {
     FlushDone(usize),
     Abort(usize),
     /// A truncate, and the version of the layout that has it.
-    Cut(usize, ViewVersion),
+    Cut(usize, LayoutVersion),
     Evict,
     /// The test itself looks at the reply.
     Collected,
@@ -111,7 +111,7 @@ pub struct File {
     pub model: Vec<u8>,
     pub size: u64,
     pub generation: Generation,
-    pub layout: FileView,
+    pub layout: FileLayout,
     /// The generation that is being flushed.
     pub sealed: Generation,
     pub flush: Flush,
@@ -128,7 +128,7 @@ pub struct File {
     /// lost the answer, so the sealed data may or may not have them.
     maybe: Vec<Write>,
     /// The layout and generation before the last commit, which some clients still have.
-    previous: Option<(FileView, Generation)>,
+    previous: Option<(FileLayout, Generation)>,
 }
 
 #[derive(Default)]
@@ -142,10 +142,10 @@ impl Files {
         let all = (0..4u64)
             .map(|i| {
                 let mut model = vec![0u8; FILE_MAX as usize];
-                let mut layout = FileView {
-                    version: ViewVersion(1),
+                let mut layout = FileLayout {
+                    version: LayoutVersion(1),
                     content: ContentId(10 * i + 1),
-                    ..FileView::default()
+                    ..FileLayout::default()
                 };
                 let mut size = 0;
                 if i % 2 == 0 {
@@ -217,7 +217,7 @@ impl File {
             generation: self.generation,
             session,
             layout: self.layout.clone(),
-            least_map_version: MapVersion(1),
+            min_map_version: MapVersion(1),
             alloc_limit: FILE_MAX,
         };
         SignedGrant::sign(&grant, &key())
@@ -230,7 +230,7 @@ impl File {
             generation: self.generation,
             session: SessionId(0),
             layout: self.layout.clone(),
-            least_map_version: MapVersion(1),
+            min_map_version: MapVersion(1),
             alloc_limit: FILE_MAX,
         };
         SignedGrant::sign(&grant, &key())
@@ -268,7 +268,7 @@ impl Sim {
         let f = &self.files.all[file];
         DataContext {
             generation: f.generation,
-            view_version: f.layout.version,
+            layout_version: f.layout.version,
             map_version: MapVersion(1),
             pg_epoch: PgEpoch(1),
             content: f.layout.content,
@@ -406,7 +406,7 @@ impl Sim {
         self.send(Role::Client, Header::request(Opcode::Present, 0), body, None, o);
         let header = self.header(Opcode::Read, file, at, len);
         let mut context = self.context(file, session, Sequence(0));
-        context.view_version = old.layout.version;
+        context.layout_version = old.layout.version;
         context.content = old.layout.content;
         self.files.all[file].busy.push(at..at + len as u64);
         let what = What::OldRead { file, at, expected };
@@ -475,7 +475,7 @@ impl Sim {
                 let old = f.layout.clone();
                 f.previous = Some((old.clone(), f.generation));
                 let length = bytes.len() as u64;
-                f.layout.version = ViewVersion(old.version.0 + 1);
+                f.layout.version = LayoutVersion(old.version.0 + 1);
                 f.layout.content = ContentId(old.content.0 + 1000);
                 f.layout.clean_generation = f.sealed;
                 f.layout.truncates.clear();
@@ -500,19 +500,20 @@ impl Sim {
         }
     }
 
-    /// Truncates a random file. The core learns the new layout from a client or from ApplyViews,
+    /// Truncates a random file. The core learns the new layout from a client or from ApplyLayouts,
     /// whichever comes first.
     pub fn truncate_step(&mut self) {
         let file = self.rng.random_range(0..self.files.all.len());
         let f = &self.files.all[file];
         // The model must not change during a request.
-        if !f.busy.is_empty() || f.quiet || f.flush != Flush::None || f.layout.truncates.len() >= 8 {
+        if !f.busy.is_empty() || f.quiet || f.flush != Flush::None || f.layout.truncates.len() >= 8
+        {
             return;
         }
         let at = self.rng.random_range(0..=f.size);
         let f = &mut self.files.all[file];
         f.layout.truncates.push(PendingTruncate { generation: f.generation, at });
-        f.layout.version = ViewVersion(f.layout.version.0 + 1);
+        f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.unsealed = None;
         f.size = at;
@@ -524,7 +525,7 @@ impl Sim {
         self.tally.truncates += 1;
         let grant = self.files.all[file].meta_grant();
         let version = self.files.all[file].layout.version;
-        self.control(&Control::ApplyViews(vec![grant]), What::Cut(file, version));
+        self.control(&Control::ApplyLayouts(vec![grant]), What::Cut(file, version));
     }
 
     pub fn evict_step(&mut self) {
@@ -568,7 +569,7 @@ impl Sim {
             What::Cut(file, _) => {
                 let grant = self.files.all[file].meta_grant();
                 let version = self.files.all[file].layout.version;
-                self.control(&Control::ApplyViews(vec![grant]), What::Cut(file, version));
+                self.control(&Control::ApplyLayouts(vec![grant]), What::Cut(file, version));
             }
         }
     }
@@ -578,7 +579,7 @@ impl Sim {
         match o.what {
             What::Present => {
                 assert!(
-                    matches!(status, Status::Ok | Status::StaleView | Status::Busy),
+                    matches!(status, Status::Ok | Status::StaleLayout | Status::Busy),
                     "{status:?}"
                 );
             }
@@ -591,7 +592,7 @@ impl Sim {
                         self.tally.duplicates += 1;
                     }
                     Status::NeedGrant => self.present(w.file, w.session),
-                    Status::StaleView
+                    Status::StaleLayout
                     | Status::StaleGeneration
                     | Status::Busy
                     | Status::NoSpace => {}
@@ -610,7 +611,7 @@ impl Sim {
                 match status {
                     Status::Ok => self.check_read(file, at, &expected, &reply),
                     Status::NeedGrant => self.present(file, o.session),
-                    Status::Busy | Status::StaleView | Status::BackingChanged => {}
+                    Status::Busy | Status::StaleLayout | Status::BackingChanged => {}
                     other => panic!("a read: {other:?}"),
                 }
             }
@@ -647,7 +648,7 @@ impl Sim {
                 self.tally.refused += 1;
                 self.retries.push(w);
             }
-            Status::Busy | Status::StaleGeneration | Status::StaleView | Status::NoSpace => {
+            Status::Busy | Status::StaleGeneration | Status::StaleLayout | Status::NoSpace => {
                 self.tally.refused += 1;
                 if status != Status::NoSpace {
                     self.retries.push(w);
@@ -759,7 +760,7 @@ impl Sim {
         f.flush = Flush::Sealed(f.model[..f.size as usize].to_vec());
         f.generation = f.generation.next();
         f.acked.clear();
-        f.layout.version = ViewVersion(f.layout.version.0);
+        f.layout.version = LayoutVersion(f.layout.version.0);
     }
 
     /// Presents the grant and reads a whole file, with retries.

@@ -22,7 +22,7 @@ impl Sim {
         let asked = Outstanding { session: SESSION, what: What::Collected };
         let (generation, map_version) = (Generation(1), MapVersion(1));
         let layout =
-            FileView { version: ViewVersion(1), content: ContentId(1), ..Default::default() };
+            FileLayout { version: LayoutVersion(1), content: ContentId(1), ..Default::default() };
         for &inode in files {
             let grant = Grant {
                 cluster: CLUSTER,
@@ -31,7 +31,7 @@ impl Sim {
                 generation,
                 session: SESSION,
                 layout: layout.clone(),
-                least_map_version: map_version,
+                min_map_version: map_version,
                 alloc_limit: CHUNK_BYTES.into(),
             };
             let body = codec::encode(&SignedGrant::sign(&grant, &key()));
@@ -45,7 +45,7 @@ impl Sim {
             let mut header = Header { inode, pg, length, flags, ..Header::request(opcode, 0) };
             let context = DataContext {
                 generation,
-                view_version: layout.version,
+                layout_version: layout.version,
                 map_version,
                 pg_epoch: PgEpoch(1),
                 content: layout.content,

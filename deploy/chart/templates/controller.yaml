@@ -80,5 +80,5 @@ spec:
         args:
         - uninstall
         - --selector=app.kubernetes.io/name=ebbtide,app.kubernetes.io/instance={{ .Release.Name }}
-        - --patience={{ int .Values.uninstall.timeoutSeconds }}
+        - --timeout={{ int .Values.uninstall.timeoutSeconds }}
         - --deadline={{ int .Values.uninstall.deadlineSeconds }}

@@ -87,7 +87,7 @@ impl Ctx<'_> {
                 done(self.maps().keep_windows(*pg, *from, entries))
             }
             Command::SetPg { pg, from, members } => done(self.maps().set_pg(*pg, *from, members)),
-            Command::StandIn { pg, from, members, cut_off } => {
+            Command::ReplaceMember { pg, from, members, cut_off } => {
                 done(self.maps().replace_member(*pg, *from, members, *cut_off))
             }
             Command::AbandonInodes { node, cut_off, inodes } => {
@@ -122,7 +122,7 @@ impl Ctx<'_> {
             Command::Fenced(seals) => done(self.fenced(seals)),
             Command::NoticesDone(ids) => done(self.notices_done(ids)),
             Command::KeyBegin(keys) => or_refused(self.key_begin(keys), CommandReply::Keys),
-            Command::LookBegin(keys) => {
+            Command::FinalCheckBegin(keys) => {
                 or_refused(self.final_check_begin(keys), CommandReply::Keys)
             }
             Command::KeyDone(results) => {
@@ -153,17 +153,19 @@ impl Ctx<'_> {
             Command::AllowOpenLeases(session) => done(self.allow_open_leases(*session)),
             Command::Reap(inodes) => done(self.reap(inodes)),
             Command::EndGrants(files) => done(self.end_grants(files)),
-            Command::Census(usage_scan) => done(self.apply_usage_scan(usage_scan)),
+            Command::UsageScan(usage_scan) => done(self.apply_usage_scan(usage_scan)),
             Command::ForgetHour(hour) => {
                 self.forget_hour(*hour);
                 CommandReply::Done
             }
             Command::Stamp(limit) => done(self.stamp(*limit)),
-            Command::SetRoster { roster, after } => done(self.set_roster(roster, *after)),
+            Command::SetUserTable { user_table, after } => {
+                done(self.set_user_table(user_table, *after))
+            }
             Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),
             Command::Shard(command) => self.shard_command(command),
             Command::Stay { pg, from } => done(self.maps().stay(*pg, *from)),
-            Command::LeadAnew(core, from) => done(self.maps().lead_anew(*core, *from)),
+            Command::NewPrimaryTerm(core, from) => done(self.maps().new_primary_term(*core, *from)),
             Command::ExtendHolds(ms) => done(Jobs { ctx: self }.extend_holds(*ms)),
             Command::JobStep(names) => done(Jobs { ctx: self }.job_step(*names)),
             Command::UploadBegun(upload) => {
@@ -175,7 +177,7 @@ impl Ctx<'_> {
                 CommandReply::Done
             }
             Command::Revert { inodes, deletes } => done(self.revert(inodes, deletes)),
-            Command::UnshownGone(keys) => {
+            Command::UnmappableGone(keys) => {
                 self.forget_unmappable(keys);
                 CommandReply::Done
             }

@@ -48,14 +48,14 @@ pub use clients::session::SessionRecords;
 pub use flush::revert::Change;
 pub use flush::walks::Walk;
 pub use nodes::abandon::GivenUp;
-pub use reader::{DirPage, DirtyInode, FlushStage, PendingWork, MachineCounts, Revalidation};
+pub use reader::{DirPage, DirtyInode, FlushStage, MachineCounts, PendingWork, Revalidation};
 pub use shards::transfer::Prepared;
 pub use state::inode_parts::Origin;
 pub use state::kv::{self, Kv, KvRead, MemKv};
 pub use state::reply::again;
 pub use state::tables::Reader;
 pub use tree::directory::LookupState;
-pub use tree::inline_data::CrowdedBodies;
+pub use tree::inline_data::CrowdedInlineTable;
 pub use users::quota::{FAR_BYTES, quota_account};
 
 /// Reasons of `FsError::Again` that the leader handles before it proposes the operation again.
@@ -67,7 +67,7 @@ pub mod why {
     /// The generation is being sealed.
     pub const SEALING: &str = "sealing";
     /// The file has too many pending truncates.
-    pub const CUTS: &str = "pending truncates";
+    pub const TRUNCATES: &str = "pending truncates";
     /// Too many unanswered requests of this session.
     pub const REPLIES: &str = "replies";
     /// The first metadata shard must make the groups of a pool; its number follows.
@@ -82,12 +82,12 @@ pub mod why {
     pub const DELEGATED_BELOW: &str = "delegated below";
     /// No path shows a key below the directory; the key follows. Check whether it is still in the
     /// bucket, then retry.
-    pub const UNSHOWN: &str = "unshown ";
+    pub const UNMAPPABLE: &str = "unmappable ";
     /// The files have too much inline data for a move to another metadata shard: flush
-    /// [`crate::Reader::bodies_below`], then retry.
-    pub const BODIES: &str = "inline data";
+    /// [`crate::Reader::inline_files_below`], then retry.
+    pub const INLINE_DATA: &str = "inline data";
     /// The quota has space only after the last close of unlinked files.
-    pub const NAMELESS: &str = "unlinked files";
+    pub const UNLINKED: &str = "unlinked files";
     /// A quota has room only after delegations are returned. The number of its account follows.
     pub const RESERVED: &str = "reserved ";
     /// The lock must wait for another owner's lock.

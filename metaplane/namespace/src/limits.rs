@@ -1,6 +1,6 @@
 //! Every bound of the state machine (I9), in one place.
 
-use ebb_metaplane_protocol::batch::KEY_ROOM;
+use ebb_metaplane_protocol::batch::KEY_HEADROOM_BYTES;
 
 /// Locked ranges of a file, over all clients.
 pub const LOCKS_PER_INODE_MAX: usize = 4_096;
@@ -40,4 +40,4 @@ pub const PATH_COMPONENTS_MAX: usize = 1_024;
 
 /// Maximum length of the prefix of a directory that gets delegated. It leaves space for the suffix
 /// of a conflict name.
-pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_ROOM - 64;
+pub(crate) const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - KEY_HEADROOM_BYTES - 64;

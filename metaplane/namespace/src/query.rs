@@ -39,9 +39,10 @@ impl Machine {
             | Query::Rights(_)
             | Query::Held(_)
             | Query::Handles { .. } => Err(FsError::Invalid("this query needs a session".into())),
-            Query::IsThrough(inode) => {
-                r.inode(*inode).and_then(|_| r.is_through(*inode)).map(QueryReply::IsThrough)
-            }
+            Query::IsWriteThrough(inode) => r
+                .inode(*inode)
+                .and_then(|_| r.is_write_through(*inode))
+                .map(QueryReply::IsWriteThrough),
             Query::Xattrs(inode) => Ok(QueryReply::Xattrs(r.xattrs(&*r.inode(*inode)?)?)),
             Query::ReadLink(inode) => {
                 let n = r.inode(*inode)?;

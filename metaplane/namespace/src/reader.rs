@@ -1,6 +1,6 @@
 //! Reads for the leader's workers: the dirty queue, flushes of a dead leader, revalidation, counts.
 //! (Keys: `key_work`; notices: `notices`; names: `lookup_state`, `directory_origin`, `path_of`,
-//! `key_of`; sessions: `sessions`; grants: `grant_view`.)
+//! `key_of`; sessions: `sessions`; grants: `control_grant`.)
 
 use crate::flush::walks::Walk;
 use crate::limits::SYMLINK_BYTES_MAX;
@@ -11,7 +11,9 @@ use ebb_dataplane_protocol::{Generation, InodeId, Lineage, VolumeId};
 use ebb_metaplane_protocol::admin::Sizing;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::xattr::{Xattrs, is_through_of, listing_is_enough_of, outside_ms_of};
+use ebb_metaplane_protocol::xattr::{
+    Xattrs, is_write_through_of, listing_is_enough_of, outside_ms_of,
+};
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, Time};
 
 /// Progress of a flush.
@@ -47,7 +49,7 @@ pub struct DirtyInode {
     /// A HEAD (`SetIngestAttrs`) is due before it can be flushed.
     pub needs_attrs: bool,
     /// The inode has pending truncates: `FlushBegin` skips it until `NoticesDone`.
-    pub cuts_pending: bool,
+    pub has_pending_truncates: bool,
     /// Data nodes may have the only copy of some of its bytes.
     pub is_on_nodes: bool,
     /// The directory of its name.
@@ -225,7 +227,7 @@ impl Reader<'_> {
             is_on_nodes: n.may_hold_dirty_data(),
             parent: n.parent,
             volume: n.volume,
-            cuts_pending: !n.layout.truncates.is_empty(),
+            has_pending_truncates: !n.layout.truncates.is_empty(),
         }))
     }
 
@@ -362,8 +364,8 @@ impl Reader<'_> {
 
     /// Whether a directory above the inode makes it write-through
     /// ([`DURABILITY`](ebb_metaplane_protocol::xattr::DURABILITY)). Never in a job.
-    pub fn is_through(&self, inode: InodeId) -> FsResult<bool> {
-        Ok(self.nearest_setting(inode, is_through_of)? == Some(true)
+    pub fn is_write_through(&self, inode: InodeId) -> FsResult<bool> {
+        Ok(self.nearest_setting(inode, is_write_through_of)? == Some(true)
             && self.find_inode(inode)?.is_some_and(|n| n.has_key()))
     }
 

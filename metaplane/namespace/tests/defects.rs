@@ -217,7 +217,7 @@ fn truncate_then_extend_reads_zeros_not_old_bytes() {
     let f = w.put_file(s, ROOT, "f", b"0123456789");
     w.settle_all();
     w.truncate(s, f, 3).expect("shrink");
-    assert_eq!(w.read().grant_view(f).expect("it lives").layout.backing.expect("one").limit, 3);
+    assert_eq!(w.read().control_grant(f).expect("it lives").layout.backing.expect("one").limit, 3);
     w.truncate(s, f, 8).expect("grow");
     w.settle_all();
     w.check_bucket();
@@ -235,7 +235,7 @@ fn truncate_during_an_upload_limits_the_new_object() {
     w.deliver_all();
     // The truncate is acknowledged and removed before the object arrives with all ten bytes.
     w.flight_done(0, Fate::Fine, false);
-    let b = w.read().grant_view(f).expect("it lives").layout.backing.expect("one");
+    let b = w.read().control_grant(f).expect("it lives").layout.backing.expect("one");
     assert_eq!((b.length, b.limit), (10, 4));
     assert!(w.attr(f).dirty);
     w.truncate(s, f, 7).expect("grow");
@@ -253,7 +253,7 @@ fn a_late_close_never_regrows_a_truncated_file() {
     w.write(&mut h, 0, &[1; 100]).expect("write");
     w.truncate(b, f, 10).expect("truncate");
     w.deliver_all();
-    assert!(w.read().grant_view(f).expect("it lives").layout.truncates.is_empty(), "acked");
+    assert!(w.read().control_grant(f).expect("it lives").layout.truncates.is_empty(), "acked");
     w.close(h).expect("close");
     assert_eq!(w.attr(f).size, 10);
     w.settle_all();
@@ -541,16 +541,16 @@ fn alloc_limit_doubles_and_ends_at_the_largest_file() {
     let mut w = World::new();
     let s = w.session();
     let h = w.create(s, ROOT, "f").expect("create");
-    assert_eq!(h.grant.alloc_limit, RUN_BYTES);
+    assert_eq!(h.grant.alloc_limit, STRIPE_BYTES);
     let mut grow =
         |end| match w.op(s, Op::Regrant { handle: h.handle, write: true, write_end: end }) {
             Ok(OpOutcome::Opened { grant, .. }) => Ok(grant.alloc_limit),
             Ok(other) => panic!("{other:?}"),
             Err(e) => Err(e),
         };
-    assert_eq!(grow(RUN_BYTES + 1), Ok(2 * RUN_BYTES));
-    assert_eq!(grow(2 * RUN_BYTES + 1), Ok(4 * RUN_BYTES));
-    assert_eq!(grow(100 * RUN_BYTES), Ok(100 * RUN_BYTES));
+    assert_eq!(grow(STRIPE_BYTES + 1), Ok(2 * STRIPE_BYTES));
+    assert_eq!(grow(2 * STRIPE_BYTES + 1), Ok(4 * STRIPE_BYTES));
+    assert_eq!(grow(100 * STRIPE_BYTES), Ok(100 * STRIPE_BYTES));
     assert_eq!(grow(FILE_BYTES_MAX), Ok(FILE_BYTES_MAX));
     assert_eq!(grow(FILE_BYTES_MAX + 1), Err(FsError::TooLarge));
 }

@@ -97,7 +97,7 @@ fn a_sessions_end_takes_its_delegations_and_its_unnamed_files_along() {
     let mut files = [(); 5].map(|()| w.reserve(a).expect("room"));
     w.write(&mut files[0], 0, b"data").expect("written");
     assert_eq!(w.read().counts().expect("readable").inodes, before + 5);
-    let pg = PgId::of(files[0].inode, RunIndex(0), 64);
+    let pg = PgId::of(files[0].inode, StripeIndex(0), 64);
     assert!(
         w.read().held_in(pg, u64::MAX, None, 100).expect("readable").contains(&files[0].inode),
         "a node may have data that S3 doesn't have (I2)"
@@ -201,9 +201,7 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
     let reply = Batched { applied, listings: Vec::from_iter(listing), ..Batched::default() };
     core.ended(&batch(0, vec![], &[d]), Some(reply), instant, instant);
     let new = New { kind: FileKind::File, mode: 0, uid: 0, gid: 0, inline_data: None };
-    let Decided::Made(file) = core.make(d, b"f", new, Now { instant, day }) else {
-        panic!("asks")
-    };
+    let Decided::Made(file) = core.make(d, b"f", new, Now { instant, day }) else { panic!("asks") };
     let unlink = Op::Unlink { parent: d, name: format!("f.conflict-{:x}", file.inode.0).into() };
     assert_eq!(core.begin_request(&unlink.touches(), None).1, [file.inode]);
 }

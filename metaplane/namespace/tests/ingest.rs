@@ -375,7 +375,7 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     w.rename(s, (ROOT, "b"), (ROOT, "c")).expect("rename");
     let etag = w.bucket.foreign_put("b", b"also theirs");
     w.expected.insert(b, b"also theirs".to_vec());
-    let layout = w.read().grant_view(b).expect("it lives").layout;
+    let layout = w.read().control_grant(b).expect("it lives").layout;
     let object = Some(ForeignObject { etag, size: 11, attrs: attrs(FileKind::File, true) });
     w.done(Command::Adopt(vec![Adopt {
         inode: b,

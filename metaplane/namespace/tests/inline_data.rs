@@ -39,7 +39,7 @@ fn a_change_that_breaks_a_rule_is_dropped() {
 
 /// The next holder doesn't know that the file has waited for inline data.
 #[test]
-fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_body() {
+fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_inline_data() {
     let mut w = World::new();
     let s = w.session();
     let dir = w.mkdir(s, ROOT, "d").expect("made");
@@ -54,7 +54,7 @@ fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_body() {
 
 /// Neither a job nor an outage of S3 can fill the voters.
 #[test]
-fn bodies_are_limited_and_jobs_get_half() {
+fn inline_data_is_limited_and_jobs_get_half() {
     let mut w = World::new();
     let (s, large) = (w.session(), vec![1; InlineData::BYTES_MAX]);
     let job = crate::jobs::begin(&mut w, s, "job", 0).expect("begun").dir;
@@ -62,7 +62,11 @@ fn bodies_are_limited_and_jobs_get_half() {
         let mut put =
             |name: &str, bytes: &[u8]| w.put(s, dir, name, bytes, Replace::Nothing).map(drop);
         let files = (0..5_000).take_while(|n| put(&n.to_string(), &large).is_ok()).count();
-        assert_eq!((files * (InlineData::BYTES_MAX - (2 << 10))) >> 20, 127, "MiB beyond 2 KiB of each");
+        assert_eq!(
+            (files * (InlineData::BYTES_MAX - (2 << 10))) >> 20,
+            127,
+            "MiB beyond 2 KiB of each"
+        );
         assert_eq!(put("more", &large), Err(FsError::TooLarge));
         assert_eq!(put("small", &large[..2 << 10]), Ok(()));
     }

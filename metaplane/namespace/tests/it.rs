@@ -2,7 +2,6 @@
 
 mod attributes;
 mod batches;
-mod inline_data;
 mod check;
 #[path = "clients/main.rs"]
 mod clients;
@@ -12,13 +11,14 @@ mod delegations;
 #[path = "flush_interleavings/main.rs"]
 mod flush_interleavings;
 mod ingest;
+mod inline_data;
 mod job_model;
 mod jobs;
 mod late;
-mod open_leases;
 mod links;
 mod locks;
 mod members;
+mod open_leases;
 mod pools;
 mod posix_model;
 mod sessions_and_map;

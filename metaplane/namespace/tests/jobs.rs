@@ -241,11 +241,11 @@ fn a_jobs_file_is_lost_with_its_only_node_and_goes_with_the_job() {
     let job = begin(&mut w, s, "a", 0).expect("begun");
     let file = w.put_file(s, job.dir, "f", b"bytes");
     w.settle_all();
-    let pg = PgId::of(file, RunIndex(0), 64);
+    let pg = PgId::of(file, StripeIndex(0), 64);
     let cut_off = w.read().sequence().expect("readable");
-    assert_eq!(w.read().may_stand_in(pg, cut_off), Ok(false));
+    assert_eq!(w.read().may_replace_member(pg, cut_off), Ok(false));
     w.done(Command::AbandonInodes { node, cut_off, inodes: vec![file] });
-    assert_eq!(w.read().may_stand_in(pg, cut_off), Ok(true));
+    assert_eq!(w.read().may_replace_member(pg, cut_off), Ok(true));
     let lost = w.lookup(job.dir, "f").expect("the name stays").inode;
     assert!(matches!(w.open(s, lost, READ), Err(FsError::Io(_))));
     let f = w.open(s, lost, OpenMode { write: true, truncate: true }).expect("overwritten");
@@ -270,7 +270,7 @@ fn a_memory_node_gets_only_files_of_latency_sensitive_jobs() {
     assert_eq!(Purpose::of(&w.attr(below)), Purpose::JobInMemory);
     for (dir, may) in [(fast, true), (below, true), (copied, false), (plain, false), (ROOT, false)]
     {
-        let pg = PgId::of(w.put_file(s, dir, "f", b"bytes"), RunIndex(0), PgCount::new(64));
+        let pg = PgId::of(w.put_file(s, dir, "f", b"bytes"), StripeIndex(0), PgCount::new(64));
         let epoch = |w: &World| w.read().map().expect("readable").group(pg).expect("open").epoch;
         w.done(Command::SetPg { pg, from: epoch(&w), members: vec![device] });
         let added = w.apply(Command::AddMember { pg, from: epoch(&w), member: memory });

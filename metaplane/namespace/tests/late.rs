@@ -79,7 +79,11 @@ impl Paused {
 
     fn set(&self, inode: InodeId, mode: u32, inline_data: Option<&[u8]>) -> Change {
         let stat = Stat { mode, ctime: self.at, ..Stat::default() };
-        let act = Act::Set { lineage: Lineage(1), stat, inline_data: inline_data.map(|b| InlineData(b.to_vec())) };
+        let act = Act::Set {
+            lineage: Lineage(1),
+            stat,
+            inline_data: inline_data.map(|b| InlineData(b.to_vec())),
+        };
         Change { dir: self.dir, inode, act }
     }
 
@@ -191,7 +195,7 @@ fn a_late_chmod_is_skipped_only_after_a_change_with_any_clock() {
 }
 
 #[test]
-fn a_late_body_replaces_no_file_that_another_client_has_changed_or_locked() {
+fn late_inline_data_replaces_no_file_that_another_client_has_changed_or_locked() {
     check_each_use("open", |mut it, how| {
         assert_eq!(it.send(1, &[it.set(it.open, 0o600, Some(b"ours"))]), Ok(true));
         let stays = it.w.lookup(it.dir, "open").expect("there").inode == it.open;
@@ -236,7 +240,7 @@ fn late_batches_of_two_sessions_count_in_the_order_of_their_delegations() {
 }
 
 #[test]
-fn a_late_body_is_stored_although_its_empty_file_was_flushed_or_written() {
+fn late_inline_data_is_stored_although_its_empty_file_was_flushed_or_written() {
     for event in ["nothing", "a flush", "a delegation", "a write"] {
         let mut it = Paused::new();
         let mut right = vec!["closed", "ours"];
@@ -276,7 +280,7 @@ fn a_late_batch_gets_nothing_beyond_a_quota_and_nothing_after_that() {
 }
 
 #[test]
-fn no_change_follows_a_body_that_is_lost() {
+fn no_change_follows_inline_data_that_is_lost() {
     let mut it = Paused::new();
     let (parent, name, new_name) = (it.dir, b"open".to_vec(), b"moved".to_vec());
     let rename = Op::Rename { parent, name, new_parent: InodeId::ROOT, new_name, flags: 0 };

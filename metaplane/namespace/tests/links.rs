@@ -124,7 +124,7 @@ fn a_file_has_a_bounded_number_of_names() {
 
 /// The data is uploaded once. S3 copies the object for the further names.
 #[test]
-fn the_body_is_uploaded_once() {
+fn the_content_is_uploaded_once() {
     let mut w = World::new();
     let s = w.session();
     let id = w.put_file(s, ROOT, "a", b"bytes");
@@ -282,7 +282,7 @@ fn an_object_deleted_outside_takes_its_name_along_and_nothing_else() {
 
 /// The same for the further name. If another program writes an object there, that is a new file.
 #[test]
-fn a_stranger_at_another_name_takes_that_name_and_nothing_else() {
+fn a_foreign_object_at_another_name_takes_that_name_and_nothing_else() {
     for replaced in [false, true] {
         let (mut w, _, id) = two_names();
         let link = w.read().links(id).expect("readable")[0];

@@ -150,14 +150,14 @@ fn a_move_that_is_given_up_ends_the_epoch_and_changes_nothing_else() {
 
 /// R96.
 #[test]
-fn a_core_leads_anew_once_for_each_wish_and_keeps_its_members() {
+fn a_core_gets_one_new_primary_term_for_each_request_and_keeps_its_members() {
     let (mut w, [a, b, _]) = pair();
     let (was, from) = (entry(&w), version(&w));
-    w.done(Command::LeadAnew(b, from));
+    w.done(Command::NewPrimaryTerm(b, from));
     assert_eq!(entry(&w), was, "a backup's request changes no group");
-    refused(&mut w, Command::LeadAnew(a, from));
+    refused(&mut w, Command::NewPrimaryTerm(a, from));
     let from = version(&w);
-    w.done(Command::LeadAnew(a, from));
+    w.done(Command::NewPrimaryTerm(a, from));
     let (epoch, since_map_version) = (PgEpoch(was.epoch.0 + 1), version(&w));
     assert!(since_map_version > from);
     assert_eq!(entry(&w), PgEntry { epoch, since_map_version, ..was });
@@ -202,7 +202,7 @@ fn a_member_leaves_by_plan_only_if_enough_in_sync_ones_remain() {
 }
 
 #[test]
-fn the_restart_of_a_primary_that_is_not_alone_is_a_new_epoch_and_a_new_lead() {
+fn the_restart_of_a_primary_that_is_not_alone_is_a_new_epoch_and_a_new_primary_term() {
     let (mut w, [a, b, c]) = world();
     assert_eq!(register(&mut w, 1, 2), a);
     assert_eq!(entry(&w).epoch, PgEpoch(1), "a single member needs no new epoch");
@@ -240,7 +240,7 @@ fn an_abandoned_node_takes_nothing_along_that_others_have() {
     w.done(Command::SetPg { pg: PgId(5), from: PgEpoch(0), members: vec![c] });
     w.done(Command::AddMember { pg: PgId(5), from: PgEpoch(1), member: a });
     let s = w.session();
-    let group = |inode| PgId::of(inode, RunIndex(0), 64);
+    let group = |inode| PgId::of(inode, StripeIndex(0), 64);
     let files: Vec<InodeId> =
         (0..256).map(|i| w.put_file(s, InodeId::ROOT, &format!("f{i}"), b"dirty")).collect();
     let of = |pg| files.iter().copied().filter(|f| group(*f) == pg).collect::<Vec<_>>();

@@ -69,11 +69,11 @@ fn a_replaced_file_lingers_unless_it_has_another_name() {
 }
 
 #[test]
-fn without_borrowers_nothing_waits() {
+fn without_open_leases_nothing_waits() {
     let (mut w, s, id) = world_with_open_leases();
     let t = w.session();
     w.done(Command::EndSessions(vec![s]));
-    assert!(w.read().borrowers().expect("readable").is_empty());
+    assert!(w.read().open_lease_sessions().expect("readable").is_empty());
     w.unlink(t, ROOT, "a").expect("unlinked");
     assert!(w.read().attr(id).is_err());
     // The leader decides about files that already wait.

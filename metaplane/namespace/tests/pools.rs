@@ -188,8 +188,8 @@ fn notes_on_the_map_may_be_missing_and_not_wrong() {
     assert_eq!(w.read().map_version().expect("readable"), version);
     let file = w.put_file(s, d, "after", b"data");
     assert_eq!(copies(&w, file), Some(THREE_TWO));
-    let grant = w.read().grant_view(file).expect("a grant");
-    assert_eq!((grant.least_map_version, map(&w).version), (version, version));
+    let grant = w.read().control_grant(file).expect("a grant");
+    assert_eq!((grant.min_map_version, map(&w).version), (version, version));
     assert_eq!(check(&w.kv), []);
     w.kv.0.insert(vec![b'M', 32], (version.0 + 1).to_le_bytes().to_vec());
     assert!(check(&w.kv).iter().any(|f| f.what.contains("version")));

@@ -144,12 +144,12 @@ fn grants_name_the_map_they_were_issued_under() {
     w.apply(register(1, vec![10]));
     let h = w.create(s, InodeId::ROOT, "f").expect("create");
     let version = w.read().map().expect("readable").version;
-    assert_eq!(h.grant.least_map_version, version);
+    assert_eq!(h.grant.min_map_version, version);
     assert_eq!((h.grant.session, h.grant.cluster), (s, ClusterId(7)));
 }
 
 #[test]
-fn the_last_wish_that_was_not_zero_is_kept() {
+fn the_last_wanted_size_that_was_not_zero_is_kept() {
     let mut w = World::new();
     w.done(Command::SetDesired(3));
     w.done(Command::SetDesired(0));
@@ -179,9 +179,9 @@ fn a_truncate_has_to_wait_only_while_another_session_may_write() {
     w.done(Command::EndSessions(vec![gone.session]));
     assert!(waits(&w, a));
     w.truncate(a, f, 1).expect("truncate");
-    assert!(w.read().cuts_pending(f).expect("readable"));
+    assert!(w.read().has_pending_truncates(f).expect("readable"));
     w.deliver_all();
-    assert!(!w.read().cuts_pending(f).expect("readable"));
+    assert!(!w.read().has_pending_truncates(f).expect("readable"));
     w.settle_all();
     assert!(!waits(&w, a));
 }
@@ -245,7 +245,7 @@ fn windows_of_a_group_without_a_node_are_kept_until_it_has_one() {
 }
 
 #[test]
-fn a_stand_in_and_the_check_for_dirty_data_are_one_decision() {
+fn a_replacement_and_the_check_for_dirty_data_are_one_decision() {
     let mut w = World::new();
     let s = w.session();
     let node = |w: &mut World, store| match w.apply(register(store, vec![10])) {
@@ -257,7 +257,7 @@ fn a_stand_in_and_the_check_for_dirty_data_are_one_decision() {
     for pg in (0..64).map(PgId) {
         w.done(Command::SetPg { pg, from: PgEpoch(0), members: on(lost) });
     }
-    let group = |inode| PgId::of(inode, RunIndex(0), 64);
+    let group = |inode| PgId::of(inode, StripeIndex(0), 64);
     let f = w.put_file(s, InodeId::ROOT, "f", b"clean");
     w.settle_all();
     let dirty = w.put_file(s, InodeId::ROOT, "dirty", b"dirty");
@@ -266,7 +266,7 @@ fn a_stand_in_and_the_check_for_dirty_data_are_one_decision() {
     let cut_off = w.read().sequence().expect("readable");
     // A client opens the clean file for writing before the replacement is decided.
     let late = w.open(s, f, WRITE).expect("open");
-    let replace_member = |pg, from, cut_off| Command::StandIn {
+    let replace_member = |pg, from, cut_off| Command::ReplaceMember {
         pg,
         from: PgEpoch(from),
         members: on(other),
@@ -284,7 +284,7 @@ fn a_stand_in_and_the_check_for_dirty_data_are_one_decision() {
     let entry = &map.pgs[usize::from(group(f).0)];
     assert_eq!((&entry.members, entry.epoch), (&on(other), PgEpoch(2)));
     // R26: the new grant names an older map. R27: the new member doesn't know the windows.
-    assert!(late.grant.least_map_version < entry.since_map_version);
+    assert!(late.grant.min_map_version < entry.since_map_version);
     assert_eq!(entry.windows_since, PgEpoch(2));
     // In a planned move the windows are handed over.
     w.done(Command::SetPg { pg: group(f), from: PgEpoch(2), members: on(lost) });
@@ -298,12 +298,12 @@ fn a_file_counts_in_every_group_that_a_grant_reaches() {
     let s = w.session();
     let h = w.create(s, InodeId::ROOT, "f").expect("create");
     let held = |w: &World| -> Vec<PgId> {
-        let holds = |pg: &PgId| !w.read().may_stand_in(*pg, u64::MAX).expect("readable");
+        let holds = |pg: &PgId| !w.read().may_replace_member(*pg, u64::MAX).expect("readable");
         (0..64).map(PgId).filter(holds).collect()
     };
     let expect = |limit: u64| {
-        let of = |run| PgId::of(h.inode, RunIndex(run), 64);
-        let mut all: Vec<PgId> = (0..RunIndex::count_for(limit)).map(of).collect();
+        let of = |run| PgId::of(h.inode, StripeIndex(run), 64);
+        let mut all: Vec<PgId> = (0..StripeIndex::count_for(limit)).map(of).collect();
         all.sort_unstable();
         all.dedup();
         all
@@ -311,12 +311,13 @@ fn a_file_counts_in_every_group_that_a_grant_reaches() {
     assert_eq!(held(&w), expect(1));
     let mut limit = 0;
     for stripes in [2, 5, 300] {
-        let regrant = Op::Regrant { handle: h.handle, write: true, write_end: stripes * RUN_BYTES };
+        let regrant =
+            Op::Regrant { handle: h.handle, write: true, write_end: stripes * STRIPE_BYTES };
         w.op(s, regrant).expect("a larger grant");
-        limit = w.read().grant_view(h.inode).expect("there").alloc_limit;
+        limit = w.read().control_grant(h.inode).expect("there").alloc_limit;
         assert_eq!(held(&w), expect(limit), "{stripes} stripes");
     }
-    assert!(limit >= 300 * RUN_BYTES);
+    assert!(limit >= 300 * STRIPE_BYTES);
     // Without a name the file isn't flushed, but still has its only copy on the node.
     w.unlink(s, InodeId::ROOT, "f").expect("unlink");
     assert_eq!(w.read().counts().expect("readable").dirty_inodes, 0);

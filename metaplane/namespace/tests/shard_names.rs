@@ -61,7 +61,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
 /// The leader needs this layout for the notice of a truncate. After any error but `Stale` it
 /// delivers no notice at all, and so no flush or truncate of its shard ends.
 #[test]
-fn the_leader_gets_a_view_of_a_moving_file_and_knows_when_a_moved_one_is_gone() {
+fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gone() {
     let mut w = World::new(1);
     let [from, to] = [1, 2].map(|shard| {
         let name = TOP.into_iter().find(|name| of_name(name.as_bytes(), SHARDS) == shard);
@@ -74,7 +74,7 @@ fn the_leader_gets_a_view_of_a_moving_file_and_knows_when_a_moved_one_is_gone() 
     w.op(1, Op::Release { handles: vec![handle] }).expect("closed");
     let prepare = Prepare { tx: 7, to: 2, parent, name: from };
     w.apply(1, Command::Shard(ShardCommand::Prepare(prepare)));
-    let moving = w.reader(1).grant_view(attr.inode).map(|grant| grant.inode);
+    let moving = w.reader(1).control_grant(attr.inode).map(|grant| grant.inode);
     let commit = ShardCommand::Commit {
         tx: (7, w.reader(2).sequence().expect("readable")),
         payload: w.reader(1).payload(7).expect("prepared"),
@@ -89,6 +89,6 @@ fn the_leader_gets_a_view_of_a_moving_file_and_knows_when_a_moved_one_is_gone() 
     w.done(1, Command::Shard(ShardCommand::Finish(7, true)));
     w.op(2, Op::Unlink { parent, name: to }).expect("removed");
     w.done(2, Command::Reap(vec![attr.inode]));
-    let gone = w.reader(2).grant_view(attr.inode).map(|grant| grant.inode);
+    let gone = w.reader(2).control_grant(attr.inode).map(|grant| grant.inode);
     assert_eq!((moving, gone), (Ok(attr.inode), Err(FsError::Stale)));
 }

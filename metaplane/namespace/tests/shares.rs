@@ -38,8 +38,14 @@ fn team(names: u64) -> World {
 
 impl World {
     fn session_of(&mut self, user: UserId) -> SessionId {
-        let (client, version) = (1_000 + self.nonce(), self.read().roster_version().expect("read"));
-        let holder = Some(Holder { user, principal: user.0.into(), until: u64::MAX, user_table_version: version });
+        let (client, version) =
+            (1_000 + self.nonce(), self.read().user_table_version().expect("read"));
+        let holder = Some(Holder {
+            user,
+            principal: user.0.into(),
+            until: u64::MAX,
+            user_table_version: version,
+        });
         match self.apply(Command::OpenSession { client, label: String::new(), holder }) {
             CommandReply::Session(Ok(session)) => session,
             other => panic!("{other:?}"),
@@ -81,7 +87,7 @@ impl World {
 }
 
 #[test]
-fn one_users_volumes_and_jobs_get_three_quarters_of_the_bodies() {
+fn one_users_volumes_and_jobs_get_three_quarters_of_the_inline_data() {
     let mut w = team(u64::MAX);
     let (ada, bob) = (w.session_of(ADA), w.session_of(BOB));
     let (hers, his) = (w.new_job(ada), w.new_job(bob));
@@ -95,7 +101,7 @@ fn one_users_volumes_and_jobs_get_three_quarters_of_the_bodies() {
 }
 
 #[test]
-fn the_queues_of_many_sessions_count_in_their_users_share_of_bodies() {
+fn the_queues_of_many_sessions_count_in_their_users_share_of_inline_data() {
     let mut w = team(u64::MAX);
     let (ada, bob, mut holders) = (w.session_of(ADA), w.session_of(BOB), Vec::new());
     let (hers, his) = (w.new_job(ada), w.new_job(bob));
@@ -113,7 +119,7 @@ fn the_queues_of_many_sessions_count_in_their_users_share_of_bodies() {
 }
 
 #[test]
-fn a_late_batch_needs_no_room_in_a_full_table_of_bodies() {
+fn a_late_batch_needs_no_space_in_a_full_table_of_inline_data() {
     let mut w = team(u64::MAX);
     let (old, new, operator) = (w.session_of(BOB), w.session_of(BOB), w.session());
     let dirs = [w.top("bob"), w.new_job(new)];

@@ -20,9 +20,9 @@ const ANY: u64 = u64::MAX;
 
 impl World {
     pub(crate) fn change(&mut self, change: &Change) -> FsResult<()> {
-        let before = self.read().roster()?;
-        let roster = Box::new(before.changed(change, 0)?);
-        self.done(Command::SetRoster { roster, after: Some(before.version) });
+        let before = self.read().user_table()?;
+        let user_table = Box::new(before.changed(change, 0)?);
+        self.done(Command::SetUserTable { user_table, after: Some(before.version) });
         Ok(())
     }
 
@@ -272,7 +272,7 @@ fn sums_stay_right_while_volumes_and_files_change() {
                     }
                 }
             }
-            let volumes = w.read().roster().expect("readable").volumes;
+            let volumes = w.read().user_table().expect("readable").volumes;
             for (inode, path) in w.tree() {
                 let by_path = volumes.iter().find(|v| path.starts_with(&format!("{}/", v.path)));
                 let found = w.read().volume_of_inode(inode).expect("there");
@@ -311,7 +311,10 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
                 w.op(s, Op::SetAttr { inode: file, set }).expect("set");
                 held[0] = bytes;
             } else {
-                w.done(Command::Census(vec![(VolumeId(1), Cached { device: bytes, memory: 0 })]));
+                w.done(Command::UsageScan(vec![(
+                    VolumeId(1),
+                    Cached { device: bytes, memory: 0 },
+                )]));
                 held[1] = bytes;
             }
             let time = ms(&w) - before;

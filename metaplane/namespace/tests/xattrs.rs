@@ -201,7 +201,7 @@ fn a_dump_has_them_and_a_load_brings_them_back() {
 /// Repairs of an inode's flag and its record of attributes. Existing attributes are kept; missing
 /// ones are read again from the object.
 #[test]
-fn an_inodes_flag_and_its_record_are_mended_both_ways() {
+fn an_inodes_flag_and_its_record_are_repaired_both_ways() {
     let mut w = World::new();
     let s = w.session();
     let (f, g) = (w.put_file(s, ROOT, "f", b"data"), w.put_file(s, ROOT, "g", b"data"));

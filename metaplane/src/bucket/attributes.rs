@@ -220,7 +220,7 @@ pub(crate) fn is_object_of_attempt(cluster: ClusterId, info: &ObjectInfo, nonces
 mod tests {
     use super::*;
     use ebb_dataplane_protocol::control::PutCondition;
-    use ebb_dataplane_protocol::{ContentId, FileView, Generation, Lineage};
+    use ebb_dataplane_protocol::{ContentId, FileLayout, Generation, Lineage};
     use ebb_metaplane_protocol::flush::LinkVersion;
     use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode};
 
@@ -261,7 +261,7 @@ mod tests {
             key: "k".repeat(1_024),
             condition: PutCondition::None,
             nonce: u128::MAX,
-            layout: FileView::default(),
+            layout: FileLayout::default(),
             has_data: true,
             target: None,
             xattrs: xattrs.clone(),

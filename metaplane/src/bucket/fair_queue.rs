@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn one_user_leaves_turns_and_places_in_the_queue_to_others() {
+    fn one_user_leaves_permits_and_places_in_the_queue_to_others() {
         let fair_queue = FairQueue::new(64);
         let (running, waiting) = send(&fair_queue, 1, 1, 2 * WAITING_MAX);
         assert_eq!((running.len(), waiting.len()), (36, WAITING_MAX / 4 * 3));

@@ -3,8 +3,8 @@
 
 use super::Objects;
 use super::attributes;
-use super::list::directory_of;
 use super::fair_queue::S3Permit;
+use super::list::directory_of;
 use crate::base::count;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
@@ -212,7 +212,7 @@ impl Objects {
             );
             return Err(FsError::NotPermitted(why));
         }
-        self.submit_internal(Command::UnshownGone(vec![key.to_owned()])).await.map(drop)
+        self.submit_internal(Command::UnmappableGone(vec![key.to_owned()])).await.map(drop)
     }
 
     async fn found_dir(&self, name: &[u8], dir_key: &str) -> FsResult<IngestEntry> {

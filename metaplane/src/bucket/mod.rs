@@ -14,6 +14,7 @@
 //! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`.
 
 pub(crate) mod attributes;
+pub(crate) mod fair_queue;
 pub(crate) mod headers;
 mod hydrate;
 pub(crate) mod link_mark;
@@ -23,10 +24,9 @@ pub(crate) mod outside;
 pub(crate) mod owner;
 pub(crate) mod relist;
 pub(crate) mod revalidate;
-mod user_table;
 pub(crate) mod seen;
 mod sweep;
-pub(crate) mod fair_queue;
+mod user_table;
 
 use crate::base::Base;
 use crate::s3_health::S3Health;
@@ -74,7 +74,11 @@ impl std::ops::Deref for Objects {
 }
 
 impl Objects {
-    pub(crate) fn new(base: Arc<Base>, bucket: Bucket, fair_queue: Arc<fair_queue::FairQueue>) -> Self {
+    pub(crate) fn new(
+        base: Arc<Base>,
+        bucket: Bucket,
+        fair_queue: Arc<fair_queue::FairQueue>,
+    ) -> Self {
         Self {
             base,
             bucket,

@@ -8,7 +8,7 @@
 
 use super::Objects;
 use super::seen::{ComparedRanges, after, before, below};
-use super::{attributes, list, fair_queue};
+use super::{attributes, fair_queue, list};
 use crate::base::{Stop, count, fs_error};
 use ebb_bucket::{ListPage, ListRequest, ListedObject};
 use ebb_dataplane_protocol::InodeId;
@@ -27,7 +27,7 @@ pub(super) const OUTSIDE_WAIT: Duration = Duration::from_secs(1);
 /// Key ranges that clients used within this time are scanned again before they are too old.
 const IN_USE_FOR: Duration = Duration::from_secs(60);
 /// Most scans in one round of the loop. Further ranges are scanned when clients use them again.
-const LOOKS_MAX: usize = 16;
+const SCANS_PER_ROUND_MAX: usize = 16;
 /// Most scans that run in the background for clients. The age of a scan's result counts from its
 /// request. More scans would queue up at a busy S3, and their results would be too old on arrival.
 const AHEAD_MAX: usize = 4;
@@ -606,7 +606,7 @@ impl Objects {
         let interval = (limit / 8).max(Duration::from_millis(20));
         while !stop.sleep(interval).await {
             let due = self.comparisons.state().seen.due(Instant::now(), IN_USE_FOR, limit / 2);
-            for from in due.into_iter().take(LOOKS_MAX) {
+            for from in due.into_iter().take(SCANS_PER_ROUND_MAX) {
                 // The previous scan may have covered the beginning of this range.
                 let seen = self.comparisons.state().seen.at(&from);
                 if seen.is_some_and(|at| at.elapsed() < limit / 2) || !self.health.is_worth_trying()

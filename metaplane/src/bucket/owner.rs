@@ -228,7 +228,7 @@ impl Objects {
         ours: Option<Incarnation>,
         writer: u128,
     ) -> Result<Incarnation, MetaError> {
-        let timeout = Duration::from_secs(self.config.s3_patience_s);
+        let timeout = Duration::from_secs(self.config.s3_start_timeout_s);
         let begun = Instant::now();
         let mut pause = Duration::from_millis(100);
         loop {
@@ -575,7 +575,7 @@ impl Objects {
                 let be = Command::Shard(ShardCommand::Be(self.shard));
                 self.submit_internal(be).await.map_err(|e| raft(e.to_string()))?;
                 if let Some(table) = self.read_user_table().await?.map(Box::new) {
-                    let copy = Command::SetRoster { roster: table, after: None };
+                    let copy = Command::SetUserTable { user_table: table, after: None };
                     self.submit_internal(copy).await.map_err(|e| raft(e.to_string()))?;
                 }
                 let format = Command::Format {
@@ -606,6 +606,6 @@ pub(crate) fn down(config: &MetaConfig, e: &S3Error) -> MetaError {
     MetaError::S3Down {
         endpoint: endpoint(&config.bucket),
         why: e.to_string(),
-        seconds: config.s3_patience_s,
+        seconds: config.s3_start_timeout_s,
     }
 }

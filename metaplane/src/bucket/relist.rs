@@ -87,7 +87,8 @@ impl Objects {
                             continue;
                         };
                         let listed = e.object.as_ref().filter(|o| !o.etag.is_empty());
-                        let written = attributes::written_at(ebb_bucket::Timestamp(e.attrs.mtime.0));
+                        let written =
+                            attributes::written_at(ebb_bucket::Timestamp(e.attrs.mtime.0));
                         let written = self.comparisons.written(inode, written);
                         let listed = listed.map(|o| (o, written));
                         // A damaged entry returns an error. `ebb fsck` handles it; the others are

@@ -6,21 +6,21 @@
 use super::Objects;
 use crate::base::fs_error;
 use crate::error::MetaError;
-use ebb_metaplane_protocol::user_table::{ROSTER_BYTES_MAX, Roster};
+use ebb_metaplane_protocol::user_table::{USER_TABLE_BYTES_MAX, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const KEY: &str = ".ebb/users";
 /// Largest object that is read. JSON is longer than the user table's record.
-const BYTES_MAX: u64 = 16 * ROSTER_BYTES_MAX as u64;
+const BYTES_MAX: u64 = 16 * USER_TABLE_BYTES_MAX as u64;
 
-fn parse(bytes: &[u8]) -> Result<Roster, String> {
-    let table: Roster = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
+fn parse(bytes: &[u8]) -> Result<UserTable, String> {
+    let table: UserTable = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
     table.check().map(|()| table).map_err(|e| e.to_string())
 }
 
 impl Objects {
     /// Reads the user table that an earlier cluster has left in the bucket.
-    pub(super) async fn read_user_table(&self) -> Result<Option<Roster>, MetaError> {
+    pub(super) async fn read_user_table(&self) -> Result<Option<UserTable>, MetaError> {
         let found = self.read_cluster_object(KEY, BYTES_MAX).await;
         let found = found.map_err(|e| super::owner::down(&self.config, &e))?;
         found.map(|(bytes, _)| parse(&bytes)).transpose().map_err(|why| {
@@ -35,7 +35,7 @@ impl Objects {
     /// this leader has already written this version, because another program may have deleted it.
     pub(crate) async fn store_user_table(&self, verify: bool) -> FsResult<()> {
         let mut stored = self.user_table_stored.lock().await;
-        let version = self.voter.peek(|_, r| r.roster_version()).map_err(fs_error)??;
+        let version = self.voter.peek(|_, r| r.user_table_version()).map_err(fs_error)??;
         if version == 0 || self.config.bucket.read_only || *stored == version && !verify {
             return Ok(());
         }
@@ -45,7 +45,7 @@ impl Objects {
         let found =
             self.read_cluster_object(KEY, BYTES_MAX).await.map_err(|e| super::fs_error(&e))?;
         // The table is read after the object, so a deposed leader can't overwrite a newer table.
-        let table = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
+        let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let body = serde_json::to_vec_pretty(&table).map_err(|e| FsError::Io(e.to_string()))?;
         if found.as_ref().is_none_or(|(bytes, _)| *bytes != body) {
             let swapped =

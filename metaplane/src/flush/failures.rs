@@ -25,7 +25,7 @@ const FAILURES_MAX: usize = 200_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     /// The failure is transient: a retry may succeed.
-    Passing,
+    Transient,
     /// S3 refuses a file that has data which S3 lacks.
     RefusedData,
     /// S3 refuses a change that `ebb revert` can take back.
@@ -47,7 +47,7 @@ impl Failure {
     /// The reason for the failure, and what a user can do about it.
     pub(crate) fn text(&self) -> String {
         let advice = match self.cause {
-            Cause::Passing => "",
+            Cause::Transient => "",
             Cause::RefusedData => {
                 ". The data stays on the nodes: fix the cause and run `ebb flush`, or move the file"
             }
@@ -61,7 +61,7 @@ impl Failure {
 
 fn pause(cause: Cause, failing_for: Duration) -> Option<Duration> {
     match cause {
-        Cause::Passing => Some(failing_for.clamp(PAUSE_MIN, PAUSE_MAX)),
+        Cause::Transient => Some(failing_for.clamp(PAUSE_MIN, PAUSE_MAX)),
         Cause::RefusedChange if failing_for >= REFUSED_FOR => None,
         _ => Some((failing_for * 3).clamp(REFUSED_PAUSE_MIN, REFUSED_PAUSE_MAX)),
     }
@@ -127,13 +127,14 @@ impl<K: Clone + Eq + Hash> Failures<K> {
     }
 
     pub(crate) fn has_refusal(&self) -> bool {
-        self.all().values().any(|failure| failure.cause != Cause::Passing)
+        self.all().values().any(|failure| failure.cause != Cause::Transient)
     }
 
     /// Returns how many failures are overdue, and the `limit` oldest of them.
     pub(crate) fn overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
         let all = self.all();
-        let is_overdue = |f: &Failure| f.cause != Cause::Passing || now - f.since >= OVERDUE_AFTER;
+        let is_overdue =
+            |f: &Failure| f.cause != Cause::Transient || now - f.since >= OVERDUE_AFTER;
         let mut overdue: Vec<_> = all.iter().filter(|(_, f)| is_overdue(f)).collect();
         let count = overdue.len();
         if count > limit {
@@ -164,7 +165,7 @@ mod tests {
     fn a_refused_change_is_given_up_and_data_never_is() {
         let change = attempts(Cause::RefusedChange);
         assert!(change.len() <= 10 && change.last() < Some(&1_800), "{change:?}");
-        for (cause, pause) in [(Cause::RefusedData, 300), (Cause::Passing, 30)] {
+        for (cause, pause) in [(Cause::RefusedData, 300), (Cause::Transient, 30)] {
             let all = attempts(cause);
             assert!(all.windows(2).all(|pair| pair[1] - pair[0] <= pause));
             assert!(

@@ -16,7 +16,7 @@ use super::uploads::RunningUploads;
 use crate::base::Stop;
 use crate::nodes::seal::{Sealed, ToSeal};
 use ebb_dataplane_protocol::share::has_room;
-use ebb_dataplane_protocol::{InodeId, RUN_BYTES};
+use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::admin::Conflict;
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Time};
@@ -378,7 +378,7 @@ impl Flusher {
         for _ in 0..CHAIN_MAX * 4 {
             let Some(at) = next else { break };
             let via_temporary = chain.contains(&at) || chain.len() >= CHAIN_MAX;
-            let refused = self.flushes.failures.get(&at).filter(|f| f.cause != Cause::Passing);
+            let refused = self.flushes.failures.get(&at).filter(|f| f.cause != Cause::Transient);
             if let Some(failure) = refused.filter(|_| self.flushes.is_waiting(at)) {
                 let (path, why) = (self.path_text(at), failure.why);
                 return Flushed::Refused(format!("the object of {path} has its key: {why}"));
@@ -469,7 +469,7 @@ impl Flusher {
             }
         }
         small.is_small_and_alone = self.flushes.active().len() <= small.claim.1.len()
-            && stores.iter().map(|store| length_of(&store.plan)).sum::<u64>() <= RUN_BYTES;
+            && stores.iter().map(|store| length_of(&store.plan)).sum::<u64>() <= STRIPE_BYTES;
         let mut planned = PlannedBatch { small, large: Vec::new() };
         stores.into_iter().for_each(|store| planned.add(store));
         planned
@@ -509,8 +509,8 @@ impl Flusher {
         // The time is read before the attempts are logged. So their signatures' lifetime begins
         // before any leader can give one of them up.
         let now_s = self.objects.bucket.server_time_s();
-        let expires_s = now_s.filter(|_| self.objects.conditions().brief_requests);
-        let expires_s = expires_s.map(|now_s| now_s + BRIEF_PUT_S);
+        let expires_s = now_s.filter(|_| self.objects.conditions().short_lived_requests);
+        let expires_s = expires_s.map(|now_s| now_s + SHORT_LIVED_PUT_S);
         for t in &tickets {
             let found = match sealed.remove(&t.inode) {
                 Some(Err(why)) => {
@@ -568,5 +568,5 @@ fn unexpected_reply(reply: &CommandReply) -> FsError {
 
 /// Whether a flush may begin.
 pub(crate) fn is_ready(d: &DirtyInode) -> bool {
-    d.stage == FlushStage::Dirty && !d.cuts_pending
+    d.stage == FlushStage::Dirty && !d.has_pending_truncates
 }

@@ -157,7 +157,7 @@ impl Flusher {
         let may_be_short_lived =
             is_small_and_alone || self.flushes.is_link_fast.load(Ordering::Relaxed);
         for (mut plan, sealed) in plans {
-            if !may_be_short_lived && length_of(&plan) > BRIEF_PUT_BYTES_MAX {
+            if !may_be_short_lived && length_of(&plan) > SHORT_LIVED_PUT_BYTES_MAX {
                 plan.expires_s = None;
             }
             match plan.way() {
@@ -228,7 +228,7 @@ impl Flusher {
             let lost = |plan| (StorePlan { expires_s: None, ..plan }, StoreOutcome::Ambiguous);
             return plans.into_iter().map(lost).collect();
         };
-        if plans.iter().any(|plan| length_of(plan) > BRIEF_PUT_BYTES_MAX)
+        if plans.iter().any(|plan| length_of(plan) > SHORT_LIVED_PUT_BYTES_MAX)
             && outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Stored { .. }))
         {
             let speed =
@@ -242,7 +242,7 @@ impl Flusher {
     /// failed for lack of time.
     fn is_near_expiry(&self, plan: &StorePlan) -> bool {
         let times = plan.expires_s.zip(self.objects.bucket.server_time_s());
-        times.is_some_and(|(expires_s, now_s)| now_s + BRIEF_PUT_S * 3 / 4 > expires_s)
+        times.is_some_and(|(expires_s, now_s)| now_s + SHORT_LIVED_PUT_S * 3 / 4 > expires_s)
     }
 
     async fn commit(
@@ -260,7 +260,8 @@ impl Flusher {
         let (mut without_base, mut contested) = (Vec::new(), Vec::new());
         while let Some((plan, outcome, result, may_land)) = resolved.next().await {
             if may_land {
-                doubts.push(self.doubt(plan.nonce, plan.expires_s.map(|_| BRIEF_PUT_LANDS_MS)));
+                doubts
+                    .push(self.doubt(plan.nonce, plan.expires_s.map(|_| SHORT_LIVED_PUT_LANDS_MS)));
             }
             let flushed = match &outcome {
                 StoreOutcome::Refused(why) => Flushed::Refused(why.clone()),

@@ -13,7 +13,7 @@ use super::pace::Removals;
 use super::store::{UnresolvedUpload, is_fenced};
 use crate::base::{Stop, count, fs_error};
 use crate::bucket::attributes;
-use ebb_bucket::{BRIEF_LIFE, ErrorKind, Etag, S3Error};
+use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_TTL};
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_metaplane_protocol::flush::{AttemptResult, Doubt, KeyWork, KeyWorkKind, Way};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
@@ -80,11 +80,11 @@ struct Deleted {
 
 impl Deleted {
     fn certainly(result: AttemptResult) -> Self {
-        Self { result, lost: false, cause: Cause::Passing }
+        Self { result, lost: false, cause: Cause::Transient }
     }
 
     fn not(error: &S3Error) -> Self {
-        let cause = if error.is_lasting() { Cause::RefusedChange } else { Cause::Passing };
+        let cause = if error.is_lasting() { Cause::RefusedChange } else { Cause::Transient };
         Self { cause, ..Self::certainly(AttemptResult::Failed(error.to_string())) }
     }
 }
@@ -237,7 +237,7 @@ impl Flusher {
                 "its object is deleted in {seconds} s: until then S3 may still apply a PUT that got \
                  no reply, and the object would be back"
             );
-            self.key_failed(key, Cause::Passing, why);
+            self.key_failed(key, Cause::Transient, why);
             self.flushes.key_failures.not_later_than(key, Instant::now());
         }
         Ok(delayed.into_iter().map(|(key, _)| key).collect())
@@ -320,7 +320,7 @@ impl Flusher {
             return Ok(());
         }
         let nonces: HashMap<String, u128> = due.iter().cloned().collect();
-        let reply = self.submit_internal(Command::LookBegin(due)).await?;
+        let reply = self.submit_internal(Command::FinalCheckBegin(due)).await?;
         let CommandReply::Keys(begun) = reply else { return Ok(()) };
         let begun = begun.into_iter().filter_map(|key| Some((*nonces.get(&key)?, key)));
         let checks =
@@ -336,7 +336,7 @@ impl Flusher {
                     Err(e) => AttemptResult::Failed(e.to_string()),
                 };
                 if let AttemptResult::Failed(why) = &result {
-                    self.key_failed(&key, Cause::Passing, why.clone());
+                    self.key_failed(&key, Cause::Transient, why.clone());
                 }
                 Outcome { nonce, result, doubt: None }
             });
@@ -466,7 +466,7 @@ impl Flusher {
         };
         let result = match (found, lands_for) {
             (Err(e), _) => {
-                self.key_failed(&w.key, Cause::Passing, format!("a request is in doubt: {e}"));
+                self.key_failed(&w.key, Cause::Transient, format!("a request is in doubt: {e}"));
                 return None;
             }
             (Ok(stored @ AttemptResult::Stored { .. }), _) => stored,
@@ -476,7 +476,7 @@ impl Flusher {
                     "a request got no reply, and S3 may still apply it for {} s",
                     left.as_secs() + 1
                 );
-                self.key_failed(&w.key, Cause::Passing, why);
+                self.key_failed(&w.key, Cause::Transient, why);
                 self.flushes.key_failures.not_later_than(&w.key, Instant::now() + left);
                 return None;
             }
@@ -502,8 +502,8 @@ impl Flusher {
     fn lands_within(&self, way: Option<Way>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
         let is_short_lived =
-            self.objects.conditions().brief_requests && matches!(way, None | Some(Way::Copy));
-        if is_short_lived { usual.min(BRIEF_LIFE + LANDING) } else { usual }
+            self.objects.conditions().short_lived_requests && matches!(way, None | Some(Way::Copy));
+        if is_short_lived { usual.min(SHORT_LIVED_TTL + LANDING) } else { usual }
     }
 
     async fn resolve(&self, w: &KeyWork) -> FsResult<AttemptResult> {
@@ -517,8 +517,13 @@ impl Flusher {
             };
             return self.look_up_delete(&w.key, expected.as_ref()).await;
         }
-        let look =
-            UnresolvedUpload { key: &w.key, nonces, length: *length, condition: &w.condition, definite: false };
+        let look = UnresolvedUpload {
+            key: &w.key,
+            nonces,
+            length: *length,
+            condition: &w.condition,
+            definite: false,
+        };
         self.look_up_outcome(&look).await
     }
 }

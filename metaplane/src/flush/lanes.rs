@@ -7,7 +7,7 @@
 
 use super::store::length_of;
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
-use ebb_dataplane_protocol::{InodeId, RUN_BYTES};
+use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::flush::{StorePlan, Way};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 use ebb_namespace::Reader;
@@ -50,7 +50,7 @@ impl Lane {
             return Ok(Self::Small);
         }
         let has_data = r.dirty_walk(inode)?.1.is_some_and(|dirty| dirty.is_on_nodes);
-        Ok(match (attr.size > RUN_BYTES, has_data) {
+        Ok(match (attr.size > STRIPE_BYTES, has_data) {
             (false, false) => Self::Small,
             (false, true) => Self::LargePut,
             (true, true) => Self::PartUpload,

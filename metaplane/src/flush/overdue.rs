@@ -53,7 +53,7 @@ impl Flusher {
             let cause = match result {
                 Flushed::Refused(_) if change.can_revert => Cause::RefusedChange,
                 Flushed::Refused(_) => Cause::RefusedData,
-                _ => Cause::Passing,
+                _ => Cause::Transient,
             };
             failures.note(*inode, cause, why, Instant::now());
             self.failed_changes().insert(*inode, change);
@@ -76,7 +76,7 @@ impl Flusher {
                     (Some(failure), Some(then), Some(now))
                         if then.since == now.since && then.key.is_some() == now.key.is_some() =>
                     {
-                        if then != now && failure.cause != Cause::Passing {
+                        if then != now && failure.cause != Cause::Transient {
                             changed.insert(*inode);
                         }
                         failed.insert(*inode, now);

@@ -14,7 +14,7 @@ use crate::nodes::cores;
 use crate::nodes::seal::Sealed;
 use ebb_bucket::{Condition, ErrorKind, Etag, Metadata, Part};
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
-use ebb_dataplane_protocol::{Backing, ClusterMap, RUN_BYTES, RunIndex};
+use ebb_dataplane_protocol::{Backing, ClusterMap, STRIPE_BYTES, StripeIndex};
 use ebb_metaplane_protocol::flush::StorePlan;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ const PART_ATTEMPTS: usize = 3;
 pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 
 // Each line of an object's checksums covers one stripe.
-const _: () = assert!(RUN_BYTES == ebb_bucket::SUMMED_PART_BYTES);
+const _: () = assert!(STRIPE_BYTES == ebb_bucket::SUMMED_PART_BYTES);
 
 /// One list of checksums for each stripe. A list is empty if its checksums are unknown.
 pub(super) type Sums = Vec<Vec<u32>>;
@@ -45,12 +45,14 @@ pub(super) struct Source<'a> {
 impl<'a> Source<'a> {
     pub(super) fn new(plan: &'a StorePlan, sealed: &Sealed, map: &'a ClusterMap) -> Self {
         let extents = sealed.extents.iter().filter(|e| e.start < e.end);
-        let dirty = extents.flat_map(|e| (e.start / RUN_BYTES) as u32..RunIndex::count_for(e.end));
+        let dirty =
+            extents.flat_map(|e| (e.start / STRIPE_BYTES) as u32..StripeIndex::count_for(e.end));
         Self { plan, map, dirty: dirty.collect() }
     }
 
     fn bytes_of(&self, stripes: &Range<u32>) -> Range<u64> {
-        RunIndex(stripes.start).start()..RunIndex(stripes.end).start().min(self.plan.attr.size)
+        StripeIndex(stripes.start).start()
+            ..StripeIndex(stripes.end).start().min(self.plan.attr.size)
     }
 
     /// The object that has all bytes of these stripes, if they are clean.
@@ -73,7 +75,7 @@ pub(super) struct CopySource<'a> {
 
 /// The stripes of each part of an object, if S3 allows `parts_max` parts.
 fn stripes_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
-    let stripes = RunIndex::count_for(length).max(1);
+    let stripes = StripeIndex::count_for(length).max(1);
     let each = stripes.div_ceil(parts_max.max(1));
     (0..stripes.div_ceil(each)).map(move |part| part * each..stripes.min((part + 1) * each))
 }
@@ -124,13 +126,13 @@ impl Flusher {
         stripes: Range<u32>,
     ) -> Result<(Part, Sums), StoreOutcome> {
         if stripes.len() == 1 {
-            return self.stripe_part(source, upload, number, RunIndex(stripes.start)).await;
+            return self.stripe_part(source, upload, number, StripeIndex(stripes.start)).await;
         }
         if let Some(copied) = self.clean_part(source, upload, number, &stripes).await? {
             return Ok(copied);
         }
         let bytes = source.bytes_of(&stripes);
-        let (staged, sums) = self.stage(source, stripes.map(RunIndex).collect(), 1).await?;
+        let (staged, sums) = self.stage(source, stripes.map(StripeIndex).collect(), 1).await?;
         let length = bytes.end - bytes.start;
         let from = CopySource { key: staged.key(), etag: None, length, bytes: 0..length };
         let copied = self.copy_part(upload, number, from).await;
@@ -151,7 +153,7 @@ impl Flusher {
     pub(super) async fn stage(
         &self,
         source: &Source<'_>,
-        stripes: Vec<RunIndex>,
+        stripes: Vec<StripeIndex>,
         in_flight: usize,
     ) -> Result<(OpenUpload<'_>, Sums), StoreOutcome> {
         let key = format!("{STAGED}{:032x}", ebb_voter::random());
@@ -263,11 +265,11 @@ impl Flusher {
             part => part?,
         };
         let mut sums = Sums::new();
-        for start in bytes.clone().step_by(RUN_BYTES as usize) {
+        for start in bytes.clone().step_by(STRIPE_BYTES as usize) {
             // If the old object is longer than the file, its last checksum here covers bytes that
             // aren't copied.
-            let is_same = bytes.end == base.length || start + RUN_BYTES <= bytes.end;
-            sums.push(match is_same && base.length > RUN_BYTES {
+            let is_same = bytes.end == base.length || start + STRIPE_BYTES <= bytes.end;
+            sums.push(match is_same && base.length > STRIPE_BYTES {
                 true => self.objects.bucket.part_sums(&base.key, &etag, base.length, start).await,
                 false => Vec::new(),
             });
@@ -281,7 +283,7 @@ impl Flusher {
         source: &Source<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
-        stripe_index: RunIndex,
+        stripe_index: StripeIndex,
     ) -> Result<(Part, Sums), StoreOutcome> {
         if let Some(copied) =
             self.clean_part(source, upload, number, &(stripe_index.0..stripe_index.0 + 1)).await?
@@ -312,7 +314,7 @@ impl Flusher {
         source: &Source<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
-        stripe_index: RunIndex,
+        stripe_index: StripeIndex,
     ) -> StoreOutcome {
         let Source { plan, map, .. } = *source;
         let bytes = source.bytes_of(&(stripe_index.0..stripe_index.0 + 1));
@@ -360,11 +362,11 @@ mod tests {
 
     #[test]
     fn the_parts_of_any_file_fit_the_limits_of_s3_and_have_each_stripe_once() {
-        let limit = 10_000 * RUN_BYTES;
-        for length in [0, 1, RUN_BYTES + 1, limit, limit + 1, 1 << 40, FILE_BYTES_MAX] {
+        let limit = 10_000 * STRIPE_BYTES;
+        for length in [0, 1, STRIPE_BYTES + 1, limit, limit + 1, 1 << 40, FILE_BYTES_MAX] {
             let parts: Vec<_> = stripes_of_parts(length, 10_000).collect();
-            assert!(parts.len() <= 10_000 && parts[0].len() as u64 * RUN_BYTES <= 5 << 30);
-            assert!(parts.iter().cloned().flatten().eq(0..RunIndex::count_for(length).max(1)));
+            assert!(parts.len() <= 10_000 && parts[0].len() as u64 * STRIPE_BYTES <= 5 << 30);
+            assert!(parts.iter().cloned().flatten().eq(0..StripeIndex::count_for(length).max(1)));
             assert_eq!(parts[0].len() == 1, length <= limit);
         }
     }

@@ -12,7 +12,7 @@ use crate::bucket::attributes;
 use crate::nodes::seal::Sealed;
 use ebb_bucket::{Condition, EbbTag};
 use ebb_dataplane_protocol::control::StoreOutcome;
-use ebb_dataplane_protocol::{ByteRange, ClusterMap, RUN_BYTES, RunIndex};
+use ebb_dataplane_protocol::{ByteRange, ClusterMap, STRIPE_BYTES, StripeIndex};
 use ebb_metaplane_protocol::flush::{RescuedRange, StorePlan};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
@@ -41,21 +41,21 @@ fn merged(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
 }
 
 /// The stripes that include these ranges, in order.
-fn stripes_of(ranges: &[ByteRange]) -> Vec<RunIndex> {
+fn stripes_of(ranges: &[ByteRange]) -> Vec<StripeIndex> {
     let mut stripes: Vec<u32> = ranges
         .iter()
-        .flat_map(|r| (r.start / RUN_BYTES) as u32..=((r.end - 1) / RUN_BYTES) as u32)
+        .flat_map(|r| (r.start / STRIPE_BYTES) as u32..=((r.end - 1) / STRIPE_BYTES) as u32)
         .collect();
     stripes.dedup();
-    stripes.into_iter().map(RunIndex).collect()
+    stripes.into_iter().map(StripeIndex).collect()
 }
 
 /// The offset of a file's byte in the staged object of these stripes. A merged range is contiguous
 /// there.
-fn staged_offset(stripes: &[RunIndex], at: u64) -> u64 {
-    let stripe = (at / RUN_BYTES) as u32;
+fn staged_offset(stripes: &[StripeIndex], at: u64) -> u64 {
+    let stripe = (at / STRIPE_BYTES) as u32;
     let before = stripes.partition_point(|r| r.0 < stripe) as u64;
-    before * RUN_BYTES + at % RUN_BYTES
+    before * STRIPE_BYTES + at % STRIPE_BYTES
 }
 
 impl Flusher {
@@ -107,7 +107,7 @@ impl Flusher {
         &self,
         plan: &StorePlan,
         staged: &str,
-        stripes: &[RunIndex],
+        stripes: &[StripeIndex],
         range: ByteRange,
     ) -> Result<RescuedRange, StoreOutcome> {
         let length = range.end - range.start;
@@ -120,10 +120,13 @@ impl Flusher {
             let step = match self.objects.conditions().part_copy {
                 true => COPY_PART_BYTES,
                 // Each part goes through the leader's memory.
-                false => RUN_BYTES.max(length.div_ceil(self.config.bucket.parts_max.max(1).into())),
+                false => {
+                    STRIPE_BYTES.max(length.div_ceil(self.config.bucket.parts_max.max(1).into()))
+                }
             };
             let last = stripes.last().map_or(0, |stripe| stripe.start());
-            let staged_bytes = staged_offset(stripes, last) + RUN_BYTES.min(plan.attr.size - last);
+            let staged_bytes =
+                staged_offset(stripes, last) + STRIPE_BYTES.min(plan.attr.size - last);
             for (at, number) in (0..length).step_by(step as usize).zip(1..) {
                 let bytes = from + at..from + (at + step).min(length);
                 let part = CopySource { key: staged, etag: None, length: staged_bytes, bytes };
@@ -184,10 +187,10 @@ mod tests {
 
     #[test]
     fn a_range_is_found_in_the_object_of_its_stripes() {
-        let ranges = [range(5, 6), range(3 * RUN_BYTES - 1, 4 * RUN_BYTES + 7)];
+        let ranges = [range(5, 6), range(3 * STRIPE_BYTES - 1, 4 * STRIPE_BYTES + 7)];
         let stripes = stripes_of(&ranges);
         assert_eq!(stripes.iter().map(|r| r.0).collect::<Vec<_>>(), [0, 2, 3, 4]);
         assert_eq!(staged_offset(&stripes, 5), 5);
-        assert_eq!(staged_offset(&stripes, 3 * RUN_BYTES - 1), 2 * RUN_BYTES - 1);
+        assert_eq!(staged_offset(&stripes, 3 * STRIPE_BYTES - 1), 2 * STRIPE_BYTES - 1);
     }
 }

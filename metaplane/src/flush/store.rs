@@ -16,8 +16,8 @@ use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome,
 };
 use ebb_dataplane_protocol::{
-    Backing, ByteRange, ClusterMap, CoreRef, Grant, GrantMode, RUN_BYTES, RunIndex, SessionId,
-    SignedGrant,
+    Backing, ByteRange, ClusterMap, CoreRef, Grant, GrantMode, STRIPE_BYTES, SessionId,
+    SignedGrant, StripeIndex,
 };
 use ebb_metaplane_protocol::flush::{
     AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, Way,
@@ -77,7 +77,7 @@ impl Flusher {
             generation: plan.generation,
             session: SessionId(0),
             layout: plan.layout.clone(),
-            least_map_version: map.version,
+            min_map_version: map.version,
             alloc_limit: plan.attr.size,
         };
         SignedGrant::sign(&grant, &self.key)
@@ -105,7 +105,7 @@ impl Flusher {
     /// Returns the client for a COPY or a DELETE without a condition. Its signatures are valid only
     /// for a few seconds, which begin before any leader can have given the request up (R32).
     pub(super) async fn for_unfenced(&self, key: &str, nonce: u128) -> Result<Bucket, String> {
-        if !self.objects.conditions().brief_requests {
+        if !self.objects.conditions().short_lived_requests {
             return Ok(self.objects.bucket.clone());
         }
         let short_lived = self.objects.bucket.short_lived().ok_or("S3 has not said its time")?;
@@ -175,8 +175,9 @@ impl Flusher {
     /// need no S3. The upload goes ahead even if no node caches the data.
     pub(super) async fn cache_inline_data(&self, plans: &[(StorePlan, Sealed)], map: &ClusterMap) {
         let mut orders = Vec::new();
-        for (plan, _) in plans.iter().filter(|(p, _)| p.layout.inline_bytes > 0 && !p.is_on_nodes()) {
-            let Some(core) = cores::primary_of_stripe(map, plan.inode, RunIndex(0)) else {
+        for (plan, _) in plans.iter().filter(|(p, _)| p.layout.inline_bytes > 0 && !p.is_on_nodes())
+        {
+            let Some(core) = cores::primary_of_stripe(map, plan.inode, StripeIndex(0)) else {
                 continue;
             };
             let all = ByteRange { start: 0, end: plan.attr.size };
@@ -262,7 +263,7 @@ impl Flusher {
         plan: &StorePlan,
         map: &ClusterMap,
     ) -> Result<(CoreRef, PutObject), StoreOutcome> {
-        let Some(core) = cores::primary_of_stripe(map, plan.inode, RunIndex(0)) else {
+        let Some(core) = cores::primary_of_stripe(map, plan.inode, StripeIndex(0)) else {
             self.want_nodes();
             return Err(StoreOutcome::Failed("no data node holds the file's group".into()));
         };
@@ -352,7 +353,7 @@ impl Flusher {
             return if is_known { StoreOutcome::ConditionFailed } else { outcome };
         };
         self.end_upload(upload, true).await;
-        if plan.attr.size > RUN_BYTES
+        if plan.attr.size > STRIPE_BYTES
             && let Err(e) =
                 bucket.put_sums(&plan.key, &Etag::new(etag), plan.attr.size, &sums).await
         {
@@ -379,7 +380,7 @@ impl Flusher {
     ) -> (AttemptResult, bool) {
         let length = length_of(plan);
         if let Some(result) = AttemptResult::from_outcome(outcome, length) {
-            if matches!(result, AttemptResult::Stored { .. }) && length <= RUN_BYTES {
+            if matches!(result, AttemptResult::Stored { .. }) && length <= STRIPE_BYTES {
                 self.forget_sums(&plan.key, &plan.condition).await;
             }
             return (result, false);
@@ -444,7 +445,10 @@ impl Flusher {
     }
 
     /// Finds out with a HEAD what happened to an upload.
-    pub(crate) async fn look_up_outcome(&self, attempt: &UnresolvedUpload<'_>) -> FsResult<AttemptResult> {
+    pub(crate) async fn look_up_outcome(
+        &self,
+        attempt: &UnresolvedUpload<'_>,
+    ) -> FsResult<AttemptResult> {
         let found =
             self.objects.head(attempt.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let not_done = |why: &str| {

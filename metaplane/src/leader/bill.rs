@@ -7,7 +7,7 @@ use crate::base::{Stop, fs_error};
 use crate::nodes::cores;
 use crate::service::Service;
 use ebb_bucket::ListRequest;
-use ebb_dataplane_protocol::control::{CensusAt, Control, ControlReply, FileUsage};
+use ebb_dataplane_protocol::control::{Control, ControlReply, FileUsage, UsageScanCursor};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, UserId, VolumeId};
 use ebb_metaplane_protocol::bill::{Cached, Hours, LINES_MAX, Line, hour_of};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -63,7 +63,7 @@ impl Sums {
 impl Service {
     /// The leader's loop that scans the nodes' usage, and writes past hours to the bucket.
     pub(crate) async fn run_usage_scans(&self, stop: Stop) {
-        let every = Duration::from_millis(self.config.timings.census_ms);
+        let every = Duration::from_millis(self.config.timings.usage_scan_ms);
         while !stop
             .sleep(if self.users.is_any_over_quota() {
                 every.min(OVER_QUOTA_SCAN_INTERVAL)
@@ -123,12 +123,13 @@ impl Service {
         )
         .await?;
         let usage = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
-        self.submit_internal(Command::Census(usage)).await.map(drop)
+        self.submit_internal(Command::UsageScan(usage)).await.map(drop)
     }
 
     /// The files that a core holds. A core that doesn't answer adds nothing to the bill.
     async fn scan_core(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
-        let mut next = Some(CensusAt { from: InodeId(0), phase: ebb_voter::random() as u64 });
+        let mut next =
+            Some(UsageScanCursor { from: InodeId(0), phase: ebb_voter::random() as u64 });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
             match self.nodes.cores.call(map, core, &Control::UsageScan(at), TIMEOUT).await {

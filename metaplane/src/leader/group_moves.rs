@@ -126,10 +126,14 @@ impl Service {
         if now != (replicas, min_in_sync) {
             self.submit_internal(Command::SetReplication { replicas, min_in_sync }).await?;
         }
-        let mut new_leads =
-            self.nodes.liveness.membership_requests().into_iter().flat_map(|(_, w)| w.new_leads);
-        if let Some((core, from)) = new_leads.find(|(_, from)| *from == map.version) {
-            self.submit_internal(Command::LeadAnew(core, from)).await?;
+        let mut new_primary_terms = self
+            .nodes
+            .liveness
+            .membership_requests()
+            .into_iter()
+            .flat_map(|(_, w)| w.new_primary_terms);
+        if let Some((core, from)) = new_primary_terms.find(|(_, from)| *from == map.version) {
+            self.submit_internal(Command::NewPrimaryTerm(core, from)).await?;
             tracing::info!(?core, "a core leads its groups anew, to make room in its index");
             return Ok(());
         }

@@ -112,14 +112,15 @@ impl Service {
         if leases.needs_earlier_open_leases() {
             // This read returns after everything committed before this leadership is applied.
             let Some(term) = self.voter.leading_term() else { return Ok(()) };
-            let sessions = self.voter.read(|_, r| r.borrowers()).await.map_err(fs_error)??;
+            let sessions =
+                self.voter.read(|_, r| r.open_lease_sessions()).await.map_err(fs_error)??;
             leases.record_earlier_open_leases(term, sessions);
         }
         let waited_for = leases.open_lease_holders();
         if waited_for.is_empty() {
             return Ok(());
         }
-        let live = self.voter.peek(|_, r| r.borrowers()).map_err(fs_error)??;
+        let live = self.voter.peek(|_, r| r.open_lease_sessions()).map_err(fs_error)??;
         let live: HashSet<SessionId> = live.into_iter().collect();
         // A session that isn't in this list has no open leases.
         waited_for.difference(&live).for_each(|s| leases.forget(*s));

@@ -11,7 +11,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::lock::{END_OWNER, LockMode};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Op, Request, SessionCall};
 use ebb_namespace::limits::SESSIONS_MAX;
-use ebb_namespace::{CrowdedBodies, FAR_BYTES, SessionRecords, quota_account};
+use ebb_namespace::{CrowdedInlineTable, FAR_BYTES, SessionRecords, quota_account};
 use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,7 +23,7 @@ const WORKING_MAX: usize = 1_024;
 /// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
 const WAITING_MAX: usize = 256;
 /// Most long admin calls (flushes, evictions, bills) of one user at a time.
-const ERRANDS_MAX: usize = 8;
+const LONG_CALLS_MAX: usize = 8;
 /// Most open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
 /// Most locked ranges of a user's sessions. Above this, they can only unlock whole files.
@@ -51,7 +51,7 @@ pub(crate) struct UserPermits {
 impl UserPermits {
     /// Takes the permit for one long admin call. Fails if the user runs too many.
     pub(crate) fn long_call_permit(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
-        let why = format!("{ERRANDS_MAX} such commands of this user run already");
+        let why = format!("{LONG_CALLS_MAX} such commands of this user run already");
         Arc::clone(&self.long_calls).try_acquire_owned().map_err(|_| crate::base::again(&why))
     }
 }
@@ -82,7 +82,7 @@ impl Users {
         let new = || UserPermits {
             working: Arc::new(Semaphore::new(WORKING_MAX)),
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            long_calls: Arc::new(Semaphore::new(ERRANDS_MAX)),
+            long_calls: Arc::new(Semaphore::new(LONG_CALLS_MAX)),
             opening: tokio::sync::Mutex::default(),
         };
         Arc::clone(self.state().permits.entry(user).or_insert_with(|| Arc::new(new())))
@@ -194,8 +194,8 @@ impl Service {
     /// The warning for `ebb status` while the table of inline data refuses further files of some
     /// user.
     pub(crate) fn inline_data_warning(&self) -> FsResult<Option<String>> {
-        let crowded = self.voter.peek(|_, r| r.crowded_bodies()).map_err(fs_error)??;
-        let Some(CrowdedBodies { bytes, largest }) = crowded else { return Ok(None) };
+        let crowded = self.voter.peek(|_, r| r.crowded_inline_table()).map_err(fs_error)??;
+        let Some(CrowdedInlineTable { bytes, largest }) = crowded else { return Ok(None) };
         let table = self.user_table()?;
         let share = largest.and_then(|(user, bytes)| {
             Some(format!(", {} MiB of them for {}", bytes >> 20, table.user_of(user)?.name))
@@ -282,7 +282,7 @@ mod tests {
     use ebb_voter::leases::SharedLeases;
 
     #[test]
-    fn one_user_gets_three_quarters_of_the_leases_and_lent_files() {
+    fn one_user_gets_three_quarters_of_the_leases_and_open_leases() {
         const STEP: usize = 50_000;
         let (leases, files) =
             (SharedLeases::default(), Vec::from_iter((2..).map(InodeId).take(STEP)));

@@ -2,7 +2,7 @@
 
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::control::{Control, ControlReply};
-use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, RUN_CHUNKS, RunIndex};
+use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, STRIPE_CHUNKS, StripeIndex};
 use ebb_rpc::{Connection, Identity, RpcError};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -175,8 +175,8 @@ pub(crate) fn primaries(
         return found;
     }
     let mut seen = 0;
-    for stripe in 0..RunIndex::count_for(limit) {
-        found.extend(primary_of_stripe(map, inode, RunIndex(stripe)));
+    for stripe in 0..StripeIndex::count_for(limit) {
+        found.extend(primary_of_stripe(map, inode, StripeIndex(stripe)));
         seen += 1;
         // After so many stripes, nearly every group has occurred. Asking all groups is always
         // correct.
@@ -192,7 +192,7 @@ pub(crate) fn primaries(
 pub(crate) fn primary_of_stripe(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,
-    stripe: RunIndex,
+    stripe: StripeIndex,
 ) -> Option<CoreRef> {
-    map.pg_of(inode, ChunkIndex(stripe.0 * RUN_CHUNKS))?.1.primary()
+    map.pg_of(inode, ChunkIndex(stripe.0 * STRIPE_CHUNKS))?.1.primary()
 }

@@ -12,7 +12,7 @@
 //! only the node itself or an operator can declare it gone.
 
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::replica::Wishes;
+use ebb_dataplane_protocol::replica::MembershipRequests;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgId};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_rpc::awake::Instant;
@@ -37,7 +37,7 @@ pub(crate) struct LastHeartbeat {
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,
     pub(crate) dirty_groups: Vec<PgId>,
-    pub(crate) membership_requests: Wishes,
+    pub(crate) membership_requests: MembershipRequests,
     /// The last S3 error, with its age in ms when the heartbeat was sent.
     pub(crate) s3_error: Option<(String, u64)>,
     /// The node's last S3 request failed.
@@ -190,10 +190,12 @@ impl Liveness {
     }
 
     /// The membership changes that the nodes requested with their last heartbeats.
-    pub(crate) fn membership_requests(&self) -> Vec<(NodeId, Wishes)> {
+    pub(crate) fn membership_requests(&self) -> Vec<(NodeId, MembershipRequests)> {
         let table = self.table();
-        let some =
-            table.heartbeats.iter().filter(|(_, h)| h.membership_requests != Wishes::default());
+        let some = table
+            .heartbeats
+            .iter()
+            .filter(|(_, h)| h.membership_requests != MembershipRequests::default());
         some.map(|(node, h)| (*node, h.membership_requests.clone())).collect()
     }
 
@@ -401,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn no_lease_is_given_while_a_stand_in_is_under_way() {
+    fn no_lease_is_given_while_a_replacement_is_under_way() {
         let l = Liveness::default();
         let wait = Duration::ZERO;
         assert_eq!(l.record_expiry(NODE, wait, 7), Some(7));

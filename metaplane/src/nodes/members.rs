@@ -12,7 +12,7 @@
 //! A group with one copy moves in the same steps; if it is clean, its copy is empty. Only where no
 //! copy can be made is the primary replaced: see [`Step::Replace`].
 
-use ebb_dataplane_protocol::replica::{MembershipRequest, Wishes};
+use ebb_dataplane_protocol::replica::{MembershipRequest, MembershipRequests};
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
@@ -38,7 +38,7 @@ pub(crate) struct PlanInput<'a> {
     /// Nodes whose leases have ended (R23).
     pub(crate) cut_off: &'a BTreeSet<NodeId>,
     /// The membership changes that primaries have requested.
-    pub(crate) membership_requests: &'a [(NodeId, Wishes)],
+    pub(crate) membership_requests: &'a [(NodeId, MembershipRequests)],
     /// Groups that must wait for a node that is cut off, because it may have the only copy of some
     /// data (R24).
     pub(crate) waiting: &'a BTreeSet<PgId>,
@@ -178,7 +178,8 @@ impl PlanInput<'_> {
         }
         let (_, membership_requests) =
             self.membership_requests.iter().find(|(node, _)| *node == primary.node)?;
-        let about = |w: &&MembershipRequest| w.pg == pg && w.epoch == entry.epoch && w.member != primary;
+        let about =
+            |w: &&MembershipRequest| w.pg == pg && w.epoch == entry.epoch && w.member != primary;
         let holds = |w: &&MembershipRequest| entry.holders().any(|m| m == w.member);
         if let Some(w) = membership_requests.unreachable.iter().find(|w| about(w) && holds(w)) {
             return Some(Step::Lost(w.member));

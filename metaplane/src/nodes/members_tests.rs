@@ -10,7 +10,7 @@ struct ModelCluster {
     replicas: u8,
     alive: BTreeSet<NodeId>,
     cut_off: BTreeSet<NodeId>,
-    membership_requests: Vec<(NodeId, Wishes)>,
+    membership_requests: Vec<(NodeId, MembershipRequests)>,
     busy: BTreeSet<PgId>,
     waiting: BTreeSet<PgId>,
     fully_replicated: BTreeMap<CoreRef, MapVersion>,
@@ -125,11 +125,14 @@ impl ModelCluster {
             self.least.min(self.map.pgs.iter().map(|e| e.members.len()).min().expect("groups"));
         self.membership_requests.clear();
         for n in &self.alive {
-            let mut w = Wishes::default();
+            let mut w = MembershipRequests::default();
             for (i, e) in self.map.pgs.iter().enumerate() {
                 if e.primary().is_some_and(|p| p.node == *n) {
-                    let request =
-                        |m: &CoreRef| MembershipRequest { pg: PgId(i as u16), epoch: e.epoch, member: *m };
+                    let request = |m: &CoreRef| MembershipRequest {
+                        pg: PgId(i as u16),
+                        epoch: e.epoch,
+                        member: *m,
+                    };
                     w.in_sync.extend(e.syncing.iter().map(request));
                 }
             }
@@ -261,10 +264,10 @@ fn only_the_primarys_requests_of_this_epoch_count() {
     cluster.settle();
     let e = cluster.map.pgs[5].clone();
     let (primary, member) = (e.members[0], e.members[1]);
-    let request = |epoch, member| Wishes {
+    let request = |epoch, member| MembershipRequests {
         unreachable: vec![MembershipRequest { pg: PgId(5), epoch, member }],
         in_sync: vec![MembershipRequest { pg: PgId(5), epoch, member }],
-        ..Wishes::default()
+        ..MembershipRequests::default()
     };
     let last = PgEpoch(e.epoch.0 - 1);
     for (node, membership_requests) in [

@@ -20,9 +20,9 @@ pub(crate) mod liveness;
 pub(crate) mod members;
 pub(crate) mod move_queue;
 pub(crate) mod notices;
+pub(crate) mod replacement;
 pub(crate) mod replicas;
 pub(crate) mod seal;
-pub(crate) mod replacement;
 pub(crate) mod tally;
 pub(crate) mod windows;
 

@@ -10,7 +10,7 @@ use super::seal;
 use super::seal::ToSeal;
 use crate::base::{Stop, fs_error};
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, FlushDone};
-use ebb_dataplane_protocol::{InlineData, ClusterMap, CoreRef, InodeId, MapVersion, SignedGrant};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, InlineData, InodeId, MapVersion, SignedGrant};
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_voter::random;
@@ -32,9 +32,9 @@ struct Message {
 }
 
 /// Most layouts in one message. A layout with inline data counts once for each 2 KiB.
-const VIEWS_MAX: usize = 48;
+const LAYOUTS_MAX: usize = 48;
 const _: () = assert!(
-    (VIEWS_MAX + 1) * 2048 + InlineData::BYTES_MAX
+    (LAYOUTS_MAX + 1) * 2048 + InlineData::BYTES_MAX
         < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize
 );
 
@@ -60,7 +60,7 @@ impl Payload {
         match self {
             Self::Done(v) => Control::FlushDone(map, v),
             Self::Aborted(v) => Control::FlushAborted(map, v),
-            Self::Layouts(v) => Control::ApplyViews(v),
+            Self::Layouts(v) => Control::ApplyLayouts(v),
             Self::Drop(v) => Control::DropInodes(map, v),
         }
     }
@@ -68,7 +68,7 @@ impl Payload {
     /// truncates), and a core accepts messages of 256 KiB.
     fn items_max(&self) -> usize {
         match self {
-            Self::Layouts(_) => VIEWS_MAX,
+            Self::Layouts(_) => LAYOUTS_MAX,
             _ => BATCH_MAX / 4,
         }
     }
@@ -96,7 +96,7 @@ fn inode_and_limit(notice: &Notice) -> (InodeId, u64) {
     match notice {
         Notice::FlushDone { inode, alloc_limit, .. }
         | Notice::FlushAborted { inode, alloc_limit, .. }
-        | Notice::ApplyView { inode, alloc_limit, .. }
+        | Notice::ApplyLayout { inode, alloc_limit, .. }
         | Notice::Drop { inode, alloc_limit }
         | Notice::Fence { inode, alloc_limit, .. } => (*inode, *alloc_limit),
     }
@@ -232,8 +232,8 @@ impl Nodes {
             Notice::FlushAborted { inode, generation, .. } => {
                 Payload::Aborted(vec![(*inode, *generation)])
             }
-            Notice::ApplyView { inode, .. } => {
-                match self.voter.peek(|_, r| r.grant_view(*inode)).map_err(fs_error)? {
+            Notice::ApplyLayout { inode, .. } => {
+                match self.voter.peek(|_, r| r.control_grant(*inode)).map_err(fs_error)? {
                     Ok(grant) => Payload::Layouts(vec![SignedGrant::sign(&grant, &self.key)]),
                     // The inode is gone. A `Drop` notice follows.
                     Err(FsError::Stale) => return Ok(None),

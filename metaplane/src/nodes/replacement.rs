@@ -129,11 +129,11 @@ impl Nodes {
             return Err(again("the leader is changing"));
         }
         let members = to.to_vec();
-        let command = Command::StandIn { pg, from: group.epoch, members, cut_off };
+        let command = Command::ReplaceMember { pg, from: group.epoch, members, cut_off };
         match self.submit(command).await {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
-                count(&self.counts.stand_ins);
+                count(&self.counts.replacements);
                 tracing::warn!(%pg, lost = %donor.node, holder = ?to.first(), "the group has a replacement");
                 Ok(())
             }
@@ -199,7 +199,7 @@ impl Nodes {
                     if !group.members.iter().any(|m| m.node == node) {
                         continue;
                     }
-                    match r.may_stand_in(pg, over)? {
+                    match r.may_replace_member(pg, over)? {
                         false => waiting.push(pg),
                         true => others.push((pg, group)),
                     }

@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::batch::{CHANGES_MAX, WANTED_MAX};
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
-use ebb_metaplane_protocol::user_table::{Change, Right, Roster, is_within};
+use ebb_metaplane_protocol::user_table::{Change, Right, UserTable, is_within};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
 };
@@ -29,7 +29,7 @@ const RIGHTS_KEPT_MAX: usize = 4_096;
 /// Any metadata shard but the first serves tokens only for this long after it last got the user
 /// table from the first. So a revoked token stops working there even if the shards can't reach each
 /// other.
-const ROSTER_AGE_MAX: Duration = Duration::from_secs(3);
+const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Stands for no session.
 const NO_SESSION: SessionId = SessionId(0);
@@ -37,7 +37,7 @@ const NO_SESSION: SessionId = SessionId(0);
 /// The user table, and the rights that follow from it.
 #[derive(Default)]
 struct RightsCache {
-    user_table: Arc<Roster>,
+    user_table: Arc<UserTable>,
     /// The cached rights, by [`Claims::principal`].
     rights: HashMap<u128, Arc<Rights>>,
     /// When this shard sent the last request for the user table that the first shard answered. That
@@ -64,7 +64,7 @@ impl Access {
 pub(crate) struct Caller {
     pub(crate) holder: Holder,
     pub(crate) rights: Arc<Rights>,
-    user_table: Arc<Roster>,
+    user_table: Arc<UserTable>,
     /// The token is for some volumes only.
     is_restricted: bool,
     /// The request is a query whose session and needs are checked already.
@@ -132,14 +132,14 @@ pub(super) fn failure(request: &Request, error: FsError) -> Response {
 
 impl Service {
     /// The present user table.
-    pub(crate) fn user_table(&self) -> FsResult<Arc<Roster>> {
+    pub(crate) fn user_table(&self) -> FsResult<Arc<UserTable>> {
         self.voter.peek(|_, r| self.user_table_in(r)).map_err(fs_error)?
     }
 
-    fn user_table_in(&self, r: Reader<'_>) -> FsResult<Arc<Roster>> {
+    fn user_table_in(&self, r: Reader<'_>) -> FsResult<Arc<UserTable>> {
         let mut known = self.access.known();
-        if known.user_table.version != r.roster_version()? {
-            known.user_table = Arc::new(r.roster()?);
+        if known.user_table.version != r.user_table_version()? {
+            known.user_table = Arc::new(r.user_table()?);
             known.rights.clear();
         }
         Ok(Arc::clone(&known.user_table))
@@ -157,8 +157,10 @@ impl Service {
         let read = self.voter.peek(|_, r| {
             let mut caller = self.caller_in(r, claims, principal)?;
             if let Some(Request::Query { session, query }) = request {
-                let is_own =
-                    |opener: Holder| caller.owns(&opener) && opener.user_table_version <= caller.holder.user_table_version;
+                let is_own = |opener: Holder| {
+                    caller.owns(&opener)
+                        && opener.user_table_version <= caller.holder.user_table_version
+                };
                 caller.is_query_checked = r.holder_of(*session)?.is_some_and(is_own)
                     && query
                         .needs()
@@ -177,24 +179,32 @@ impl Service {
         }
         let table = self.user_table_in(r)?;
         let mut known = self.access.known();
-        if !self.shard.is_first() && known.followed.is_none_or(|at| at.elapsed() > ROSTER_AGE_MAX) {
+        if !self.shard.is_first()
+            && known.followed.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
+        {
             return Err(crate::base::again("this metadata shard may have an old user table"));
         }
-        let rights = match known.rights.get(&principal).filter(|r| r.user_table_version == table.version) {
-            Some(rights) => Arc::clone(rights),
-            None => {
-                let rights = Arc::new(table.rights(claims)?);
-                if known.rights.len() >= RIGHTS_KEPT_MAX {
-                    known.rights.clear();
+        let rights =
+            match known.rights.get(&principal).filter(|r| r.user_table_version == table.version) {
+                Some(rights) => Arc::clone(rights),
+                None => {
+                    let rights = Arc::new(table.rights(claims)?);
+                    if known.rights.len() >= RIGHTS_KEPT_MAX {
+                        known.rights.clear();
+                    }
+                    known.rights.insert(principal, Arc::clone(&rights));
+                    rights
                 }
-                known.rights.insert(principal, Arc::clone(&rights));
-                rights
-            }
-        };
+            };
         Ok(Caller {
             is_query_checked: false,
             is_restricted: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
-            holder: Holder { user: rights.user, principal, until, user_table_version: table.version },
+            holder: Holder {
+                user: rights.user,
+                principal,
+                until,
+                user_table_version: table.version,
+            },
             rights,
             user_table: table,
         })

@@ -9,7 +9,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control};
 use ebb_dataplane_protocol::{
-    ByteRange, CoreRef, InodeId, NodeId, NodeState, RUN_BYTES, RunIndex, SignedGrant,
+    ByteRange, CoreRef, InodeId, NodeId, NodeState, STRIPE_BYTES, SignedGrant, StripeIndex,
 };
 use ebb_metaplane_protocol::admin::{FlushReport, Sizing};
 use ebb_metaplane_protocol::check;
@@ -222,7 +222,7 @@ impl Service {
                 self.change_user_table(&change).await.map(|()| AdminReply::Done)
             }
             AdminCall::Users => {
-                let table = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
+                let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
                 Ok(AdminReply::Users(table.users))
             }
             AdminCall::Usage { since, user } => {
@@ -389,7 +389,7 @@ impl Service {
         let (failures, asked) = (&self.flusher.flushes.key_failures, std::time::Instant::now());
         failures.try_again(|_| true);
         let is_refused = |key: &String| {
-            failures.get(key).is_some_and(|f| f.cause != Cause::Passing && f.last >= asked)
+            failures.get(key).is_some_and(|f| f.cause != Cause::Transient && f.last >= asked)
         };
         let mut after: Option<String> = None;
         loop {
@@ -627,17 +627,17 @@ impl Service {
     async fn warm_file(&self, inode: InodeId) -> FsResult<()> {
         let (attr, grant) = self
             .voter
-            .peek(|_, r| -> FsResult<_> { Ok((r.attr(inode)?.0, r.grant_view(inode)?)) })
+            .peek(|_, r| -> FsResult<_> { Ok((r.attr(inode)?.0, r.control_grant(inode)?)) })
             .map_err(fs_error)??;
         if attr.kind != FileKind::File {
             return Ok(());
         }
         let map = self.map()?;
         let grant = SignedGrant::sign(&grant, &self.key);
-        for stripe in 0..RunIndex::count_for(attr.size) {
-            let stripe = RunIndex(stripe);
+        for stripe in 0..StripeIndex::count_for(attr.size) {
+            let stripe = StripeIndex(stripe);
             let Some(core) = cores::primary_of_stripe(&map, inode, stripe) else { continue };
-            let end = (stripe.start() + RUN_BYTES).min(attr.size);
+            let end = (stripe.start() + STRIPE_BYTES).min(attr.size);
             let request = Control::Warm(grant.clone(), ByteRange { start: stripe.start(), end });
             self.nodes
                 .cores

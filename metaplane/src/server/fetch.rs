@@ -11,7 +11,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::{
-    AHEAD_MAX, Ahead, DirEntry, Fetched, KnownPart, LeasedPage, LentFile, PAGE_ENTRIES_MAX,
+    AHEAD_MAX, Ahead, DirEntry, Fetched, KnownPart, LeasedFile, LeasedPage, PAGE_ENTRIES_MAX,
 };
 use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
@@ -101,7 +101,7 @@ impl Service {
                     listings
                         .iter()
                         .for_each(|(dir, entries)| self.objects.include_in_scans(*dir, entries));
-                    let mut files = files.into_iter().map(|(attr, grant)| LentFile {
+                    let mut files = files.into_iter().map(|(attr, grant)| LeasedFile {
                         attr,
                         grant: SignedGrant::sign(&grant, &self.key),
                     });
@@ -226,7 +226,8 @@ impl Service {
         }
         let (attr, lacks_attrs) = self.attr_for_client(r, inode).ok()?;
         if attr.kind != FileKind::Directory {
-            let file = r.open_under_lease(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
+            let file =
+                r.open_under_lease(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
             return Some(Prefetched::File(Box::new(file)));
         }
         // Other metadata shards may have names in the root.
@@ -257,7 +258,7 @@ impl Service {
         chosen: &[InodeId],
     ) -> FsResult<OpenOutcome> {
         let (session, leases) = (requester.0, self.voter.leases());
-        if !r.is_borrower(session) {
+        if !r.may_have_open_leases(session) {
             if !r.session_exists(session)? {
                 return Err(FsError::SessionExpired);
             }
@@ -270,7 +271,9 @@ impl Service {
         if place.is_some_and(|(dir, name)| file_at(r, session, dir, name) != Some(inode)) {
             return Ok(OpenOutcome::NeedsHandle);
         }
-        let Some(own) = r.open_under_lease(session, inode)? else { return Ok(OpenOutcome::NeedsHandle) };
+        let Some(own) = r.open_under_lease(session, inode)? else {
+            return Ok(OpenOutcome::NeedsHandle);
+        };
         let (mut files, mut listings, mut entries_left) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
         for &inode in chosen {
             match self.find(r, requester, inode, &mut entries_left) {

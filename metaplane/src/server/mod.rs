@@ -31,8 +31,8 @@ pub(crate) mod lock_waits;
 mod mutate;
 mod nodes;
 mod query;
-mod user_table;
 pub(crate) mod status;
+mod user_table;
 mod write_through;
 
 use self::access::Caller;
@@ -245,7 +245,9 @@ fn permits_of<'t>(
         Request::Mutate { op: Op::Batch(batch), .. } => {
             COSTLY_REQUEST_PERMITS + batch.changes.len().min(CHANGES_MAX) as u32 / 2
         }
-        Request::Mutate { op, .. } if let Some(data) = op.inline_data() => 1 + (data.0.len() >> 12) as u32,
+        Request::Mutate { op, .. } if let Some(data) = op.inline_data() => {
+            1 + (data.0.len() >> 12) as u32
+        }
         Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => {
             COSTLY_REQUEST_PERMITS
         }
@@ -263,7 +265,8 @@ fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
         // The same error as for any value that doesn't fit into an object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
         Request::Mutate { op, .. }
-            if op.inline_data().is_some() && frame.body.len() <= LOGGED_BYTES_MAX + InlineData::BYTES_MAX =>
+            if op.inline_data().is_some()
+                && frame.body.len() <= LOGGED_BYTES_MAX + InlineData::BYTES_MAX =>
         {
             None
         }
@@ -324,7 +327,8 @@ impl Service {
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
                 self.voter.leases().dropped(session, &dropped);
-                let kept = if matches!(op, Op::Batch(_)) { vec![RecallExemption::ALL] } else { kept };
+                let kept =
+                    if matches!(op, Op::Batch(_)) { vec![RecallExemption::ALL] } else { kept };
                 let _exemption = self.voter.leases().exempt_from_recall(session, sequence, kept);
                 let call = Call { session, sequence, answered_below };
                 let id = RequestId(session, sequence);

@@ -113,7 +113,7 @@ impl Service {
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
                 // The unlinked files that fill the quota are still open after the wait.
-                Err(FsError::Again { why, .. }) if why == why::NAMELESS => {
+                Err(FsError::Again { why, .. }) if why == why::UNLINKED => {
                     refusal = Some(FsError::QuotaExceeded);
                     continue;
                 }
@@ -129,7 +129,7 @@ impl Service {
             if let Some(pool) = why.strip_prefix(why::POOL) {
                 Box::pin(self.open_pool(pool)).await?;
             }
-            if let Some(key) = why.strip_prefix(why::UNSHOWN) {
+            if let Some(key) = why.strip_prefix(why::UNMAPPABLE) {
                 let checked = Box::pin(self.objects.check_hidden_key(key)).await;
                 refusal = checked.err().map(classify_error).transpose()?;
                 continue;
@@ -294,7 +294,8 @@ impl Service {
             let waits = self
                 .voter
                 .peek(|_, r| -> FsResult<bool> {
-                    Ok(r.cuts_pending(inode)? && r.another_session_writes(inode, session)?)
+                    Ok(r.has_pending_truncates(inode)?
+                        && r.another_session_writes(inode, session)?)
                 })
                 .map_err(fs_error)??;
             if !waits {
@@ -302,7 +303,7 @@ impl Service {
             }
             if begun.elapsed() >= TRUNCATE_WAIT_MAX {
                 // The retry finds the remembered reply and continues to wait.
-                let why = why::CUTS.to_owned();
+                let why = why::TRUNCATES.to_owned();
                 return Err(FsError::Again { retry_after_ms: 100, why });
             }
             // Another leader may have received the acks, without a notification here.
@@ -314,7 +315,7 @@ impl Service {
         match outcome {
             OpOutcome::Done => OpReply::Done,
             OpOutcome::Attr(attr) => match op {
-                Op::Commit(_) | Op::Publish(_) if self.is_through(attr.inode) => {
+                Op::Commit(_) | Op::Publish(_) if self.is_write_through(attr.inode) => {
                     OpReply::WriteThrough(attr)
                 }
                 _ => OpReply::Attr(attr),
@@ -322,14 +323,14 @@ impl Service {
             OpOutcome::Applied(done) => OpReply::Batched(Box::new(self.batched(session, done))),
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Opened { attr, handle, mut grant, created } => {
-                if grant.layout.lacks_body() {
+                if grant.layout.lacks_inline_data() {
                     // An error is ignored: without the inline data, the node refuses the grant, and
                     // the client asks again.
-                    let _ = self.voter.peek(|_, r| r.fill_view(grant.inode, &mut grant.layout));
+                    let _ = self.voter.peek(|_, r| r.fill_layout(grant.inode, &mut grant.layout));
                 }
                 let lineage = grant.layout.lineage;
                 let changes = created || grant.mode != GrantMode::Read;
-                let is_through = changes && self.is_through(attr.inode);
+                let is_write_through = changes && self.is_write_through(attr.inode);
                 let grant = SignedGrant::sign(&grant, &self.key);
                 let has_other_writers =
                     matches!(op, Op::Append { .. }) && self.has_other_writers(session, attr.inode);
@@ -340,7 +341,7 @@ impl Service {
                     created,
                     lineage,
                     has_other_writers,
-                    is_through,
+                    is_write_through,
                 }))
             }
         }

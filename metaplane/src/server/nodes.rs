@@ -5,7 +5,7 @@ use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
 use crate::nodes::tally::Source;
 use crate::service::Service;
-use ebb_dataplane_protocol::replica::Wishes;
+use ebb_dataplane_protocol::replica::MembershipRequests;
 use ebb_metaplane_protocol::admin::Totals;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::awake::Instant;
@@ -58,7 +58,7 @@ impl Service {
                 let stop = known != Some(boot);
                 if !stop {
                     self.nodes.tally.report(Source::Node(boot), Totals::of(&stats, s3_requests));
-                    let asks = requests != Wishes::default();
+                    let asks = requests != MembershipRequests::default();
                     let at = Instant::now();
                     let heard = LastHeartbeat {
                         at,

@@ -114,10 +114,10 @@ impl Service {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
                 self.page_in_this_shard(session, *inode, after, *limit, with_attrs).await
             }
-            Query::IsThrough(inode) => {
+            Query::IsWriteThrough(inode) => {
                 self.attr(*inode).await?;
-                let is_set = self.query_state(&query).await? == QueryReply::IsThrough(true);
-                Ok(QueryReply::IsThrough(is_set && self.is_through(*inode)))
+                let is_set = self.query_state(&query).await? == QueryReply::IsWriteThrough(true);
+                Ok(QueryReply::IsWriteThrough(is_set && self.is_write_through(*inode)))
             }
             Query::ReadLink(inode) | Query::Xattrs(inode) => {
                 self.attr(*inode).await?;

@@ -6,8 +6,8 @@ use crate::service::Service;
 use ebb_dataplane_protocol::token::Token;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::rights::Rights;
-use ebb_metaplane_protocol::user_table::{Change, Volume, VolumeStatus};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, of_key, unexpected};
+use ebb_metaplane_protocol::user_table::{Change, Volume, VolumeStatus};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_voter::raft::clock;
 use std::collections::HashMap;
@@ -42,7 +42,7 @@ impl Service {
             let table = before.changed(change, (clock::day().0 / 1_000_000).unsigned_abs())?;
             if table.version != before.version {
                 let (table, after) = (Box::new(table), Some(before.version));
-                self.submit_internal(Command::SetRoster { roster: table, after }).await?;
+                self.submit_internal(Command::SetUserTable { user_table: table, after }).await?;
                 self.wakes.user_table.notify_one();
             }
         }
@@ -96,7 +96,7 @@ impl Service {
 
     /// The text of a user's token without caveats.
     pub(super) async fn token_of(&self, name: &str) -> FsResult<String> {
-        let table = self.voter.read(|_, r| r.roster()).await.map_err(fs_error)??;
+        let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let user = table.user(name)?;
         if user.is_revoked {
             let why = format!("{name} was revoked: `ebb user add {name}` allows new tokens");

@@ -64,14 +64,14 @@ impl KeysOfName {
 impl Service {
     /// Whether an inode is write-through. A `name.conflict-…` file is not, so that a user can
     /// edit it.
-    pub(super) fn is_through(&self, inode: InodeId) -> bool {
-        matches!(self.voter.peek(|_, r| r.is_through(inode)), Ok(Ok(true)))
+    pub(super) fn is_write_through(&self, inode: InodeId) -> bool {
+        matches!(self.voter.peek(|_, r| r.is_write_through(inode)), Ok(Ok(true)))
             && !has_conflict_name(inode, &self.path_text(inode))
     }
 
     /// Returns when the bucket has what was committed to a file, under the file's name.
     pub(super) async fn store_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
-        let read = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_through(inode)));
+        let read = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_write_through(inode)));
         if !read.await.map_err(fs_error)?? {
             return Ok(());
         }
@@ -122,12 +122,12 @@ impl Service {
     pub(super) async fn leaves_write_through(&self, session: SessionId, op: &Op) -> FsResult<bool> {
         let Some(Place { dir, .. }) = op.touches().removes else { return Ok(false) };
         let Some(mut shard) = self.rename_source_shard(op)? else {
-            return Ok(self.is_through(dir));
+            return Ok(self.is_write_through(dir));
         };
-        let request = Request::Query { session, query: Query::IsThrough(dir) };
+        let request = Request::Query { session, query: Query::IsWriteThrough(dir) };
         for _ in 0..self.shard.count {
             match Box::pin(self.request_shard(shard, &request, QUERY_TIMEOUT)).await? {
-                Response::Query(Ok(reply)) => return Ok(reply == QueryReply::IsThrough(true)),
+                Response::Query(Ok(reply)) => return Ok(reply == QueryReply::IsWriteThrough(true)),
                 Response::Query(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
                 // The rename reports that its directory is gone.
                 Response::Query(Err(FsError::Stale | FsError::NotFound)) => return Ok(false),
@@ -152,7 +152,7 @@ impl Service {
         }
         // A new file is stored when it is closed.
         let adds = op.touches().adds.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
-        if !left_write_through && !adds.is_some_and(|place| self.is_through(place.dir)) {
+        if !left_write_through && !adds.is_some_and(|place| self.is_write_through(place.dir)) {
             return Ok(());
         }
         let (service, op) = (Arc::clone(self), op.clone());
@@ -257,7 +257,7 @@ impl Service {
             };
             let failure = failures.get(&key);
             let reason = || failure.as_ref().map_or("S3 doesn't answer".into(), Failure::text);
-            if failure.as_ref().is_some_and(|f| f.cause != Cause::Passing && f.last >= asked) {
+            if failure.as_ref().is_some_and(|f| f.cause != Cause::Transient && f.last >= asked) {
                 return Err(FsError::S3Refused(format!("'{key}' is still in S3: {}", reason())));
             }
             if key != waited_for {

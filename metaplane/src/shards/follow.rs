@@ -8,8 +8,8 @@ use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::{MapVersion, SessionId};
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::user_table::Roster;
 use ebb_metaplane_protocol::shards::{Followed, ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,7 +37,7 @@ impl Service {
     ) -> FsResult<Followed> {
         let until = Instant::now() + HOLD;
         let is_newer = |r: ebb_namespace::Reader<'_>| -> FsResult<bool> {
-            Ok(r.map_version()? > have || r.roster_version()? > table_version)
+            Ok(r.map_version()? > have || r.user_table_version()? > table_version)
         };
         while Instant::now() < until && !self.voter.peek(|_, r| is_newer(r)).map_err(fs_error)?? {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -46,7 +46,7 @@ impl Service {
         let (map, counts) = read.await.map_err(fs_error)??;
         let present = self.user_table()?;
         Ok(Followed {
-            roster: (present.version > table_version).then(|| Arc::unwrap_or_clone(present)),
+            user_table: (present.version > table_version).then(|| Arc::unwrap_or_clone(present)),
             incarnation: map.incarnation,
             map: (map.version > have).then_some(map),
             owns_bucket: self.objects.owns_bucket(),
@@ -57,16 +57,16 @@ impl Service {
     }
 
     async fn ask_followed(&self, have: MapVersion) -> FsResult<Followed> {
-        let table_version = self.voter.peek(|_, r| r.roster_version()).map_err(fs_error)??;
+        let table_version = self.voter.peek(|_, r| r.user_table_version()).map_err(fs_error)??;
         match self.ask_shard(0, ShardCall::Follow(have, table_version)).await? {
             ShardReply::Followed(followed) => Ok(*followed),
             other => unexpected(&other),
         }
     }
 
-    async fn copy_user_table(&self, table: Option<Roster>) -> FsResult<()> {
+    async fn copy_user_table(&self, table: Option<UserTable>) -> FsResult<()> {
         if let Some(table) = table.map(Box::new) {
-            self.submit_internal(Command::SetRoster { roster: table, after: None }).await?;
+            self.submit_internal(Command::SetUserTable { user_table: table, after: None }).await?;
             self.wakes.user_table.notify_one();
         }
         Ok(())
@@ -74,7 +74,7 @@ impl Service {
 
     /// Formats the state of a new shard with the first shard's settings.
     pub(crate) async fn format_shard(&self) -> FsResult<()> {
-        let Followed { map, roster: table, incarnation, nodes, .. } =
+        let Followed { map, user_table: table, incarnation, nodes, .. } =
             self.ask_followed(MapVersion(0)).await?;
         let Some(map) = map else { return Err(ebb_namespace::again("no map in metadata shard 0")) };
         // This fails if the shard was already founded by another Raft group, whose servers had a
@@ -122,18 +122,19 @@ impl Service {
         });
         let (version, incarnation, known) = read.map_err(fs_error)??;
         let asked = Instant::now();
-        let Followed { map, roster: table, nodes, pressed, is_memory_short, owns_bucket, .. } =
-            match self.ask_followed(version).await? {
-                followed if followed.incarnation == incarnation => followed,
-                other => {
-                    // This shard's state belongs to another incarnation of the cluster.
-                    self.objects.owned_in.store(0, Ordering::Release);
-                    return Err(FsError::Io(format!(
-                        "this shard's state is of incarnation {incarnation}, but the cluster has incarnation {}",
-                        other.incarnation
-                    )));
-                }
-            };
+        let Followed {
+            map, user_table: table, nodes, pressed, is_memory_short, owns_bucket, ..
+        } = match self.ask_followed(version).await? {
+            followed if followed.incarnation == incarnation => followed,
+            other => {
+                // This shard's state belongs to another incarnation of the cluster.
+                self.objects.owned_in.store(0, Ordering::Release);
+                return Err(FsError::Io(format!(
+                    "this shard's state is of incarnation {incarnation}, but the cluster has incarnation {}",
+                    other.incarnation
+                )));
+            }
+        };
         self.copy_user_table(table).await?;
         self.access.followed(asked);
         if map.is_some() || nodes != known {

@@ -82,7 +82,7 @@ impl Service {
                 self.voter.remove_voter(id).await?;
                 ShardReply::Done
             }
-            ShardCall::LeadBy(id) => {
+            ShardCall::TransferLeadership(id) => {
                 self.voter.hand_over_to(id).await;
                 ShardReply::Done
             }
@@ -95,7 +95,7 @@ impl Service {
                 let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let mut held = Vec::new();
                     for (pg, cut_off) in groups {
-                        held.extend((!r.may_stand_in(pg, cut_off)?).then_some(pg));
+                        held.extend((!r.may_replace_member(pg, cut_off)?).then_some(pg));
                     }
                     Ok(held)
                 });
@@ -153,7 +153,7 @@ impl Service {
                 self.wait_for_deletes(released, Instant::now() + DELETES_WAIT).await?;
                 ShardReply::Done
             }
-            ShardCall::RecallLoans(mut files) => {
+            ShardCall::RecallOpenLeases(mut files) => {
                 // A linearizable read, because only the present leader knows all open leases.
                 let read = self.voter.read(|_, _| self.voter.leases().recall_open_leases(&files));
                 let free = read.await.map_err(fs_error)?;

@@ -134,7 +134,7 @@ impl Service {
             }
             Some((shard, next_leader)) => {
                 let shard = u8::try_from(shard).map_err(|e| FsError::Invalid(e.to_string()))?;
-                self.ask_shard(shard, ShardCall::LeadBy(next_leader)).await.map(drop)
+                self.ask_shard(shard, ShardCall::TransferLeadership(next_leader)).await.map(drop)
             }
         }
     }

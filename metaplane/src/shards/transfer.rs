@@ -210,9 +210,9 @@ impl Service {
             match inode {
                 Some(inode) if why == why::LISTING => self.objects.list_below(inode).await?,
                 Some(inode) if why == why::ATTRIBUTES => self.hydrate_below(inode).await?,
-                Some(inode) if why == why::BODIES => {
+                Some(inode) if why == why::INLINE_DATA => {
                     let files =
-                        self.voter.peek(|_, r| r.bodies_below(inode)).map_err(fs_error)??;
+                        self.voter.peek(|_, r| r.inline_files_below(inode)).map_err(fs_error)??;
                     for some in files.chunks(crate::flush::flusher::BATCH_INODES) {
                         self.flusher.flush_with_blockers(some.to_vec()).await;
                     }
@@ -250,11 +250,12 @@ impl Service {
             }
         }
         for (shard, asked) in by_shard {
-            let leased = match self.ask_shard(shard, ShardCall::RecallLoans(asked.clone())).await {
-                Ok(ShardReply::Inodes(leased)) => leased,
-                // Without an answer, each of these files may be open under a lease.
-                _ => asked,
-            };
+            let leased =
+                match self.ask_shard(shard, ShardCall::RecallOpenLeases(asked.clone())).await {
+                    Ok(ShardReply::Inodes(leased)) => leased,
+                    // Without an answer, each of these files may be open under a lease.
+                    _ => asked,
+                };
             files.retain(|file| !leased.contains(file));
         }
         Ok(files)

@@ -88,15 +88,15 @@ async fn names_are_found_without_a_listing_and_the_clusters_own_are_hidden() {
 async fn a_directory_with_keys_that_no_path_shows_is_neither_removed_nor_renamed() {
     let world = World::new().await;
     let long = format!("long/{}", "x".repeat(300));
-    let unshown = ["empty//in", "dots/../in", "dot/.", "beside/k/in", &long];
+    let unmappable = ["empty//in", "dots/../in", "dot/.", "beside/k/in", &long];
     world.put("beside/k", b"a file").await;
-    for key in unshown {
+    for key in unmappable {
         world.put(key, b"theirs").await;
     }
     let meta = world.start(7, "meta").await;
     let c = meta.session().await;
     c.mkdir(ROOT, "above").await.expect("made");
-    for key in unshown {
+    for key in unmappable {
         let name = key.split('/').next().expect("a part");
         let dir = c.lookup(ROOT, name).await.expect("there").inode;
         for found in c.names(dir, 10).await {

@@ -50,7 +50,7 @@ async fn a_lost_reply_holds_back_nothing_that_is_written_later() {
 
 /// A server that allows two parts stands for a file above 156 GiB: each part has several stripes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parts_of_several_runs_make_the_same_object_with_the_same_checksums() {
+async fn parts_of_several_stripes_make_the_same_object_with_the_same_checksums() {
     let world = World::new().await;
     let mut config = world.config(7, "meta");
     config.bucket.parts_max = 2;

@@ -179,7 +179,11 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
     let put = async |key: &str, size: usize, more: &ebb_bucket::Metadata| {
         let metadata = theirs.iter().chain(more).map(|(k, v)| (k.clone(), v.clone())).collect();
         let content = vec![b'x'; size];
-        world.bucket.put(key, content, &metadata, &ebb_bucket::Condition::None).await.expect("a put");
+        world
+            .bucket
+            .put(key, content, &metadata, &ebb_bucket::Condition::None)
+            .await
+            .expect("a put");
     };
     let large = 17 * MIB;
     let sizes = [("small", 10), ("empty", 0), ("large", large)];

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const ROOT: InodeId = InodeId::ROOT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_reply_of_put_copy_and_delete_is_resolved_by_looking() {
+async fn a_lost_reply_of_put_copy_and_delete_is_resolved_by_a_lookup() {
     let world = World::new().await;
     let keys = ["body0", "body1", "body2"];
     for key in keys {

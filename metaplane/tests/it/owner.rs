@@ -126,7 +126,7 @@ async fn a_failed_start_names_its_cause() {
 
     let mut config = world.config(7, "c");
     config.bucket.endpoint = Some("http://127.0.0.1:9".into());
-    config.s3_patience_s = 1;
+    config.s3_start_timeout_s = 1;
     let e = world.refusal(config).await;
     assert!(matches!(e, MetaError::S3Down { .. }), "{e}");
 

@@ -38,7 +38,7 @@ impl Handler for FakeCore {
                 };
                 ControlReply::Sealed(items.into_iter().map(empty).collect())
             }
-            Control::ApplyViews(_) => {
+            Control::ApplyLayouts(_) => {
                 self.truncates_seen.send_modify(|n| *n += 1);
                 self.gate.clone().wait_for(|open| *open).await.expect("the test lives");
                 ControlReply::Done

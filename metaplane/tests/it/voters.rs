@@ -194,7 +194,7 @@ async fn a_new_leader_changes_nothing_while_a_lease_of_the_old_one_lasts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lead_that_comes_back_to_a_process_finds_it_fit() {
+async fn a_process_that_leads_again_serves_and_flushes() {
     let world = World::new().await;
     let configs = configs(&world);
     let running = Process::start_all(&configs).await;

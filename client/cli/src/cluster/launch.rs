@@ -154,12 +154,12 @@ fn meta_config(
     }
     meta.metrics = metrics(config);
     meta.ready_file = Some(ready);
-    meta.s3_patience_s = S3_START_TIMEOUT_S;
+    meta.s3_start_timeout_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;
     meta.listing_is_enough = config.tuning.listing_is_enough;
-    meta.timings.census_ms = config.tuning.census_ms;
+    meta.timings.usage_scan_ms = config.tuning.usage_scan_ms;
     meta.timings.outside_ms = config.tuning.outside_ms;
     meta.replicas = config.replicas;
     meta.min_in_sync = config.tuning.min_in_sync;

@@ -4,9 +4,9 @@
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
+use ebb_controller::capacity::MachineCapacity;
 use ebb_controller::layout::{ClusterConfig, Layout};
 use ebb_controller::process;
-use ebb_controller::capacity::MachineCapacity;
 use ebb_controller::size::Limit;
 
 /// The cluster's directory, unless the command names a cluster by its address.

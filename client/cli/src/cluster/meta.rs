@@ -334,7 +334,7 @@ async fn add_local(cli: &Target) -> Result<u64, CliError> {
     let host = layout.load()?.host;
     let port = free_ports(&host, 1)?[0];
     let mut all = load_voters(&layout)?;
-    all.are_founded();
+    all.mark_bootstrapped();
     let new = all.add(port, highest_id);
     all.save(&layout)?;
     let spinner = output::spinner("starting a metadata server", cli.json);
@@ -389,7 +389,7 @@ async fn remove(cli: &Target, id: u64) -> Result<(), CliError> {
     if cli.cluster.is_none() {
         let layout = find::layout(cli)?;
         let mut all = load_voters(&layout)?;
-        all.are_founded();
+        all.mark_bootstrapped();
         all.save(&layout)?;
         remove_from_file(&layout, id)?;
     }

@@ -442,7 +442,7 @@ async fn wait_until_serving(
             // The controller that ran when this command began has ended since.
             *started = start_controller(layout)?;
         } else if controller_seen.elapsed() > Duration::from_secs(5) {
-            let message = process::last_words(layout, "controller");
+            let message = process::last_log_line(layout, "controller");
             return Err(CliError::new(format!("the controller does not start: {message}")));
         }
         if let Some((name, message)) = failed_server(layout, &voters) {

@@ -222,7 +222,7 @@ pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
         let mut rows = Vec::new();
         for path in &args.paths {
             let attr = fs.resolve(cluster_path(path)).await.map_err(error_at(path))?;
-            let is_write_through = fs.is_through(attr.inode).await.map_err(error_at(path))?;
+            let is_write_through = fs.is_write_through(attr.inode).await.map_err(error_at(path))?;
             if cli.json {
                 let mut row = file_json(cluster_path(path), &attr);
                 row["durability"] = if is_write_through { "through" } else { "back" }.into();

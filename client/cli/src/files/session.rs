@@ -62,7 +62,7 @@ pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, C
         let mut pending = vec![fs.resolve(cluster_path(path)).await.map_err(error_at(path))?.inode];
         let mut found = Vec::new();
         while let Some(inode) = pending.pop() {
-            if fs.cluster().is_made_up(inode) {
+            if fs.cluster().is_synthetic_dir(inode) {
                 let (entries, _) =
                     fs.readdir(inode, b"", u32::MAX).await.map_err(error_at(path))?;
                 pending.extend(entries.iter().map(|entry| entry.attr.inode));

@@ -2,7 +2,7 @@
 
 use ebb_client::FileSystem;
 use ebb_fuse::{BOUNDS_US, Meter};
-use ebb_http::metrics::{BoxFuture, NO_LEADER, Sheet, Value, MetricsSource};
+use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource, NO_LEADER, Value};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ pub(crate) struct MountMetrics {
 }
 
 impl MetricsSource for MountMetrics {
-    fn write(&self, sheet: &mut Sheet) {
+    fn write(&self, sheet: &mut MetricSet) {
         let stats = self.meter.stats(&self.fs);
         let seconds = |us: u64| us as f64 / 1e6;
         let calls = stats.calls.iter().map(|(name, calls)| {

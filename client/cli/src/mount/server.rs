@@ -8,7 +8,7 @@ use ebb_cli::{find, log};
 use ebb_client::{Cluster, Config, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
-use ebb_fuse::{MountConfig, MountError, Role, ToKeeper};
+use ebb_fuse::{MountConfig, MountError, Role, SupervisorLink};
 use ebb_http::metrics::Monitor;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
@@ -69,7 +69,10 @@ pub(crate) fn exec_supervisor(fds: &[i32]) -> CliError {
     if fds.len() > 2 || fds.first().is_some_and(|device| fds[1..].contains(device)) {
         return CliError::usage("--fd takes the descriptor of /dev/fuse, and at most one other");
     }
-    CliError::new(format!("cannot start the mount's supervisor: {}", ebb_fuse::become_keeper(fds)))
+    CliError::new(format!(
+        "cannot start the mount's supervisor: {}",
+        ebb_fuse::become_supervisor(fds)
+    ))
 }
 
 /// Runs the supervisor. It logs only warnings and errors, whatever `EBB_LOG` says.
@@ -97,7 +100,7 @@ pub(crate) async fn serve(
     options: MountOptions,
 ) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(e.to_string());
-    let (stop, supervisor) = (ebb_fuse::stop_signal(), ToKeeper::new().map_err(failed)?);
+    let (stop, supervisor) = (ebb_fuse::stop_signal(), SupervisorLink::new().map_err(failed)?);
     if Role::own() == Role::Upgrade {
         let saved = SavedSettings::parse(supervisor.memo().map_err(failed)?.as_deref());
         check_cluster(cli, saved.as_ref())

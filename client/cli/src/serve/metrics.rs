@@ -3,7 +3,7 @@
 
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_http::metrics::{BoxFuture, ClusterFigures, Monitor, NO_LEADER, Sheet, MetricsSource};
+use ebb_http::metrics::{BoxFuture, ClusterStats, MetricSet, MetricsSource, Monitor, NO_LEADER};
 use ebb_http::port::Replies;
 use ebb_rpc::{Identity, LeaderClient};
 use std::net::SocketAddr;
@@ -67,7 +67,7 @@ impl ControllerMetrics {
 }
 
 impl MetricsSource for ControllerMetrics {
-    fn write(&self, _: &mut Sheet) {}
+    fn write(&self, _: &mut MetricSet) {}
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
@@ -75,14 +75,14 @@ impl MetricsSource for ControllerMetrics {
         })
     }
 
-    fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
+    fn cluster(&self) -> BoxFuture<'_, Option<ClusterStats>> {
         Box::pin(async {
             let leader = self.leader()?;
             let replies = tokio::try_join!(
                 ebb_http::metrics::status(&leader),
                 ebb_http::metrics::voters(&leader)
             );
-            replies.ok().map(|(status, voters)| ClusterFigures { status, voters })
+            replies.ok().map(|(status, voters)| ClusterStats { status, voters })
         })
     }
 
@@ -108,7 +108,7 @@ impl MetricsSource for ControllerMetrics {
 pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
 
 impl MetricsSource for S3Metrics {
-    fn write(&self, sheet: &mut Sheet) {
+    fn write(&self, sheet: &mut MetricSet) {
         ebb_http::metrics::replies(sheet, &self.0);
     }
 

@@ -117,7 +117,7 @@ impl Link {
     }
 
     /// From now on [`Self::receive`] gives up after this time.
-    pub fn set_patience(&self, timeout: Option<Duration>) -> io::Result<()> {
+    pub fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, timeout)?)
     }
 

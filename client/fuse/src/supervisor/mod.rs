@@ -19,7 +19,7 @@ mod server;
 
 pub use link::Link;
 pub(crate) use link::receive;
-pub use server::{Handover, ToKeeper, UNSEEN_IS_DEAD};
+pub use server::{Handover, SupervisorLink, UNSEEN_IS_DEAD};
 
 use crate::mountinfo::{self, MountPlace};
 use link::{Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
@@ -61,12 +61,12 @@ const FUSE: u64 = makedev(10, 229);
 /// What a process of `ebb mount --foreground` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The process that the user has started. It checks its arguments, and calls [`become_keeper`].
+    /// The process that the user has started. It checks its arguments, and calls [`become_supervisor`].
     First,
     /// The supervisor. It calls [`keep`] before anything else, because each page of code that it
     /// runs adds to its memory.
     Supervisor,
-    /// The server of the mount ([`ToKeeper`]).
+    /// The server of the mount ([`SupervisorLink`]).
     Server,
     /// A server that is to replace a running one. It should first check that it can serve.
     Upgrade,
@@ -106,7 +106,7 @@ fn start(program: &File, role: &str) -> io::Result<(Child, Link)> {
 
 /// Runs this program again in this process, as the supervisor. Returns only if that fails. `passed`
 /// has up to two descriptors: a mounted /dev/fuse, and a file for the journal.
-pub fn become_keeper(passed: &[RawFd]) -> io::Error {
+pub fn become_supervisor(passed: &[RawFd]) -> io::Error {
     let role =
         passed.iter().fold("supervisor".to_owned(), |role, number| format!("{role} {number}"));
     command("/proc/self/exe", &role).exec()
@@ -133,7 +133,7 @@ pub(crate) fn has_dead_orphan() -> bool {
     let is_dead_orphan = |pid: &str| {
         let is_server = field(pid, "Name:")? == "ebb" && field(pid, "Threads:")? != "1";
         let is_supervised =
-            field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-keeper");
+            field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-supervisor");
         Some(is_server && !is_supervised && has_died(Pid::from_raw(pid.parse().ok()?)))
     };
     let mut all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -149,7 +149,7 @@ pub fn is_connected(device: &OwnedFd) -> bool {
 /// The prefix of the name of a supervisor's socket. The rest is random, because any user could take
 /// a predictable name first.
 fn socket_prefix(device: &str) -> String {
-    format!("ebb-keeper-{device}-")
+    format!("ebb-supervisor-{device}-")
 }
 
 /// A link to the supervisor of the mount at an absolute path, if it is in this network namespace.
@@ -216,7 +216,7 @@ pub fn supervise() -> io::Result<u8> {
     let role = std::env::var(ROLE).unwrap_or_default();
     let passed: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
     let (origin, fds) = descriptors(&passed)?;
-    let _ = nix::sys::prctl::set_name(c"ebb-keeper");
+    let _ = nix::sys::prctl::set_name(c"ebb-supervisor");
     let (mut signals, signalled) = UnixStream::pair()?;
     for signal in [libc::SIGTERM, libc::SIGINT] {
         signal_hook::low_level::pipe::register(signal, signalled.try_clone()?)?;
@@ -431,14 +431,14 @@ impl Supervisor {
                 "only root and the user who has mounted may upgrade a mount",
             ));
         }
-        caller.set_patience(Some(Duration::from_secs(1)))?;
+        caller.set_timeout(Some(Duration::from_secs(1)))?;
         let program = match caller.receive() {
             Some((Message::Upgrade, mut descriptors)) => descriptors.pop().map(File::from),
             _ => None,
         };
         let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
         let mut new = Server::start(&program, "upgrade")?;
-        new.link.set_patience(Some(UPGRADE_TIMEOUT))?;
+        new.link.set_timeout(Some(UPGRADE_TIMEOUT))?;
         let _ = new.link.send(&self.taken(), &[]);
         let refusal = match new.link.receive() {
             Some((Message::Take { format }, _)) if format == self.format => None,
@@ -499,7 +499,7 @@ pub fn upgrade(path: &Path) -> io::Result<()> {
     })?;
     // A supervisor that refuses this user doesn't read the request, so the send may fail.
     let _ = supervisor.send(&Message::Upgrade, &[program.as_fd()]);
-    supervisor.set_patience(Some(ebb_client::Config::default().timeout))?;
+    supervisor.set_timeout(Some(ebb_client::Config::default().timeout))?;
     match supervisor.receive().or_else(|| supervisor.receive()) {
         Some((Message::Serving, _)) => Ok(()),
         Some((Message::Failed(why), _)) => Err(io::Error::other(why)),

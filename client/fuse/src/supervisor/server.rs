@@ -31,7 +31,7 @@ const UNSEEN_GRACE: Duration = Duration::from_secs(1);
 
 /// A server's link to its supervisor.
 #[derive(Debug)]
-pub struct ToKeeper(Mutex<Arc<Link>>);
+pub struct SupervisorLink(Mutex<Arc<Link>>);
 
 /// What a supervisor hands to a server.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Handover {
     }
 }
 
-impl ToKeeper {
+impl SupervisorLink {
     /// The link that this process was started with. From now on a file size limit doesn't end the
     /// process: it only makes the journal fail.
     pub fn new() -> io::Result<Arc<Self>> {

@@ -37,7 +37,7 @@ const LOAD_EVERY: Duration = Duration::from_secs(1);
 /// forbidden object gives the same error.
 const LOAD_AFTER_DENIAL: Duration = Duration::from_secs(60);
 /// Time limit of one load.
-const LOAD_PATIENCE: Duration = Duration::from_secs(20);
+const CREDENTIALS_LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Credentials are renewed at most this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(300);
 /// A placeholder for the access key if there is none. Requests with it are sent without a
@@ -146,8 +146,9 @@ impl RenewingProvider {
         if let Some(outcome) = self.state().just_loaded(&versions) {
             return outcome;
         }
-        let loaded = tokio::time::timeout(LOAD_PATIENCE, self.load()).await;
-        let loaded = loaded.unwrap_or(Err(CredentialsError::provider_timed_out(LOAD_PATIENCE)));
+        let loaded = tokio::time::timeout(CREDENTIALS_LOAD_TIMEOUT, self.load()).await;
+        let loaded =
+            loaded.unwrap_or(Err(CredentialsError::provider_timed_out(CREDENTIALS_LOAD_TIMEOUT)));
         let mut state = self.state();
         (state.versions, state.loaded) = (versions, Some(Instant::now()));
         (state.is_refused, state.failure) = (false, None);

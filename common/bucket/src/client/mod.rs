@@ -24,7 +24,6 @@
 
 mod blank;
 mod body;
-mod short_lived;
 mod classify;
 mod connect;
 mod counts;
@@ -36,6 +35,7 @@ mod list;
 mod multipart;
 mod read;
 mod self_signed;
+mod short_lived;
 mod sums;
 mod throttle;
 mod web_identity;
@@ -55,8 +55,8 @@ use ebb_dataplane_protocol::stats::S3Requests;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{GetBody, UploadBody};
-pub use short_lived::BRIEF_LIFE;
 pub use read::decode;
+pub use short_lived::SHORT_LIVED_TTL;
 pub use sums::SUMMED_PART_BYTES;
 
 use crate::{

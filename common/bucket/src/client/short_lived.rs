@@ -30,7 +30,7 @@ use super::Bucket;
 /// How long S3 accepts a signature.
 const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
 /// How long S3 accepts the requests of [`Bucket::brief`].
-pub const BRIEF_LIFE: Duration = Duration::from_secs(15);
+pub const SHORT_LIVED_TTL: Duration = Duration::from_secs(15);
 /// A short-lived upload isn't begun if it expires sooner than this.
 const UPLOAD_TIME_MIN: Duration = Duration::from_secs(25);
 /// An upload that expired longer ago than this is sent anyway: see [`Bucket::is_late`].
@@ -118,10 +118,10 @@ impl Bucket {
         Self { signed_at, ..self.clone() }
     }
 
-    /// Returns a handle whose requests expire [`BRIEF_LIFE`] from now. `None`: the server's time is
+    /// Returns a handle whose requests expire [`SHORT_LIVED_TTL`] from now. `None`: the server's time is
     /// unknown.
     pub fn short_lived(&self) -> Option<Self> {
-        Some(self.until(Some(self.server_time_s()? + BRIEF_LIFE.as_secs())))
+        Some(self.until(Some(self.server_time_s()? + SHORT_LIVED_TTL.as_secs())))
     }
 
     /// Returns a handle whose requests have just expired, for the probe.

@@ -1,7 +1,7 @@
 //! The metrics of the whole cluster, made from its status. The leader has all stats from
 //! heartbeats, so a scrape asks no data node, and sends nothing to S3.
 
-use super::metric_set::{Sheet, Value};
+use super::metric_set::{MetricSet, Value};
 use ebb_dataplane_protocol::NodeState;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -13,15 +13,15 @@ const VOTER_SILENT_MS: u64 = 3_000;
 
 /// The leader's report of the cluster's state.
 #[derive(Debug)]
-pub struct ClusterFigures {
+pub struct ClusterStats {
     /// The status.
     pub status: ClusterStatus,
     /// The voters of the first metadata shard.
     pub voters: Vec<VoterStatus>,
 }
 
-impl ClusterFigures {
-    pub(crate) fn write(&self, metrics: &mut Sheet) {
+impl ClusterStats {
+    pub(crate) fn write(&self, metrics: &mut MetricSet) {
         self.safety(metrics);
         self.requests(metrics);
         self.size(metrics);
@@ -33,7 +33,7 @@ impl ClusterFigures {
         self.status.counters.iter().find(|(known, _)| known == name).map_or(0, |(_, n)| *n)
     }
 
-    fn safety(&self, metrics: &mut Sheet) {
+    fn safety(&self, metrics: &mut MetricSet) {
         let s = &self.status;
         metrics
             .gauge("ebb_dirty_bytes", "Bytes on the nodes that S3 doesn't have yet, with copies.")
@@ -60,7 +60,7 @@ impl ClusterFigures {
         metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").is(s.warnings.len());
     }
 
-    fn requests(&self, metrics: &mut Sheet) {
+    fn requests(&self, metrics: &mut MetricSet) {
         let totals = &self.status.totals;
         metrics
             .counter("ebb_requests", "Reads and writes that the nodes answered.")
@@ -78,7 +78,7 @@ impl ClusterFigures {
             .is(Value::of_ms(totals.s3.wait_ms));
     }
 
-    fn size(&self, metrics: &mut Sheet) {
+    fn size(&self, metrics: &mut MetricSet) {
         let s = &self.status;
         let count = |state| s.map.nodes.iter().filter(|n| n.state == state).count();
         let states = [
@@ -104,7 +104,7 @@ impl ClusterFigures {
         metrics.gauge("ebb_sessions", "Mounts and other clients.").is(s.sessions.len());
     }
 
-    fn metadata(&self, metrics: &mut Sheet) {
+    fn metadata(&self, metrics: &mut MetricSet) {
         metrics.gauge("ebb_inodes", "Files and directories that are known.").is(self.status.inodes);
         let kinds = [("query", self.counter("queries")), ("change", self.counter("mutations"))];
         metrics
@@ -125,7 +125,7 @@ impl ClusterFigures {
             .by("voter", self.voters.iter().filter_map(|v| Some((v.id, v.lag?))));
     }
 
-    fn nodes(&self, metrics: &mut Sheet) {
+    fn nodes(&self, metrics: &mut MetricSet) {
         let s = &self.status;
         let is_up = |n: &NodeStatus| s.cut_off.iter().all(|c| c.node != n.node);
         metrics
@@ -148,7 +148,7 @@ impl ClusterFigures {
 }
 
 /// Writes the metrics of the cores of one data node.
-pub fn cores(metrics: &mut Sheet, cores: &[CoreStats]) {
+pub fn cores(metrics: &mut MetricSet, cores: &[CoreStats]) {
     let parts: Vec<_> = cores.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
     write_core_metrics(metrics, "core", &parts);
 }
@@ -189,7 +189,11 @@ const WORST: [CoreMetric; 2] = [
 
 /// Writes one series for each part, which is a node or a single core. `label` is the label of the
 /// parts, and also appears in the metrics' names.
-fn write_core_metrics(metrics: &mut Sheet, label: &'static str, parts: &[(String, &[CoreStats])]) {
+fn write_core_metrics(
+    metrics: &mut MetricSet,
+    label: &'static str,
+    parts: &[(String, &[CoreStats])],
+) {
     let each = |of: fn(&CoreStats) -> u64, with: fn(u64, u64) -> u64| {
         parts.iter().map(move |(part, cores)| (part, cores.iter().map(of).fold(0, with)))
     };

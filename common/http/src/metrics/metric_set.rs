@@ -109,9 +109,9 @@ impl Family {
 
 /// The metrics of one scrape.
 #[derive(Debug, Default)]
-pub struct Sheet(Vec<Family>);
+pub struct MetricSet(Vec<Family>);
 
-impl Sheet {
+impl MetricSet {
     /// Adds a metric that can go up and down.
     pub fn gauge(&mut self, name: impl Into<String>, help: &'static str) -> &mut Family {
         self.add(name.into(), help, MetricType::Gauge)
@@ -141,7 +141,7 @@ impl Sheet {
     }
 }
 
-impl Collector for Sheet {
+impl Collector for MetricSet {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for family in self.0.iter().filter(|family| !family.series.is_empty()) {
             let mut to = encoder.encode_descriptor(&family.name, family.help, None, family.kind)?;

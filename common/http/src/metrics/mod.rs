@@ -4,22 +4,22 @@
 //! scrape then takes this path:
 //!
 //! 1. `monitor.rs` accepts the request, and selects the reply by its path.
-//! 2. `process.rs` adds CPU time and memory to a [`Sheet`]. The [`Watched`] adds the counters that
+//! 2. `process.rs` adds CPU time and memory to a [`MetricSet`]. The [`Watched`] adds the counters that
 //!    the process has anyway.
 //! 3. If the process reports for the whole cluster, `cluster.rs` adds the metrics from the leader's
 //!    status.
-//! 4. The [`Sheet`] is encoded as OpenMetrics text.
+//! 4. The [`MetricSet`] is encoded as OpenMetrics text.
 //!
 //! The port needs no token. So no metric and no reply has a path, a label of a job, a user's name,
 //! or the text of an S3 error. docs/run/METRICS.md lists the metrics.
 
 mod cluster;
+mod metric_set;
 mod monitor;
 mod process;
-mod metric_set;
 
-pub use cluster::{ClusterFigures, cores};
+pub use cluster::{ClusterStats, cores};
 pub use futures::future::BoxFuture;
-pub use monitor::{ListenError, Monitor, NO_LEADER, MetricsSource, status, voters};
+pub use metric_set::{Family, MetricSet, Value};
+pub use monitor::{ListenError, MetricsSource, Monitor, NO_LEADER, status, voters};
 pub use process::{memory_limit, replies, resident_bytes};
-pub use metric_set::{Family, Sheet, Value};

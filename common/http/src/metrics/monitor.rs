@@ -11,8 +11,8 @@
 //! An unauthenticated peer may send requests at any rate. So replies that need a call to the leader
 //! are cached for a moment.
 
-use super::cluster::ClusterFigures;
-use super::metric_set::Sheet;
+use super::cluster::ClusterStats;
+use super::metric_set::MetricSet;
 use crate::access::OnProof;
 use crate::port::{self, Port};
 use ebb_metaplane_protocol::admin::VoterStatus;
@@ -33,7 +33,7 @@ use tokio::task::JoinHandle;
 /// Connections of the port at most.
 const CONNECTIONS_MAX: usize = 32;
 /// How long a reply of the leader is cached.
-const REUSED_FOR: Duration = Duration::from_millis(200);
+const REPLY_CACHE_TTL: Duration = Duration::from_millis(200);
 /// Timeout of a call to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,13 +46,13 @@ pub const NO_LEADER: &str = "no leader of the metadata servers answers";
 /// A running process, as the source of its metrics and its readiness.
 pub trait MetricsSource: Send + Sync + 'static {
     /// Writes the metrics of this process.
-    fn write(&self, metrics: &mut Sheet);
+    fn write(&self, metrics: &mut MetricSet);
 
     /// Whether the process is ready. The error says why not.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
 
     /// The stats of the whole cluster, if this process reports them.
-    fn cluster(&self) -> BoxFuture<'_, Option<ClusterFigures>> {
+    fn cluster(&self) -> BoxFuture<'_, Option<ClusterStats>> {
         Box::pin(async { None })
     }
 
@@ -109,7 +109,7 @@ impl<T: Clone> Cached<T> {
     async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
         let mut last = self.0.lock().await;
         match &*last {
-            Some((at, answer)) if at.elapsed() < REUSED_FOR => answer.clone(),
+            Some((at, answer)) if at.elapsed() < REPLY_CACHE_TTL => answer.clone(),
             _ => {
                 let answer = tokio::time::timeout(LEADER_TIMEOUT, ask).await.unwrap_or(at_timeout);
                 last.insert((Instant::now(), answer)).1.clone()
@@ -228,7 +228,7 @@ impl Shared {
     async fn cluster_text(&self) -> Arc<str> {
         let Some(source) = self.source.get() else { return Arc::default() };
         let text = async {
-            let mut metrics = Sheet::default();
+            let mut metrics = MetricSet::default();
             source.cluster().await.inspect(|stats| stats.write(&mut metrics));
             metrics.into_text().into()
         };
@@ -236,7 +236,7 @@ impl Shared {
     }
 
     fn metrics(&self, of_cluster: &str) -> HttpResponse {
-        let mut metrics = Sheet::default();
+        let mut metrics = MetricSet::default();
         super::process::write(&mut metrics, self.role, self.started);
         self.source.get().inspect(|source| source.write(&mut metrics));
         reply(StatusCode::OK, OPEN_METRICS, metrics.into_text() + of_cluster + "# EOF\n")

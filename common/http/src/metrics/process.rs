@@ -1,6 +1,6 @@
 //! Metrics that several kinds of processes have: of the process itself, and of an HTTP port.
 
-use super::metric_set::Sheet;
+use super::metric_set::MetricSet;
 use crate::port::Replies;
 use nix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime};
@@ -16,7 +16,7 @@ pub fn resident_bytes() -> (u64, u64) {
     (bytes("VmRSS:"), bytes("VmHWM:"))
 }
 
-pub(crate) fn write(metrics: &mut Sheet, role: &str, started: SystemTime) {
+pub(crate) fn write(metrics: &mut MetricSet, role: &str, started: SystemTime) {
     let labels = [("role", role), ("version", env!("CARGO_PKG_VERSION"))];
     metrics.gauge("ebb_build_info", "The role and the version of the process.").with(&labels, true);
     let used = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from);
@@ -30,7 +30,7 @@ pub(crate) fn write(metrics: &mut Sheet, role: &str, started: SystemTime) {
 }
 
 /// Writes the metrics of a port for S3 clients.
-pub fn replies(metrics: &mut Sheet, replies: &Replies) {
+pub fn replies(metrics: &mut MetricSet, replies: &Replies) {
     metrics
         .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")
         .by("code", replies.by_class());

@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, Status, codec, crc32c,
 };
 use ebb_store::{
-    BLOCK, BaseView, ControlError, LayoutUpdate, Scope, Staged, Ticket, WINDOW_PAGE, WriteError,
+    BLOCK, BaseLayout, ControlError, LayoutUpdate, Scope, Staged, Ticket, WINDOW_PAGE, WriteError,
     WriteOp, WritePlan,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -483,7 +483,7 @@ impl<B: Buffer> Follower<'_, B> {
                 self.store.flush_aborted(scope(*inode), *g).map_err(wait)
             }
             Ship::Layout { inode, version, content, valid_bytes, truncates } => {
-                let base = BaseView { content: *content, valid_bytes: *valid_bytes };
+                let base = BaseLayout { content: *content, valid_bytes: *valid_bytes };
                 let (version, truncates) = (*version, truncates.clone());
                 let layout = LayoutUpdate { scope: scope(*inode), version, base, truncates };
                 self.store.apply_layout(&layout).map_err(wait)
@@ -598,7 +598,7 @@ fn write_op(w: &ShippedWrite) -> WriteOp {
         session: w.session,
         sequence: w.sequence,
         answered_below: w.answered_below,
-        base: BaseView::default(),
+        base: BaseLayout::default(),
     }
 }
 

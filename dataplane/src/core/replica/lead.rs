@@ -9,7 +9,7 @@ use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
 use crate::core::parts::{Outcome, Primary};
 use crate::core::placement::Placement;
 use crate::core::{Buffer, Command, Pending, Waiter};
-use ebb_dataplane_protocol::replica::{Ship, Shipped, MembershipRequest, Wishes};
+use ebb_dataplane_protocol::replica::{MembershipRequest, MembershipRequests, Ship, Shipped};
 use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, Status, codec,
 };
@@ -192,8 +192,12 @@ impl<B> Replication<B> {
     }
 
     /// The membership changes that this core requests.
-    pub(crate) fn membership_requests(&self, placement: &Placement, now_ms: u64) -> Wishes {
-        let mut membership_requests = Wishes::default();
+    pub(crate) fn membership_requests(
+        &self,
+        placement: &Placement,
+        now_ms: u64,
+    ) -> MembershipRequests {
+        let mut membership_requests = MembershipRequests::default();
         for (pg, term) in &self.terms {
             for (member, m) in &term.members {
                 let request = MembershipRequest { pg: *pg, epoch: term.epoch, member: *member };

@@ -100,7 +100,7 @@ pub struct File {
     pub content: ContentId,
     pub contents: u64,
     pub valid: u64,
-    pub version: ViewVersion,
+    pub version: LayoutVersion,
     pub truncates: Vec<PendingTruncate>,
     pub flush: Option<(Generation, Phase)>,
 }
@@ -246,7 +246,7 @@ impl World {
             content,
             contents: 1,
             valid,
-            version: ViewVersion(1),
+            version: LayoutVersion(1),
             truncates: Vec::new(),
             flush: None,
         });

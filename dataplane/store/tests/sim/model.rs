@@ -37,7 +37,7 @@ pub enum Op {
 #[derive(Clone, Debug, Default)]
 pub struct Inode {
     pub min_generation: Generation,
-    pub layout: ViewVersion,
+    pub layout: LayoutVersion,
     pub dirty: BTreeMap<BlockKey, (Generation, Block)>,
     pub seals: BTreeMap<Generation, (BTreeMap<BlockKey, Block>, u64)>,
     pub marks: BTreeMap<Generation, u64>,

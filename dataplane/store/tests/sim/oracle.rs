@@ -85,12 +85,12 @@ pub fn compare(
         })?;
         // The layout of an inode without data and minimum generation may be forgotten with the last
         // clean chunk.
-        let layout = store.view_version(scope).0;
+        let layout = store.layout_version(scope).0;
         let forgotten =
-            layout == ViewVersion(0) && m.min_generation == Generation(0) && m.dirty.is_empty();
+            layout == LayoutVersion(0) && m.min_generation == Generation(0) && m.dirty.is_empty();
         ensure(layout == m.layout || forgotten, || format!("{scope}: layout"))?;
         for chunk in chunks_of(scope) {
-            let nothing = BaseView { content: ContentId(u64::MAX), valid_bytes: 0 };
+            let nothing = BaseLayout { content: ContentId(u64::MAX), valid_bytes: 0 };
             let plan = store.plan_read(*id, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing);
             let result = compare_blocks(disk, &plan.pieces, |b| {
                 m.dirty.get(&(chunk, b)).map(|d| d.1.to_vec())
@@ -166,7 +166,7 @@ fn compare_seal(
         format!("inode {id} seal {g}: high water {} instead of {high}", got.high_water)
     })?;
     for chunk in chunks_of(scope) {
-        let nothing = BaseView { content: ContentId(u64::MAX), valid_bytes: 0 };
+        let nothing = BaseLayout { content: ContentId(u64::MAX), valid_bytes: 0 };
         let plan = store
             .plan_read_pinned(id, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing)
             .ok_or("sealed and not readable")?;

@@ -25,14 +25,14 @@ impl World {
     fn present_in(&mut self, f: usize, scope: Scope) -> Result<bool, String> {
         let file = &self.files[f];
         let version = file.version;
-        let (known, durable) = self.store.view_version(scope);
+        let (known, durable) = self.store.layout_version(scope);
         if known >= version {
             return Ok(durable);
         }
         let layout = LayoutUpdate {
             scope,
             version,
-            base: BaseView { content: file.content, valid_bytes: file.valid },
+            base: BaseLayout { content: file.content, valid_bytes: file.valid },
             truncates: file.truncates.clone(),
         };
         match self.store.apply_layout(&layout) {
@@ -67,8 +67,8 @@ impl World {
     }
 
     /// The oldest layout version among the scopes of the inode.
-    fn min_layout(&self, inode: InodeId) -> ViewVersion {
-        scopes(inode).into_iter().map(|s| self.store.view_version(s).0).min().unwrap_or_default()
+    fn min_layout(&self, inode: InodeId) -> LayoutVersion {
+        scopes(inode).into_iter().map(|s| self.store.layout_version(s).0).min().unwrap_or_default()
     }
 
     /// Lowest generation that may write to a scope, according to the model.
@@ -87,7 +87,7 @@ impl World {
             return Ok(());
         }
         let file = &self.files[f];
-        let base = BaseView { content: file.content, valid_bytes: file.valid };
+        let base = BaseLayout { content: file.content, valid_bytes: file.valid };
         let (inode, current) = (file.inode, file.generation);
         let stale = self.rng.random_bool(0.08) && current.0 > 0;
         let generation = if stale { Generation(current.0 - 1) } else { current };
@@ -443,7 +443,7 @@ impl World {
         }
         let old = &self.objects[&(inode, base)];
         let mut object = Object { len: old_valid.max(high), blocks: BTreeMap::new() };
-        let layout = BaseView { content: base, valid_bytes: old_valid };
+        let layout = BaseLayout { content: base, valid_bytes: old_valid };
         for chunk in CHUNKS {
             let plan = self
                 .store
@@ -495,7 +495,7 @@ impl World {
             }
         };
         let inode = self.files[f].inode;
-        let layout = |s: &Scope| self.durable.inodes.get(s).map_or(ViewVersion(0), |i| i.layout);
+        let layout = |s: &Scope| self.durable.inodes.get(s).map_or(LayoutVersion(0), |i| i.layout);
         let acked = scopes(inode).iter().map(layout).min().unwrap_or_default();
         let file = &mut self.files[f];
         if matches!(file.flush, Some((_, Phase::Sealing))) {
@@ -532,7 +532,7 @@ impl World {
         }
         let file = &self.files[f];
         let (inode, base) =
-            (file.inode, BaseView { content: file.content, valid_bytes: file.valid });
+            (file.inode, BaseLayout { content: file.content, valid_bytes: file.valid });
         let chunk = CHUNKS[self.rng.random_range(0..CHUNKS.len())];
         let first = self.rng.random_range(0..100);
         let end = first + self.rng.random_range(1..100);
@@ -601,7 +601,7 @@ impl World {
         let file = &self.files[f];
         let (inode, content, valid) = (file.inode, file.content, file.valid);
         let chunk = CHUNKS[self.rng.random_range(0..CHUNKS.len())];
-        let base = BaseView { content, valid_bytes: valid };
+        let base = BaseLayout { content, valid_bytes: valid };
         let plan = self.store.plan_read(inode, ChunkIndex(chunk), 0..CHUNK_BLOCKS, base);
         if let Some(g) = plan.guard {
             self.store.release(g);

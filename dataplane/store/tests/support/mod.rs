@@ -65,7 +65,7 @@ impl Rig {
         let store = Store::open(&mut disk, CLUSTER).expect("opens");
         Self { disk, store, sequence: 1 }
     }
-    pub fn op(&mut self, offset: u32, len: u32, g: u64, base: BaseView) -> WriteOp {
+    pub fn op(&mut self, offset: u32, len: u32, g: u64, base: BaseLayout) -> WriteOp {
         self.sequence += 1;
         WriteOp {
             inode: INODE,
@@ -105,7 +105,7 @@ impl Rig {
         }
         self.store.commit_write(plan.id, &crcs, if plan.in_journal { &buffer } else { &[] })
     }
-    pub fn write(&mut self, offset: u32, len: u32, g: u64, byte: u8, base: BaseView) {
+    pub fn write(&mut self, offset: u32, len: u32, g: u64, byte: u8, base: BaseLayout) {
         let op = self.op(offset, len, g, base);
         self.write_op(&op, byte).expect("accepted");
         self.settle();
@@ -179,11 +179,16 @@ impl Rig {
         self.settle();
     }
     /// The bytes of a range of blocks; a miss reads as 'S'.
-    pub fn read(&mut self, blocks: std::ops::Range<u32>, base: BaseView) -> Vec<u8> {
+    pub fn read(&mut self, blocks: std::ops::Range<u32>, base: BaseLayout) -> Vec<u8> {
         let plan = self.store.plan_read(INODE, CHUNK, blocks, base);
         self.bytes(plan)
     }
-    pub fn read_pinned(&mut self, g: u64, blocks: std::ops::Range<u32>, base: BaseView) -> Vec<u8> {
+    pub fn read_pinned(
+        &mut self,
+        g: u64,
+        blocks: std::ops::Range<u32>,
+        base: BaseLayout,
+    ) -> Vec<u8> {
         let plan = self.store.plan_read_pinned(INODE, Generation(g), CHUNK, blocks, base);
         self.bytes(plan.expect("sealed"))
     }

@@ -18,7 +18,7 @@ impl World {
         f.cells.iter_mut().for_each(|c| c.history.truncate(now));
         f.since = version;
         f.layout.truncates.push(PendingTruncate { generation: f.generation, at: 0 });
-        f.layout.version = ViewVersion(f.layout.version.0 + 1);
+        f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; RUNS];
     }
@@ -79,7 +79,7 @@ impl World {
             valid_bytes: 0,
             old_valid_bytes: 0,
         };
-        let seal = SealItem { inode, generation, alloc_limit: 2 * RUN_BYTES };
+        let seal = SealItem { inode, generation, alloc_limit: 2 * STRIPE_BYTES };
         for control in [Control::Seal(version, vec![seal]), Control::FlushDone(version, vec![done])]
         {
             self.meta_ask(1, &control, Request::Discard);
@@ -107,7 +107,7 @@ impl World {
         self.files.all[FILE].inode = next_inode(&mut self.files.last_inode, 0..1);
         (0..CELLS.len()).for_each(|cell| self.new_write(FILE, cell));
         let seal = |w: &mut World, g| {
-            let item = SealItem { inode, generation: Generation(g), alloc_limit: RUN_BYTES };
+            let item = SealItem { inode, generation: Generation(g), alloc_limit: STRIPE_BYTES };
             w.meta_ask(1, &Control::Seal(w.map.version, vec![item]), Request::Discard);
             w.retry_until_quiet();
         };
@@ -136,7 +136,7 @@ impl World {
         let last = &mut self.files.last_inode;
         self.files.all[FILE].inode = loop {
             let inode = next_inode(last, 0..SHARED);
-            let of = |run| PgId::of(inode, RunIndex(run), PGS).0;
+            let of = |run| PgId::of(inode, StripeIndex(run), PGS).0;
             if (0..RUNS as u32).map(of).eq(GROUPS) {
                 break inode;
             }

@@ -28,7 +28,7 @@ impl World {
         (0..CELLS.len()).filter(after).for_each(|cell| f.cells[cell].history.truncate(now));
         f.since = version;
         f.layout.truncates.push(PendingTruncate { generation: f.generation, at });
-        f.layout.version = ViewVersion(f.layout.version.0 + 1);
+        f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; RUNS];
         if let Some(b) = f.layout.backing.as_mut() {
@@ -67,7 +67,7 @@ impl World {
         let owed = |g: &([bool; RUNS], [bool; RUNS])| (0..RUNS).find(|r| !g.0[*r] && !g.1[*r]);
         let next = self.files.gone.iter().find_map(|(i, g)| Some((*i, owed(g)?)));
         let Some((inode, run)) = next else { return };
-        let pg = PgId::of(inode, RunIndex(run as u32), PGS);
+        let pg = PgId::of(inode, StripeIndex(run as u32), PGS);
         let Some(n) = self.primary(pg) else { return };
         self.files.gone.get_mut(&inode).expect("known").1[run] = true;
         let drop = Control::DropInodes(self.map.version, vec![inode]);
@@ -95,7 +95,7 @@ impl World {
         if !f.layout.truncates.is_empty() {
             if !f.heard_truncates[run] {
                 let asked = Request::Cut(file, run, f.layout.version);
-                let layouts = Control::ApplyViews(vec![self.grant(
+                let layouts = Control::ApplyLayouts(vec![self.grant(
                     file,
                     GrantMode::Read,
                     SessionId(0),
@@ -113,7 +113,7 @@ impl World {
             }
             Flush::Sealing(g, sealed) => {
                 if !sealed[run] {
-                    let item = SealItem { inode, generation: g, alloc_limit: 2 * RUN_BYTES };
+                    let item = SealItem { inode, generation: g, alloc_limit: 2 * STRIPE_BYTES };
                     let seal = Control::Seal(version, vec![item]);
                     self.control(n, file, run, &seal, Request::Seal(file, g, run));
                 }
@@ -136,7 +136,7 @@ impl World {
                         key: format!("file-{file}"),
                         upload_id: format!("{g}"),
                         part_number: run as u32 + 1,
-                        stripe: RunIndex(run as u32),
+                        stripe: StripeIndex(run as u32),
                         length: LENGTHS[run] as u32,
                     };
                     let part = Control::UploadPart(part);

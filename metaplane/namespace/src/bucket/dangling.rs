@@ -22,7 +22,7 @@ use crate::limits::DANGLING_PER_KEY_MAX;
 use crate::state::counters::Counter;
 use crate::state::inode::Inode;
 use crate::state::tables::{Ctx, KEY, after, corrupt};
-use ebb_dataplane_protocol::{Backing, InodeId, RUN_BYTES, ViewVersion, codec};
+use ebb_dataplane_protocol::{Backing, InodeId, LayoutVersion, STRIPE_BYTES, codec};
 use ebb_metaplane_protocol::flush::LeftOver;
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -88,7 +88,7 @@ impl Dangling {
         if let Some(known) = store.same_as {
             return known == etag;
         }
-        let in_parts = form == Form::Parts || store.length > RUN_BYTES;
+        let in_parts = form == Form::Parts || store.length > STRIPE_BYTES;
         if in_parts != is_of_parts(etag) || self.length.is_some_and(|l| l != store.length) {
             return false;
         }
@@ -167,7 +167,7 @@ impl KeyState {
             // The same bytes keep their etag: readers see no change, however late it lands.
             Some(known) if is_of_parts(known) => &[Form::Parts],
             Some(_) => &[Form::Usual],
-            None if (1..=RUN_BYTES).contains(&store.length) => &[Form::Usual, Form::Parts],
+            None if (1..=STRIPE_BYTES).contains(&store.length) => &[Form::Usual, Form::Parts],
             // Empty objects have only one etag, and longer files are multipart uploads anyway.
             None => &[Form::Usual],
         };
@@ -254,7 +254,7 @@ impl Ctx<'_> {
         }
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
         let Some(b) = n.layout.backing.clone().filter(|b| b.key == s3_key) else { return Ok(()) };
-        n.layout.version = ViewVersion(n.layout.version.0 + 1);
+        n.layout.version = LayoutVersion(n.layout.version.0 + 1);
         n.layout.backing = Some(Backing {
             key: b.key.clone(),
             etag: found.etag.clone(),

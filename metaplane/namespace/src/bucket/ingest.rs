@@ -12,7 +12,7 @@ use crate::state::inode::{Inode, Loaded};
 use crate::state::inode_parts::{Directory, Origin};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{Backing, ContentId, Generation, InodeId, Lineage, ViewVersion};
+use ebb_dataplane_protocol::{Backing, ContentId, Generation, InodeId, LayoutVersion, Lineage};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{Adopt, ForeignObject, IngestAttrs, IngestEntry, IngestObject};
@@ -291,7 +291,7 @@ impl Ctx<'_> {
             Some(o) => {
                 n.layout.content = ContentId(n.layout.content.0 + 1);
                 n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
-                n.layout.version = ViewVersion(n.layout.version.0 + 1);
+                n.layout.version = LayoutVersion(n.layout.version.0 + 1);
                 n.layout.backing = Some(Backing {
                     key: backing.key.clone(),
                     etag: o.etag.clone(),

@@ -20,7 +20,7 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, BRIEF_PUT_LANDS_MS, KeyWork, KeyWorkKind, Notice, Way,
+    AttemptResult, KeyWork, KeyWorkKind, Notice, SHORT_LIVED_PUT_LANDS_MS, Way,
 };
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -53,7 +53,7 @@ pub(crate) struct Attempt {
     /// How a store is sent. S3 servers differ in which conditions they support for each kind of
     /// request.
     pub(crate) way: Option<Way>,
-    /// A short-lived PUT: it lands within [`BRIEF_PUT_LANDS_MS`] or never, whatever its sender
+    /// A short-lived PUT: it lands within [`SHORT_LIVED_PUT_LANDS_MS`] or never, whatever its sender
     /// does.
     pub(crate) is_short_lived: bool,
 }
@@ -143,7 +143,7 @@ impl Reader<'_> {
     /// A delete goes through `KeyBegin` with a fresh nonce. A lookup goes straight to `KeyDone`,
     /// under the nonce that it got. A lookup without an inode is that of a delete. It reports
     /// `Deleted` if nothing is there, `Failed` for the etag of the condition, else `Foreign`. A
-    /// final check (R32) goes through `LookBegin`.
+    /// final check (R32) goes through `FinalCheckBegin`.
     pub fn key_work(
         &self,
         after_key: Option<&str>,
@@ -350,7 +350,8 @@ impl Ctx<'_> {
             return self.reconsider(&s3_key);
         }
         a.ambiguous = true;
-        let valid_ms = if a.is_short_lived { valid_ms.min(BRIEF_PUT_LANDS_MS) } else { valid_ms };
+        let valid_ms =
+            if a.is_short_lived { valid_ms.min(SHORT_LIVED_PUT_LANDS_MS) } else { valid_ms };
         a.valid_ns = i64::try_from(valid_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
         self.put_key(&s3_key, &state)
     }

@@ -1,7 +1,7 @@
 //! What the state machine knows about the bucket's keys.
 //!
 //! From the bucket: `ingest` applies a listing or a HEAD, and makes inodes for new objects.
-//! `unshown` notes keys that no path can show. If another program has put an object at the key of a
+//! `unmappable` notes keys that no path can show. If another program has put an object at the key of a
 //! dirty file, `conflict` gives the local file another name. If it has replaced an object that a
 //! partly dirty file still needs, `lost_base` sets that file aside.
 //!

@@ -14,8 +14,8 @@
 
 mod derived;
 mod inodes;
-pub(crate) mod repair;
 mod references;
+pub(crate) mod repair;
 mod volumes;
 
 use crate::Reader;
@@ -61,13 +61,13 @@ const TABLES: [u8; 47] = [
     UPLOAD,
     TOMBSTONE,
     TOMBSTONE_AGE,
-    UNSHOWN,
+    UNMAPPABLE,
     MOVE,
     NODE_BOOT,
     HELD,
     ABANDONED,
     WINDOW,
-    ROSTER,
+    USER_TABLE,
     VOLUME_PATH,
     ACCOUNT,
     LINE,
@@ -132,7 +132,7 @@ impl Check {
             if let Err(e) = self.map(r, found) {
                 found(finding(Rule::Readable, e.to_string(), None));
             }
-            if let Err(e) = volumes::roster(r, found) {
+            if let Err(e) = volumes::user_table(r, found) {
                 found(finding(Rule::Readable, e.to_string(), None));
             }
         }

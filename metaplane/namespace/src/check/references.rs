@@ -132,7 +132,8 @@ impl Check {
         self.counted(k);
         self.given(Counter::NextNotice, u64_at(k, 1)?);
         let notice: Notice = codec::decode(v).map_err(|_| corrupt("notice"))?;
-        if let (Notice::ApplyView { inode, .. }, Some(told)) = (&notice, &mut self.truncate_notices)
+        if let (Notice::ApplyLayout { inode, .. }, Some(told)) =
+            (&notice, &mut self.truncate_notices)
         {
             told.insert(*inode);
             if told.len() > super::TRUNCATES_REMEMBERED_MAX {

@@ -49,8 +49,8 @@ impl Repairer<'_, '_> {
                 Ok(())
             }
             Repair::Usage { volume, by, .. } => self.ctx.accounts().add(*volume, *by),
-            Repair::AtLeast(number, least) => self.mend_number(*number, *least),
-            Repair::Count { counter, by, repairs } => self.mend_count(*counter, *by, *repairs),
+            Repair::AtLeast(number, least) => self.repair_number(*number, *least),
+            Repair::Count { counter, by, repairs } => self.repair_count(*counter, *by, *repairs),
         }
     }
 
@@ -76,7 +76,7 @@ impl Repairer<'_, '_> {
             }
         }
         if !matches!(self.ctx.read().xattr_record(id), Ok(Some(_))) && n.has_xattrs() {
-            self.ctx.miss_xattrs(n)?;
+            self.ctx.handle_missing_xattrs(n)?;
             return self.derive(id);
         }
         if n.has_inline_data() && self.ctx.read().layout_of(&n).is_err() {
@@ -93,8 +93,9 @@ impl Repairer<'_, '_> {
         }
         if !n.layout.truncates.is_empty() {
             let alloc_limit = n.reach();
-            let generation = n.layout.truncates.iter().map(|c| c.generation).max().unwrap_or_default();
-            self.ctx.notify(Notice::ApplyView { inode: id, generation, alloc_limit })?;
+            let generation =
+                n.layout.truncates.iter().map(|c| c.generation).max().unwrap_or_default();
+            self.ctx.notify(Notice::ApplyLayout { inode: id, generation, alloc_limit })?;
         }
         if let Some(file) = n.link_of() {
             self.put_if_other(&key(LINK, &[&be(file.0), &be(id.0)]), &[]);
@@ -362,7 +363,7 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    fn mend_number(&mut self, number: u8, least: u64) -> FsResult<()> {
+    fn repair_number(&mut self, number: u8, least: u64) -> FsResult<()> {
         let Some(counter) = Counter::of(number).filter(|c| NUMBERS.contains(c)) else {
             return Ok(());
         };
@@ -374,7 +375,7 @@ impl Repairer<'_, '_> {
 
     /// Corrects a counter by a difference. That is still right, because commands since the check
     /// have changed the wrong count and the right count equally.
-    fn mend_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
+    fn repair_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
         let Some(counter) = Counter::of(number).filter(|c| COUNTED.contains(c)) else {
             return Ok(());
         };

@@ -18,9 +18,9 @@ use std::collections::BTreeMap;
 impl Reader<'_> {
     /// The accounts that must exist, with their limits.
     fn accounts_due(&self) -> FsResult<BTreeMap<VolumeId, Limits>> {
-        let roster = self.roster()?;
-        let volumes = roster.volumes.iter().map(|v| (v.id, v.limits));
-        let users = roster.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
+        let user_table = self.user_table()?;
+        let volumes = user_table.volumes.iter().map(|v| (v.id, v.limits));
+        let users = user_table.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
         let jobs = self.all_jobs()?.into_iter().map(|(_, job)| (job.volume, Limits::default()));
         Ok(volumes.chain(users).chain(jobs).collect())
     }
@@ -32,15 +32,15 @@ impl Reader<'_> {
 }
 
 /// Checks all records that follow from the user table.
-pub(super) fn roster(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
-    let (roster, due) = (r.roster()?, r.accounts_due()?);
+pub(super) fn user_table(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
+    let (user_table, due) = (r.user_table()?, r.accounts_due()?);
     let paths = r.scan_prefix(&[VOLUME_PATH], None, usize::MAX);
     let has_limits = |(id, limits): (&VolumeId, &Limits)| {
         r.account(*id).is_ok_and(|account| account.is_some_and(|a| a.limits == *limits))
     };
-    let is_right = paths.into_iter().eq(paths_of(&roster))
-        && r.roster_version()? == roster.version
-        && r.counter(Counter::Volumes)? == roster.volumes.len() as u64
+    let is_right = paths.into_iter().eq(paths_of(&user_table))
+        && r.user_table_version()? == user_table.version
+        && r.counter(Counter::Volumes)? == user_table.volumes.len() as u64
         && r.account_ids()?.iter().all(|id| id.is_job() || due.contains_key(id))
         && due.iter().all(has_limits);
     if !is_right {
@@ -70,9 +70,9 @@ impl Check {
         let volume = VolumeId(u64_at(k, 1)?);
         let right = self.used.get(&volume).copied().unwrap_or_default();
         if let Some(account) = r.account(volume)?.filter(|account| account.used != right) {
-            let text = |Usage { names, bytes, nameless_bytes, nameless_files, inline_bytes }| {
+            let text = |Usage { names, bytes, unlinked_bytes, unlinked_files, inline_bytes }| {
                 format!(
-                    "{names} names and {bytes} bytes ({nameless_bytes} in {nameless_files} unlinked files, {inline_bytes} inline)"
+                    "{names} names and {bytes} bytes ({unlinked_bytes} in {unlinked_files} unlinked files, {inline_bytes} inline)"
                 )
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));
@@ -85,7 +85,7 @@ impl Check {
 
 impl Ctx<'_> {
     pub(super) fn repair_volumes(&mut self) -> FsResult<()> {
-        self.follow_roster()?;
+        self.follow_user_table()?;
         let due = self.read().accounts_due()?;
         // The account of an ended job is left to the next usage scan, which closes it.
         let is_stray = |id: &VolumeId| !id.is_job() && !due.contains_key(id);

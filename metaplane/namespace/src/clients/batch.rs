@@ -7,13 +7,13 @@
 
 use crate::clients::late::Late;
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
-use crate::state::client_records::Tenure;
+use crate::state::client_records::DelegationState;
 use crate::state::counters::Counter;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
 use crate::users::quota::quota_account;
-use ebb_dataplane_protocol::{InlineData, Incarnation, InodeId, SessionId, ViewVersion};
+use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
     ALL, Act, Applied, BYTES_MAX, Batch, CHANGES_MAX, Change, Stat, TOKEN_BYTES_MAX,
@@ -35,7 +35,7 @@ pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
 /// after all of them.
 struct DirectoryBatch<'t> {
     session: SessionId,
-    delegation_state: &'t mut Tenure,
+    delegation_state: &'t mut DelegationState,
     late: Option<&'t mut Late>,
     dir: Loaded,
     prefix: String,
@@ -128,7 +128,7 @@ impl Ctx<'_> {
     pub(crate) fn apply_in_directory(
         &mut self,
         session: SessionId,
-        delegation_state: &mut Tenure,
+        delegation_state: &mut DelegationState,
         late: Option<&mut Late>,
         dir: Option<Loaded>,
         all: &[Change],
@@ -222,7 +222,9 @@ impl Ctx<'_> {
                     return Ok(true);
                 }
                 Some(n) if inline_data.is_none() && late.is_changed(n) => return Ok(true),
-                Some(n) if inline_data.is_some() && (late.is_used(n) || !n.awaits_body()) => {
+                Some(n)
+                    if inline_data.is_some() && (late.is_used(n) || !n.awaits_inline_data()) =>
+                {
                     found = self.new_file_for_inline_data(late, n)?;
                 }
                 _ => {}
@@ -298,15 +300,20 @@ impl Ctx<'_> {
         self.save(Loaded::created(n)).map(|()| true)
     }
 
-    fn set_queued(&mut self, mut n: Loaded, stat: &Stat, inline_data: Option<&InlineData>) -> FsResult<bool> {
+    fn set_queued(
+        &mut self,
+        mut n: Loaded,
+        stat: &Stat,
+        inline_data: Option<&InlineData>,
+    ) -> FsResult<bool> {
         if let Some(inline_data) = inline_data {
-            if !n.awaits_body() || !is_valid(n.kind, Some(inline_data)) {
+            if !n.awaits_inline_data() || !is_valid(n.kind, Some(inline_data)) {
                 return Ok(false);
             }
             self.set_inline_data(&mut n, inline_data);
             n.set_awaits_inline_data(false);
             n.etag = Etag::default().next(n.id, stat.ctime);
-            n.layout.version = ViewVersion(n.layout.version.0 + 1);
+            n.layout.version = LayoutVersion(n.layout.version.0 + 1);
         }
         if *stat != Stat::from(&n.attr()) {
             n.take_stat(stat);

@@ -8,7 +8,7 @@
 use crate::Reader;
 use crate::clients::batch::RECALLED_BATCHES_MAX;
 use crate::limits::PREFIX_BYTES_MAX;
-use crate::state::client_records::Tenure;
+use crate::state::client_records::DelegationState;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::Ctx;
 use crate::users::quota::{Reservation, Reserved, quota_account};
@@ -122,12 +122,12 @@ impl Reader<'_> {
         Ok(self.refuse_in_shutdown().is_ok()
             && self.check_space_for_inline_data(1, dir).is_ok()
             && !self.is_nearly_full(dir.volume)
-            && !self.is_through(dir.id)?)
+            && !self.is_write_through(dir.id)?)
     }
 
     /// Whether a session may get delegations in a volume: the names that it could create there are
     /// reserved in the quota, or can be.
-    fn may_reserve(&self, delegation_state: &Tenure, volume: VolumeId) -> FsResult<bool> {
+    fn may_reserve(&self, delegation_state: &DelegationState, volume: VolumeId) -> FsResult<bool> {
         let Some(room) = self.reservable_names(quota_account(volume))? else { return Ok(true) };
         let has_place = delegation_state.volumes.contains(&volume)
             || delegation_state.volumes.len() < VOLUMES_MAX;
@@ -227,7 +227,7 @@ impl Ctx<'_> {
     pub(crate) fn delegate(
         &mut self,
         session: SessionId,
-        delegation_state: &mut Tenure,
+        delegation_state: &mut DelegationState,
         wanted: &Wanted,
     ) -> FsResult<Vec<InodeId>> {
         let (mut given, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
@@ -243,7 +243,7 @@ impl Ctx<'_> {
             self.kv.recall(*dir);
             // A file can get its inline data only under the delegation in which it was created.
             let is_new = !n.is_delegated_to(session, delegation_state);
-            for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_body()) {
+            for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_inline_data()) {
                 file.set_awaits_inline_data(false);
                 self.save(file)?;
             }
@@ -270,8 +270,8 @@ impl Ctx<'_> {
     pub(crate) fn change_delegation_state(
         &mut self,
         session: SessionId,
-        delegation_state: &mut Tenure,
-        change: impl FnOnce(&mut Tenure),
+        delegation_state: &mut DelegationState,
+        change: impl FnOnce(&mut DelegationState),
     ) -> FsResult<()> {
         let before = delegation_state.reservation(session);
         change(delegation_state);
@@ -288,7 +288,7 @@ impl Ctx<'_> {
     }
 }
 
-impl Tenure {
+impl DelegationState {
     /// What the session may still add in its volumes: one name for each inode number, and the
     /// inline data of the batch that gets a recall and of the batches after it. Only sessions of
     /// tokens are limited to a share of the inline data.
@@ -314,7 +314,11 @@ impl Tenure {
 impl Inode {
     /// Whether this is a directory that was last delegated to `session`, with the session's present
     /// stamp.
-    pub(crate) fn is_delegated_to(&self, session: SessionId, delegation_state: &Tenure) -> bool {
+    pub(crate) fn is_delegated_to(
+        &self,
+        session: SessionId,
+        delegation_state: &DelegationState,
+    ) -> bool {
         self.dir
             .as_ref()
             .is_some_and(|dir| dir.delegation == Some((session, delegation_state.stamp)))

@@ -47,7 +47,7 @@ impl Reader<'_> {
             generation: n.generation,
             session,
             layout: n.layout.clone(),
-            least_map_version: self.map_version()?,
+            min_map_version: self.map_version()?,
             alloc_limit: n.alloc_limit,
         })
     }
@@ -68,14 +68,14 @@ impl Reader<'_> {
     /// Whether some primaries haven't journaled all truncates of the inode yet. The client gets the
     /// reply to its truncate only after that. Until then, a write under an older grant counts as
     /// before the truncate.
-    pub fn cuts_pending(&self, inode: InodeId) -> FsResult<bool> {
+    pub fn has_pending_truncates(&self, inode: InodeId) -> FsResult<bool> {
         Ok(self.find_inode(inode)?.is_some_and(|n| !n.layout.truncates.is_empty()))
     }
 
     /// An unsigned read grant with the current layout, for the leader's control requests. It is
     /// also given for an inode that is moving to another metadata shard, because the move waits for
     /// these requests. `Stale` if this shard doesn't have the inode, whichever shard made it.
-    pub fn grant_view(&self, inode: InodeId) -> FsResult<Grant> {
+    pub fn control_grant(&self, inode: InodeId) -> FsResult<Grant> {
         let n = self.find_inode(inode)?.ok_or(FsError::Stale)?;
         self.read_grant(&n, SessionId(0))
     }

@@ -10,7 +10,7 @@
 //! use by another client has a higher sequence ([`LastUse`]).
 
 use crate::Reader;
-use crate::state::client_records::{Session, Tenure};
+use crate::state::client_records::{DelegationState, Session};
 use crate::state::inode::{Inode, Loaded};
 use crate::state::inode_parts::weight_of;
 use crate::state::tables::*;
@@ -44,7 +44,7 @@ pub(crate) struct Late {
 
 #[derive(Archive, Serialize, Deserialize)]
 struct Ended {
-    delegation_state: Tenure,
+    delegation_state: DelegationState,
     late: Late,
 }
 
@@ -74,7 +74,11 @@ fn names(changes: &[Change]) -> u64 {
 }
 
 fn weight(changes: &[Change]) -> u64 {
-    changes.iter().filter_map(Change::inline_data).map(|inline_data| weight_of(inline_data.0.len())).sum()
+    changes
+        .iter()
+        .filter_map(Change::inline_data)
+        .map(|inline_data| weight_of(inline_data.0.len()))
+        .sum()
 }
 
 impl Reader<'_> {
@@ -82,7 +86,11 @@ impl Reader<'_> {
     /// a little. Without this check, a token could collect ended sessions, and use their batches to
     /// bypass both limits.
     fn has_room_for(&self, of: SessionId, dir: &Inode, changes: &[Change]) -> bool {
-        let bytes = changes.iter().filter_map(Change::inline_data).map(|inline_data| inline_data.0.len() as u64).sum();
+        let bytes = changes
+            .iter()
+            .filter_map(Change::inline_data)
+            .map(|inline_data| inline_data.0.len() as u64)
+            .sum();
         self.check_quota(dir, names(changes), bytes) != Err(FsError::QuotaExceeded)
             && (!of.is_of_token()
                 || self.has_space_for_late_inline_data(weight(changes), dir) == Ok(true))
@@ -117,7 +125,7 @@ impl Reader<'_> {
                 Some(holder) => {
                     let volume = self.volume_of(&n)?;
                     let is_same = volume != VolumeId::NONE && volumes.contains(&volume);
-                    is_same && !self.roster()?.has_lost(&holder)
+                    is_same && !self.user_table()?.has_lost(&holder)
                 }
                 None => true,
             };

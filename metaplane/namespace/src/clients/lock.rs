@@ -42,7 +42,11 @@ impl LockedRange {
 }
 
 /// The locks that conflict with `lock`.
-fn all_conflicts(held: &[LockedRange], session: SessionId, lock: Lock) -> impl Iterator<Item = &LockedRange> {
+fn all_conflicts(
+    held: &[LockedRange],
+    session: SessionId,
+    lock: Lock,
+) -> impl Iterator<Item = &LockedRange> {
     let exclusive = lock.mode == LockMode::Exclusive;
     held.iter().filter(move |h| {
         lock.mode != LockMode::Unlock
@@ -55,7 +59,11 @@ fn all_conflicts(held: &[LockedRange], session: SessionId, lock: Lock) -> impl I
 }
 
 /// The first conflicting lock.
-fn first_conflict<'h>(held: &'h [LockedRange], session: SessionId, lock: &Lock) -> Option<&'h LockedRange> {
+fn first_conflict<'h>(
+    held: &'h [LockedRange],
+    session: SessionId,
+    lock: &Lock,
+) -> Option<&'h LockedRange> {
     all_conflicts(held, session, *lock).next()
 }
 
@@ -218,7 +226,12 @@ impl Ctx<'_> {
     }
 
     /// Stores a file's locks after a change by `session`.
-    fn put_locks_of(&mut self, session: SessionId, inode: InodeId, held: &[LockedRange]) -> FsResult<()> {
+    fn put_locks_of(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        held: &[LockedRange],
+    ) -> FsResult<()> {
         self.put_locks(inode, held)?;
         let place = key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]);
         match held.iter().any(|h| h.session == session) {
@@ -359,7 +372,8 @@ mod tests {
                 assert!(is_joined, "seed {seed}: as shown, {held:?}");
                 let is_joined = held.iter().all(|a| {
                     let next = |b: &&LockedRange| a.end.checked_add(1) == Some(b.start);
-                    let alike = |b: &LockedRange| *b == LockedRange { start: b.start, end: b.end, ..*a };
+                    let alike =
+                        |b: &LockedRange| *b == LockedRange { start: b.start, end: b.end, ..*a };
                     !held.iter().filter(next).any(alike)
                 });
                 assert!(is_joined, "seed {seed}: {held:?}");

@@ -25,12 +25,12 @@ impl Inode {
 
 impl Reader<'_> {
     /// Whether a session may get open leases.
-    pub fn is_borrower(&self, session: SessionId) -> bool {
+    pub fn may_have_open_leases(&self, session: SessionId) -> bool {
         self.0.get(&key(OPEN_LEASE_SESSION, &[&be(session.0)])).is_some()
     }
 
     /// Sessions that may have open leases.
-    pub fn borrowers(&self) -> FsResult<Vec<SessionId>> {
+    pub fn open_lease_sessions(&self) -> FsResult<Vec<SessionId>> {
         let all = self.scan_prefix(&[OPEN_LEASE_SESSION], None, usize::MAX);
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
@@ -98,7 +98,11 @@ impl Reader<'_> {
 
     /// Attributes and an unsigned grant for an open for reading. `None`: the file can't be opened
     /// under a lease.
-    pub fn open_under_lease(&self, session: SessionId, inode: InodeId) -> FsResult<Option<(Attr, Grant)>> {
+    pub fn open_under_lease(
+        &self,
+        session: SessionId,
+        inode: InodeId,
+    ) -> FsResult<Option<(Attr, Grant)>> {
         let n = match self.file_inode(inode) {
             Ok(n) => n,
             // For a further name of a file, the open itself returns the right error.
@@ -107,7 +111,7 @@ impl Reader<'_> {
         };
         if n.nlink == 0
             || n.lost
-            || !self.is_borrower(session)
+            || !self.may_have_open_leases(session)
             || self.covering_of(&n, session)?.is_some()
         {
             return Ok(None);

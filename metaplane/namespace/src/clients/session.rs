@@ -2,7 +2,7 @@
 
 use crate::Reader;
 use crate::limits::*;
-use crate::state::client_records::{Handle, Session, Tenure};
+use crate::state::client_records::{DelegationState, Handle, Session};
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
 use crate::state::tables::*;
@@ -114,15 +114,15 @@ impl Reader<'_> {
     /// version. A session whose user has lost a right is left out at once, because ending it may
     /// take a while (R118).
     pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
-        let changes = self.counter(Counter::SessionsEnded)? + self.roster_version()?;
+        let changes = self.counter(Counter::SessionsEnded)? + self.user_table_version()?;
         let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
         if have == Some(version) {
             return Ok(None);
         }
-        let (roster, newest) = (self.roster()?, self.counter(Counter::NextSession)?);
+        let (user_table, newest) = (self.user_table()?, self.counter(Counter::NextSession)?);
         let all = self.holders()?.into_iter();
         let live =
-            all.filter(|(_, holder, _)| !roster.has_lost(holder)).map(|(id, ..)| id).collect();
+            all.filter(|(_, holder, _)| !user_table.has_lost(holder)).map(|(id, ..)| id).collect();
         Ok(Some(LiveSessions { version, newest, live }))
     }
 
@@ -216,7 +216,7 @@ impl Ctx<'_> {
             replies: 0,
             handles: 0,
             locks: 0,
-            delegation_state: Tenure::default(),
+            delegation_state: DelegationState::default(),
         };
         self.put_session(id, &session);
         self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));

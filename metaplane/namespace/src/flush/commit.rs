@@ -5,7 +5,7 @@ use crate::bucket::key_state::{Expected, KeyState};
 use crate::state::dirtiness::{Flush, Phase};
 use crate::state::inode::Loaded;
 use crate::state::tables::Ctx;
-use ebb_dataplane_protocol::{Backing, InodeId, ViewVersion};
+use ebb_dataplane_protocol::{Backing, InodeId, LayoutVersion};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::{Adopt, AttemptResult, FlushOutcome, Notice};
 
@@ -137,10 +137,11 @@ impl Ctx<'_> {
         let old_content = n.layout.content;
         n.layout.inline_bytes = 0;
         n.layout.content = n.next_content();
-        n.layout.version = ViewVersion(n.layout.version.0 + 1);
+        n.layout.version = LayoutVersion(n.layout.version.0 + 1);
         n.layout.clean_generation = n.layout.clean_generation.max(f.generation);
         let limit = length.min(f.limit);
-        n.layout.backing = Some(Backing { key: f.key.clone(), etag: etag.to_owned(), length, limit });
+        n.layout.backing =
+            Some(Backing { key: f.key.clone(), etag: etag.to_owned(), length, limit });
         n.base_lost = false;
         n.set_base_replaced(false);
         let links_since = n.has_links().then_some(n.dirty_since);

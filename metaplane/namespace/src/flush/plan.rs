@@ -8,7 +8,7 @@ use crate::state::dirtiness::{Flush, Phase};
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::Ctx;
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_dataplane_protocol::{FileView, InodeId};
+use ebb_dataplane_protocol::{FileLayout, InodeId};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
@@ -18,7 +18,7 @@ pub(crate) struct Content {
     pub(crate) attr: Attr,
     pub(crate) xattrs: Xattrs,
     /// Where the clean bytes are.
-    pub(crate) layout: FileView,
+    pub(crate) layout: FileLayout,
     /// All bytes, if the state has them.
     pub(crate) target: Option<Vec<u8>>,
     pub(crate) length: u64,
@@ -87,7 +87,8 @@ impl Reader<'_> {
         match n.layout.backing.as_ref().filter(|_| !n.base_lost) {
             Some(b) if n.attrs_complete => {
                 // The copy has the file as last stored. Later writes come with the next store.
-                (content.attr.size, content.length, content.copied) = (b.length, b.length, b.length > 0);
+                (content.attr.size, content.length, content.copied) =
+                    (b.length, b.length, b.length > 0);
                 content.link = Some(n.link_version(n.layout.content, n.stored_meta));
                 Ok(Source::Stored(Box::new(content)))
             }
@@ -122,7 +123,7 @@ impl Ctx<'_> {
                 || !n.layout.truncates.is_empty()
                 // The file's inline data is still to come, and an empty object would take its
                 // place.
-                || n.awaits_body() && self.read().covering_of(&n, Default::default())?.is_some()
+                || n.awaits_inline_data() && self.read().covering_of(&n, Default::default())?.is_some()
             {
                 continue;
             }
@@ -283,7 +284,8 @@ impl Ctx<'_> {
         };
         // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
         plan.expires_s = s.expires_s.filter(|_| matches!(plan.way(), Way::LeaderPut | Way::Put));
-        let is_short_lived = plan.expires_s.is_some() && content.length <= BRIEF_PUT_BYTES_MAX;
+        let is_short_lived =
+            plan.expires_s.is_some() && content.length <= SHORT_LIVED_PUT_BYTES_MAX;
         state.delete = false;
         let attempt = Attempt::begin(s.nonce, store.in_form(form));
         state.attempt = Some(Attempt { way: Some(plan.way()), is_short_lived, ..attempt });

@@ -202,7 +202,7 @@ impl Ctx<'_> {
         let Some(at) = map.nodes.iter().position(|n| n.id == node) else { return Ok(()) };
         let groups = self.read().groups_held(node)?;
         for pg in &groups {
-            if !self.read().may_stand_in(*pg, cut_off)? {
+            if !self.read().may_replace_member(*pg, cut_off)? {
                 return Err(FsError::Invalid(format!(
                     "node {node} may have the only copy of files in group {pg}"
                 )));

@@ -11,7 +11,7 @@ use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{CoreRef, InodeId, PgCount, PgEpoch, PgId, RunIndex};
+use ebb_dataplane_protocol::{CoreRef, InodeId, PgCount, PgEpoch, PgId, StripeIndex};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
@@ -32,10 +32,10 @@ fn place(pg: PgId, inode: InodeId) -> Vec<u8> {
 /// The groups of a file's stripes below `limit`. The work is bounded by the stripes of the largest
 /// file.
 fn groups(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTreeSet<PgId> {
-    let stripes = limit.map_or(0, RunIndex::count_for);
+    let stripes = limit.map_or(0, StripeIndex::count_for);
     let mut found = BTreeSet::new();
     for stripe in 0..stripes {
-        found.insert(PgId::of(inode, RunIndex(stripe), count));
+        found.insert(PgId::of(inode, StripeIndex(stripe), count));
         if found.len() == usize::from(count.per_pool()) {
             break;
         }
@@ -100,7 +100,7 @@ impl Reader<'_> {
 
     /// Whether a group's lost member may be replaced: S3 has every byte that the member, cut off at
     /// `cut_off`, ever acknowledged.
-    pub fn may_stand_in(&self, pg: PgId, cut_off: u64) -> FsResult<bool> {
+    pub fn may_replace_member(&self, pg: PgId, cut_off: u64) -> FsResult<bool> {
         Ok(self.held_in(pg, cut_off, None, 1)?.is_empty())
     }
 }
@@ -116,7 +116,7 @@ impl Maps<'_> {
         members: &[CoreRef],
         cut_off: u64,
     ) -> FsResult<()> {
-        if !self.read().may_stand_in(pg, cut_off)? {
+        if !self.read().may_replace_member(pg, cut_off)? {
             return Err(FsError::Invalid(format!("group {pg} holds data that S3 does not")));
         }
         self.change_members(pg, from, members, true)

@@ -189,7 +189,7 @@ impl Maps<'_> {
     /// Begins a new primary term in each group of which the core is the primary. Makes a new map
     /// even if there is no such group, because the core needs a new map before it may forget
     /// minimum generations (R96).
-    pub(crate) fn lead_anew(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
+    pub(crate) fn new_primary_term(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
         let map = self.read().map()?;
         if map.version != from {
             return refused(format!("the map is at version {}, not {from}", map.version));

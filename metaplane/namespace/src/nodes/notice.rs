@@ -39,7 +39,7 @@ impl Ctx<'_> {
         let reach = match &notice {
             Notice::FlushDone { alloc_limit, .. }
             | Notice::FlushAborted { alloc_limit, .. }
-            | Notice::ApplyView { alloc_limit, .. }
+            | Notice::ApplyLayout { alloc_limit, .. }
             | Notice::Drop { alloc_limit, .. }
             | Notice::Fence { alloc_limit, .. } => *alloc_limit,
         };
@@ -61,7 +61,7 @@ impl Ctx<'_> {
             self.kv.delete(&k);
             self.kv.add(Counter::Notices, -1)?;
             let notice: Notice = codec::decode(&v).map_err(|_| corrupt("notice"))?;
-            if let Notice::ApplyView { inode, generation, .. } = notice
+            if let Notice::ApplyLayout { inode, generation, .. } = notice
                 && let Some(mut n) = self.read().find_inode(inode)?
             {
                 n.layout.truncates.retain(|c| c.generation > generation);

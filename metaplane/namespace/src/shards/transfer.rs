@@ -162,7 +162,7 @@ impl Reader<'_> {
     }
 
     /// Files of a subtree, its root included, that have inline data.
-    pub fn bodies_below(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
+    pub fn inline_files_below(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut files = Vec::new();
         for id in self.subtree(&*self.inode(inode)?)? {
             files.extend(self.find_inode(id)?.filter(|n| n.has_inline_data()).map(|n| n.id));
@@ -313,7 +313,7 @@ impl Reader<'_> {
             let Some((last, _)) = page.last() else { break };
             after_id = *last;
             if page.iter().any(|(_, notice)| moving.contains(&notice.inode())) {
-                return Err(crate::again(crate::why::CUTS));
+                return Err(crate::again(crate::why::TRUNCATES));
             }
         }
         let from = self.shard()?.own;
@@ -322,7 +322,7 @@ impl Reader<'_> {
         for id in all {
             let n = self.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
             if !n.layout.truncates.is_empty() {
-                return Err(crate::again(crate::why::CUTS));
+                return Err(crate::again(crate::why::TRUNCATES));
             }
             let mut origin = self.provenance(id)?.unwrap_or_default();
             if origin.object.is_none() {
@@ -391,7 +391,7 @@ impl Ctx<'_> {
             self.read().check_undelegated(&n)?;
         }
         if inline_bytes > INLINE_BYTES_MAX {
-            return Err(crate::again(crate::why::BODIES));
+            return Err(crate::again(crate::why::INLINE_DATA));
         }
         // R69: clients must remove the inodes and the name from their caches before the other shard
         // shows them.

@@ -20,12 +20,12 @@ pub(crate) struct Session {
     pub(crate) handles: u32,
     /// Number of locked ranges.
     pub(crate) locks: u32,
-    pub(crate) delegation_state: Tenure,
+    pub(crate) delegation_state: DelegationState,
 }
 
 /// A session's state for its delegations and batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Tenure {
+pub(crate) struct DelegationState {
     /// Only delegations that carry this stamp are valid. So incrementing it ends all of them.
     pub(crate) stamp: u64,
     /// The volumes with directories that carry the present stamp. [`VolumeId::NONE`] means any.

@@ -72,16 +72,16 @@ pub(crate) enum Counter {
     /// 1: only files of jobs can be changed.
     ReadOnly = 42,
     /// The user table's version.
-    Roster = 43,
+    UserTable = 43,
     /// Grows when a token's session ends.
     SessionsEnded = 44,
     /// Lines of the bill.
     Lines = 45,
     /// The weight of all inline data ([`crate::tree::inline_data`]), and of that in jobs.
-    BodyBytes = 46,
-    JobBodyBytes = 47,
+    InlineBytes = 46,
+    JobInlineBytes = 47,
     /// The weight of inline data that all accounts have reserved ([`crate::users::quota`]).
-    ReservedBodyBytes = 48,
+    ReservedInlineBytes = 48,
 }
 
 /// Counters that count records or bytes.
@@ -95,8 +95,8 @@ pub(crate) const COUNTED: [Counter; 11] = [
     Counter::Notices,
     Counter::Moves,
     Counter::LostFiles,
-    Counter::BodyBytes,
-    Counter::JobBodyBytes,
+    Counter::InlineBytes,
+    Counter::JobInlineBytes,
 ];
 
 /// Counters for new numbers.

@@ -65,7 +65,7 @@ pub(crate) struct Inode {
     pub(crate) phase: Phase,
     /// When the inode became dirty.
     pub(crate) dirty_since: Time,
-    pub(crate) layout: FileView,
+    pub(crate) layout: FileLayout,
     /// Upper bound of writes. 0: never opened for writing, so no node has dirty data of it.
     pub(crate) alloc_limit: u64,
     /// Truncates that clip the ends in late commits, including truncates that are no longer
@@ -121,11 +121,11 @@ impl Inode {
             sealed_up_to: Generation(0),
             phase: Phase::Clean,
             dirty_since: now,
-            layout: FileView {
-                version: ViewVersion(1),
+            layout: FileLayout {
+                version: LayoutVersion(1),
                 content: ContentId(0),
                 lineage: Lineage(1),
-                ..FileView::default()
+                ..FileLayout::default()
             },
             alloc_limit: 0,
             clips: Vec::new(),
@@ -203,7 +203,7 @@ impl Inode {
 
     /// Whether a batch may still bring the file's inline data. A write grant, a truncate, an open,
     /// another name and a flush each end the wait.
-    pub(crate) fn awaits_body(&self) -> bool {
+    pub(crate) fn awaits_inline_data(&self) -> bool {
         self.mode_and_flags & AWAITS_INLINE_DATA != 0 && self.is_untouched()
     }
     /// Whether a file has one name, and never had bytes or a write grant.

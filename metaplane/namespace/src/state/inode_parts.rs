@@ -2,7 +2,7 @@
 //! them are in the folders of their topics.
 
 use crate::state::counters::Counter;
-use ebb_dataplane_protocol::{RUN_BYTES, SessionId, VolumeId};
+use ebb_dataplane_protocol::{STRIPE_BYTES, SessionId, VolumeId};
 use ebb_metaplane_protocol::Time;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -104,7 +104,7 @@ impl InlineCharge {
     /// What the inline data adds to each counter.
     pub(crate) fn counts(self) -> [(Counter, i64); 2] {
         let weight = weight_of(self.bytes as usize) as i64;
-        [(Counter::BodyBytes, weight), (Counter::JobBodyBytes, weight * i64::from(self.in_job))]
+        [(Counter::InlineBytes, weight), (Counter::JobInlineBytes, weight * i64::from(self.in_job))]
     }
 }
 
@@ -119,7 +119,7 @@ impl Charge {
     /// The charge of an inode that doesn't exist.
     pub(crate) const NONE: Self = Self {
         volume: VolumeId::NONE,
-        usage: Usage { names: 0, bytes: 0, nameless_bytes: 0, nameless_files: 0, inline_bytes: 0 },
+        usage: Usage { names: 0, bytes: 0, unlinked_bytes: 0, unlinked_files: 0, inline_bytes: 0 },
     };
 }
 
@@ -129,13 +129,13 @@ pub(crate) struct Usage {
     pub(crate) names: u64,
     pub(crate) bytes: u64,
     /// The part of `bytes` that belongs to unlinked files.
-    pub(crate) nameless_bytes: u64,
-    pub(crate) nameless_files: u64,
+    pub(crate) unlinked_bytes: u64,
+    pub(crate) unlinked_files: u64,
     /// The weight of its inline data ([`crate::tree::inline_data`]).
     pub(crate) inline_bytes: u64,
 }
 
 /// Rounds `end` up to whole stripes, at least one.
-pub(crate) fn whole_runs(end: u64) -> u64 {
-    end.max(1).div_ceil(RUN_BYTES) * RUN_BYTES
+pub(crate) fn whole_stripes(end: u64) -> u64 {
+    end.max(1).div_ceil(STRIPE_BYTES) * STRIPE_BYTES
 }

@@ -105,7 +105,8 @@ impl Reader<'_> {
     fn entries_by(
         &self,
         dir: InodeId,
-        after_name: &[u8], limit: usize,
+        after_name: &[u8],
+        limit: usize,
         inode: impl Fn(&[u8]) -> FsResult<InodeId>,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
         let prefix = key(ENTRY, &[&be(dir.0)]);

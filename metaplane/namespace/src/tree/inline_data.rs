@@ -14,8 +14,10 @@ use crate::state::inode_parts::{InlineCharge, weight_of};
 use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::share::has_room;
-use ebb_dataplane_protocol::{InlineData, ContentId, FileView, InodeId, Lineage, UserId, VolumeId};
-use ebb_metaplane_protocol::user_table::Roster;
+use ebb_dataplane_protocol::{
+    ContentId, FileLayout, InlineData, InodeId, Lineage, UserId, VolumeId,
+};
+use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Maximum weight of all inline data of a metadata shard. Files of jobs may use half of it.
@@ -23,7 +25,7 @@ const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 
 /// The state of a table of inline data that is so full that it refuses some files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CrowdedBodies {
+pub struct CrowdedInlineTable {
     /// The weight of all inline data.
     pub bytes: u64,
     /// The user with the most inline data, and its weight.
@@ -57,7 +59,10 @@ impl Weight {
 
 impl Inode {
     pub(crate) fn inline_charge(&self) -> InlineCharge {
-        InlineCharge { bytes: self.layout.inline_bytes, in_job: self.has_inline_data() && self.is_in_job() }
+        InlineCharge {
+            bytes: self.layout.inline_bytes,
+            in_job: self.has_inline_data() && self.is_in_job(),
+        }
     }
 
     pub(crate) fn has_inline_data(&self) -> bool {
@@ -68,19 +73,20 @@ impl Inode {
 impl Reader<'_> {
     /// Adds an inode's inline data to a layout of that inode. If the data has changed since the
     /// layout was made, the layout stays without it: a newer layout exists then.
-    pub fn fill_view(&self, inode: InodeId, layout: &mut FileView) {
+    pub fn fill_layout(&self, inode: InodeId, layout: &mut FileLayout) {
         if layout.inline_bytes > 0 {
             let inline_data = self.0.get(&key(INLINE_DATA, &[&be(inode.0)]));
-            layout.inline_data =
-                InlineData(inline_data.filter(|b| b.len() == layout.inline_bytes as usize).unwrap_or_default());
+            layout.inline_data = InlineData(
+                inline_data.filter(|b| b.len() == layout.inline_bytes as usize).unwrap_or_default(),
+            );
         }
     }
 
     /// The layout of an inode, with its inline data.
-    pub(crate) fn layout_of(&self, n: &Inode) -> FsResult<FileView> {
+    pub(crate) fn layout_of(&self, n: &Inode) -> FsResult<FileLayout> {
         let mut layout = n.layout.clone();
-        self.fill_view(n.id, &mut layout);
-        if layout.lacks_body() { Err(corrupt("inline data")) } else { Ok(layout) }
+        self.fill_layout(n.id, &mut layout);
+        if layout.lacks_inline_data() { Err(corrupt("inline data")) } else { Ok(layout) }
     }
 
     /// The weight of the inline data in a user's jobs.
@@ -89,8 +95,8 @@ impl Reader<'_> {
     }
 
     /// The weight of the inline data in a user's volumes and jobs.
-    fn inline_weight_of_user(&self, roster: &Roster, user: UserId) -> FsResult<Weight> {
-        let mut own = roster.volumes.iter().filter(|volume| volume.owner == user);
+    fn inline_weight_of_user(&self, user_table: &UserTable, user: UserId) -> FsResult<Weight> {
+        let mut own = user_table.volumes.iter().filter(|volume| volume.owner == user);
         own.try_fold(self.inline_weight_in_jobs_of(user)?, |sum, v| {
             Ok(sum.with(self.account(v.id)?))
         })
@@ -98,10 +104,10 @@ impl Reader<'_> {
 
     /// The weight of all inline data of a volume's owner. Files outside of volumes have no owner.
     fn inline_weight_of_owner(&self, volume: VolumeId) -> FsResult<Weight> {
-        let roster = self.roster()?;
-        let of_table = || roster.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
+        let user_table = self.user_table()?;
+        let of_table = || user_table.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
         let owner = volume.job_owner().or_else(of_table);
-        owner.map_or(Ok(Weight::default()), |owner| self.inline_weight_of_user(&roster, owner))
+        owner.map_or(Ok(Weight::default()), |owner| self.inline_weight_of_user(&user_table, owner))
     }
 
     /// Refuses more inline data in a directory if the table, or the owner's share of it, is full.
@@ -115,16 +121,16 @@ impl Reader<'_> {
 
     fn has_space_for_inline_data(&self, weight: u64, dir: &Inode) -> FsResult<bool> {
         if dir.is_in_job() {
-            let (used, size) = (self.counter(Counter::JobBodyBytes)?, INLINE_TABLE_BYTES_MAX / 2);
+            let (used, size) = (self.counter(Counter::JobInlineBytes)?, INLINE_TABLE_BYTES_MAX / 2);
             let own = self.inline_weight_in_jobs_of(dir.volume.job_owner().unwrap_or_default())?;
             if used + weight > size || !own.has_share(weight, used, size) {
                 return Ok(false);
             }
         }
-        let (used, size) = (self.counter(Counter::BodyBytes)?, INLINE_TABLE_BYTES_MAX);
+        let (used, size) = (self.counter(Counter::InlineBytes)?, INLINE_TABLE_BYTES_MAX);
         // The user table may be large. It isn't read if the data would fit even if one user owned
         // all inline data.
-        let all = Weight { stored: used, reserved: self.counter(Counter::ReservedBodyBytes)? };
+        let all = Weight { stored: used, reserved: self.counter(Counter::ReservedInlineBytes)? };
         Ok(used + weight <= size
             && (all.has_share(weight, used, size)
                 || self.inline_weight_of_owner(dir.volume)?.has_share(weight, used, size)))
@@ -147,30 +153,30 @@ impl Reader<'_> {
         {
             return Ok(false);
         }
-        let all = Weight { stored: self.counter(Counter::BodyBytes)?, reserved: 0 };
+        let all = Weight { stored: self.counter(Counter::InlineBytes)?, reserved: 0 };
         Ok(fits(all, INLINE_TABLE_BYTES_MAX)
             || fits(self.inline_weight_of_owner(dir.volume)?, INLINE_TABLE_BYTES_MAX))
     }
 
     /// The state of the table, if it would refuse inline data of the maximum size in some
     /// directory.
-    pub fn crowded_bodies(&self) -> FsResult<Option<CrowdedBodies>> {
+    pub fn crowded_inline_table(&self) -> FsResult<Option<CrowdedInlineTable>> {
         let (more, size) = (weight_of(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
-        let bytes = self.counter(Counter::BodyBytes)?;
-        let in_jobs = self.counter(Counter::JobBodyBytes)?;
+        let bytes = self.counter(Counter::InlineBytes)?;
+        let in_jobs = self.counter(Counter::JobInlineBytes)?;
         if bytes < size / 4 {
             return Ok(None);
         }
         let mut is_crowded = bytes + more > size || in_jobs + more > size / 2;
-        let (roster, mut largest) = (self.roster()?, (0, UserId::OPERATOR));
-        for user in roster.users.iter().map(|user| user.id).chain([UserId::OPERATOR]) {
-            let own = self.inline_weight_of_user(&roster, user)?;
+        let (user_table, mut largest) = (self.user_table()?, (0, UserId::OPERATOR));
+        for user in user_table.users.iter().map(|user| user.id).chain([UserId::OPERATOR]) {
+            let own = self.inline_weight_of_user(&user_table, user)?;
             is_crowded |= !own.has_share(more, bytes, size)
                 || !self.inline_weight_in_jobs_of(user)?.has_share(more, in_jobs, size / 2);
             largest = largest.max((own.stored, user));
         }
         let largest = (largest.0 > 0).then_some((largest.1, largest.0));
-        Ok(is_crowded.then_some(CrowdedBodies { bytes, largest }))
+        Ok(is_crowded.then_some(CrowdedInlineTable { bytes, largest }))
     }
 }
 

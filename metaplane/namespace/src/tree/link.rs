@@ -11,7 +11,7 @@ use crate::Reader;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, Loaded};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Backing, ContentId, InodeId, NAME_BYTES_MAX, ViewVersion};
+use ebb_dataplane_protocol::{Backing, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
@@ -217,7 +217,7 @@ impl Ctx<'_> {
                 let limit = mine.limit.min(theirs.length);
                 let at = theirs.key.clone();
                 n.layout.backing = Some(Backing { limit, ..theirs });
-                n.layout.version = ViewVersion(n.layout.version.0 + 1);
+                n.layout.version = LayoutVersion(n.layout.version.0 + 1);
                 let file = n.id;
                 self.save(n)?;
                 self.erase(link)?;

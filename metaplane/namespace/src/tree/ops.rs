@@ -6,7 +6,7 @@ use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
 use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::whole_runs;
+use crate::state::inode_parts::whole_stripes;
 use crate::state::tables::{Ctx, GONE_HANDLE, be, key};
 use crate::tree::directory::check_name;
 use crate::users::job::Jobs;
@@ -349,7 +349,7 @@ impl Ctx<'_> {
             n.grant_write(write_end, self.now)?;
             if self.read().limits_bytes(n.volume) {
                 // Doesn't double the limit: the quota would count more than the client asked for.
-                n.alloc_limit = reserved.max(whole_runs(n.size.max(write_end)));
+                n.alloc_limit = reserved.max(whole_stripes(n.size.max(write_end)));
             }
             if !h.write {
                 h.write = true;

@@ -10,7 +10,7 @@ use crate::state::inode::{Inode, Loaded};
 use crate::state::inode_parts::weight_of;
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{InlineData, GrantMode, HandleId, InodeId, SessionId};
+use ebb_dataplane_protocol::{GrantMode, HandleId, InlineData, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::Purpose;
@@ -120,7 +120,9 @@ impl Ctx<'_> {
         let replaced = r.check_replacing(&dir, &p.name, p.replace)?;
         let s3_key = replaced.as_ref().map(|old| r.target_key(old)).transpose()?.flatten();
         let attr = match &p.source {
-            Source::InlineData(inline_data) if inline_data.0.len() > InlineData::BYTES_MAX => return Err(FsError::TooLarge),
+            Source::InlineData(inline_data) if inline_data.0.len() > InlineData::BYTES_MAX => {
+                return Err(FsError::TooLarge);
+            }
             Source::InlineData(inline_data) => {
                 r.check_quota(&dir, 0, inline_data.0.len() as u64)?;
                 r.check_space_for_inline_data(weight_of(inline_data.0.len()), &dir)?;

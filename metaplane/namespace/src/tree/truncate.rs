@@ -8,9 +8,9 @@
 use crate::limits::CLIPS_MAX;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
-use crate::state::inode_parts::whole_runs;
-use ebb_dataplane_protocol::grant::CUTS_MAX;
-use ebb_dataplane_protocol::{PendingTruncate, FILE_BYTES_MAX, Generation, ViewVersion};
+use crate::state::inode_parts::whole_stripes;
+use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
+use ebb_dataplane_protocol::{FILE_BYTES_MAX, Generation, LayoutVersion, PendingTruncate};
 use ebb_metaplane_protocol::flush::Notice;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 
@@ -21,8 +21,8 @@ impl Inode {
         if size > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }
-        if self.may_hold_dirty_data() && self.layout.truncates.len() >= CUTS_MAX {
-            return Err(crate::again(crate::why::CUTS));
+        if self.may_hold_dirty_data() && self.layout.truncates.len() >= PENDING_TRUNCATES_MAX {
+            return Err(crate::again(crate::why::TRUNCATES));
         }
         Ok(())
     }
@@ -50,7 +50,7 @@ impl Inode {
             if let Phase::Flushing(f) = &mut self.phase {
                 f.limit = f.limit.min(size);
             }
-            self.layout.version = ViewVersion(self.layout.version.0 + 1);
+            self.layout.version = LayoutVersion(self.layout.version.0 + 1);
         }
         let notice = dirty_data || (size < self.size && self.alloc_limit > 0);
         self.size = size;
@@ -62,7 +62,7 @@ impl Inode {
         }
         self.remember_clip(truncate);
         self.layout.truncates.push(truncate);
-        Ok(Some(Notice::ApplyView {
+        Ok(Some(Notice::ApplyLayout {
             inode: self.id,
             generation: truncate.generation,
             alloc_limit: self.alloc_limit,
@@ -75,7 +75,7 @@ impl Inode {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }
-        let need = whole_runs(end);
+        let need = whole_stripes(end);
         if self.alloc_limit < need {
             self.alloc_limit = need.max(self.alloc_limit.saturating_mul(2)).min(FILE_BYTES_MAX);
         }
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_end_is_clipped_by_every_later_cut_and_by_none_before() {
+    fn a_late_end_is_clipped_by_every_later_truncate_and_by_none_before() {
         let mut n = file();
         let truncate = |generation, at| PendingTruncate { generation: Generation(generation), at };
         for c in [truncate(1, 50), truncate(3, 20), truncate(5, 30)] {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn remembered_cuts_are_bounded_and_forgetting_loses_no_bytes() {
+    fn remembered_truncates_are_bounded_and_forgetting_loses_no_bytes() {
         let mut n = file();
         for i in 0..1000 {
             n.remember_clip(PendingTruncate { generation: Generation(i), at: i });
@@ -151,13 +151,13 @@ mod tests {
     }
 
     #[test]
-    fn a_truncate_steps_the_generation_and_the_view() {
+    fn a_truncate_steps_the_generation_and_the_layout() {
         let mut n = file();
         n.grant_write(100, Time(1)).expect("a grant");
         let (g, v) = (n.generation, n.layout.version);
         n.merge_end(g, 100);
         let notice = n.resize(10, Time(2)).expect("a truncate").expect("nodes must know");
-        assert!(matches!(notice, Notice::ApplyView { generation, .. } if generation == g));
+        assert!(matches!(notice, Notice::ApplyLayout { generation, .. } if generation == g));
         assert!(n.generation > g && n.layout.version > v);
         n.merge_end(g, 100);
         assert_eq!(n.size, 10, "the close came late");

@@ -93,14 +93,17 @@ impl Ctx<'_> {
             (Some(n), Ok(_)) if n.has_xattrs() => Ok(()),
             (n, _) => {
                 self.kv.delete(&key(XATTR, &[&be(inode.0)]));
-                n.map_or(Ok(()), |n| self.miss_xattrs(n))
+                n.map_or(Ok(()), |n| self.handle_missing_xattrs(n))
             }
         }
     }
 
     /// Repair: the record is missing. If S3 has the inode's last state, the attributes are read
     /// again from its object.
-    pub(crate) fn miss_xattrs(&mut self, mut n: crate::state::inode::Loaded) -> FsResult<()> {
+    pub(crate) fn handle_missing_xattrs(
+        &mut self,
+        mut n: crate::state::inode::Loaded,
+    ) -> FsResult<()> {
         if !n.has_xattrs() {
             return Ok(());
         }

@@ -9,9 +9,9 @@ use crate::state::counters::Counter;
 use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::{UserId, VolumeId, codec};
-use ebb_metaplane_protocol::bill::{Cached, Census, Hours, LINES_MAX, Line, Used, hour_of};
+use ebb_metaplane_protocol::bill::{Cached, Hours, LINES_MAX, Line, UsageScan, Used, hour_of};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::user_table::Roster;
+use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -47,15 +47,15 @@ impl Account {
     }
 }
 
-fn line(roster: &Roster, owner: UserId, path: String, used: Used) -> Line {
-    let user = roster.user_of(owner).map_or(String::new(), |user| user.name.clone());
+fn line(user_table: &UserTable, owner: UserId, path: String, used: Used) -> Line {
+    let user = user_table.user_of(owner).map_or(String::new(), |user| user.name.clone());
     Line { owner, user, path, used }
 }
 
 impl Reader<'_> {
     /// All volumes and jobs, each with its owner and path.
-    fn metered(&self, roster: &Roster) -> FsResult<Vec<(VolumeId, UserId, String)>> {
-        let volumes = roster.volumes.iter().map(|v| (v.id, v.owner, format!("/{}", v.path)));
+    fn metered(&self, user_table: &UserTable) -> FsResult<Vec<(VolumeId, UserId, String)>> {
+        let volumes = user_table.volumes.iter().map(|v| (v.id, v.owner, format!("/{}", v.path)));
         let paths: BTreeMap<_, _> =
             self.all_jobs()?.into_iter().map(|(n, job)| (job.volume, job.path(n))).collect();
         // The account of a job that has ended stays while some of its files are open.
@@ -72,12 +72,12 @@ impl Reader<'_> {
             let line = codec::decode(&v).map_err(|_| corrupt("line of the bill"))?;
             hours.entry(u64_at(&k, 1)?).or_default().push(line);
         }
-        let roster = self.roster()?;
-        for (volume, owner, path) in self.metered(&roster)? {
+        let user_table = self.user_table()?;
+        for (volume, owner, path) in self.metered(&user_table)? {
             let account = self.account(volume)?.unwrap_or_default();
             let used = account.used_until(now).since(account.meter.billed);
             if used != Used::default() {
-                hours.entry(hour_of(now)).or_default().push(line(&roster, owner, path, used));
+                hours.entry(hour_of(now)).or_default().push(line(&user_table, owner, path, used));
             }
         }
         Ok(hours.into_iter().collect())
@@ -110,12 +110,13 @@ impl Ctx<'_> {
     /// closed.
     pub(crate) fn bill(
         &mut self,
-        roster: &Roster,
+        user_table: &UserTable,
         volume: VolumeId,
         owner: UserId,
         path: String,
     ) -> FsResult<()> {
-        let Some(mut account) = self.read().account(volume)?.filter(|_| roster.version > 0) else {
+        let Some(mut account) = self.read().account(volume)?.filter(|_| user_table.version > 0)
+        else {
             return Ok(());
         };
         account.run_meter(self.now);
@@ -126,21 +127,21 @@ impl Ctx<'_> {
         account.meter.billed = account.meter.sums;
         self.accounts().put(volume, &account);
         if volume.is_job() && (path[1..] == *JOBS_PATH || !self.has_space_for_lines()?) {
-            let all_jobs = line(roster, owner, format!("/{JOBS_PATH}"), used);
+            let all_jobs = line(user_table, owner, format!("/{JOBS_PATH}"), used);
             return self.add_line(VolumeId::of_jobs(owner), all_jobs);
         }
-        self.add_line(volume, line(roster, owner, path, used))
+        self.add_line(volume, line(user_table, owner, path, used))
     }
 
     /// Closes the account of a job that has ended, unless its owner still pays for open files.
     pub(crate) fn close_account(
         &mut self,
-        roster: &Roster,
+        user_table: &UserTable,
         job: VolumeId,
         path: String,
     ) -> FsResult<bool> {
-        self.bill(roster, job, job.job_owner().unwrap_or_default(), path)?;
-        let is_in_use = |a: Account| roster.version > 0 && a.used.nameless_files > 0;
+        self.bill(user_table, job, job.job_owner().unwrap_or_default(), path)?;
+        let is_in_use = |a: Account| user_table.version > 0 && a.used.unlinked_files > 0;
         let is_closed = !self.read().account(job)?.is_some_and(is_in_use);
         if is_closed {
             self.accounts().close(job);
@@ -150,17 +151,17 @@ impl Ctx<'_> {
 
     /// Applies the result of a usage scan. A volume that the scan doesn't name has nothing in the
     /// cache.
-    pub(crate) fn apply_usage_scan(&mut self, usage_scan: &Census) -> FsResult<()> {
-        let (roster, usage_scan) =
-            (self.read().roster()?, BTreeMap::from_iter(usage_scan.iter().copied()));
-        for (volume, owner, path) in self.read().metered(&roster)? {
-            if path[1..] == *JOBS_PATH && self.close_account(&roster, volume, path.clone())? {
+    pub(crate) fn apply_usage_scan(&mut self, usage_scan: &UsageScan) -> FsResult<()> {
+        let (user_table, usage_scan) =
+            (self.read().user_table()?, BTreeMap::from_iter(usage_scan.iter().copied()));
+        for (volume, owner, path) in self.read().metered(&user_table)? {
+            if path[1..] == *JOBS_PATH && self.close_account(&user_table, volume, path.clone())? {
                 continue;
             }
             // If the table of lines is full because the bucket accepts none, the meters keep the
             // sums.
             if self.has_space_for_lines()? {
-                self.bill(&roster, volume, owner, path)?;
+                self.bill(&user_table, volume, owner, path)?;
             }
             let cached = usage_scan.get(&volume).copied().unwrap_or_default();
             if let Some(mut account) = self.read().account(volume)?

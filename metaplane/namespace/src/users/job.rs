@@ -124,7 +124,7 @@ impl Reader<'_> {
         let (mut sum, mut hinted) = (JobTotals::default(), BTreeMap::<_, u64>::new());
         let (jobs, mut revoked) = (self.all_jobs()?, BTreeSet::new());
         if !jobs.is_empty() {
-            revoked.extend(self.roster()?.users.iter().filter(|u| u.is_revoked).map(|u| u.id));
+            revoked.extend(self.user_table()?.users.iter().filter(|u| u.is_revoked).map(|u| u.id));
         }
         for (_, job) in jobs {
             sum.jobs += 1;
@@ -321,8 +321,8 @@ impl Jobs<'_, '_> {
                     self.ctx.remove_name(&n)?;
                 }
                 self.ctx.kv.delete(&key(JOB, &[&be(number)]));
-                let roster = self.ctx.read().roster()?;
-                self.ctx.close_account(&roster, volume, path)?;
+                let user_table = self.ctx.read().user_table()?;
+                self.ctx.close_account(&user_table, volume, path)?;
             }
         }
         Ok(())

@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 const NEARLY_FULL: Limits = Limits { bytes: 256 << 20, names: 4_096 };
 
 /// A volume may have as many unlinked files as it may have names, and at least this many.
-const NAMELESS_FILES_MIN: u64 = 16_384;
+const UNLINKED_FILES_MIN: u64 = 16_384;
 
 /// When a volume exceeds its quota by this many bytes, its write grants are ended.
 pub const FAR_BYTES: u64 = 1 << 30;
@@ -45,7 +45,7 @@ pub(crate) struct Reservation {
 
 impl Usage {
     pub(crate) fn parts(self) -> [u64; 5] {
-        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.inline_bytes]
+        [self.names, self.bytes, self.unlinked_bytes, self.unlinked_files, self.inline_bytes]
     }
 
     /// What has to be added to `before` to get this.
@@ -55,7 +55,8 @@ impl Usage {
 
     pub(crate) fn add(&mut self, by: [i64; 5]) {
         let sums = std::array::from_fn(|i| self.parts()[i].saturating_add_signed(by[i]));
-        [self.names, self.bytes, self.nameless_bytes, self.nameless_files, self.inline_bytes] = sums;
+        [self.names, self.bytes, self.unlinked_bytes, self.unlinked_files, self.inline_bytes] =
+            sums;
     }
 }
 
@@ -87,14 +88,14 @@ impl Inode {
 
     pub(crate) fn charge(&self) -> Charge {
         let (bytes, is_named) = (self.used() * self.copies(), self.nlink > 0);
-        let nameless_bytes = if is_named { 0 } else { bytes };
+        let unlinked_bytes = if is_named { 0 } else { bytes };
         Charge {
             volume: self.volume,
             usage: Usage {
                 names: is_named.into(),
                 bytes,
-                nameless_bytes,
-                nameless_files: (!is_named).into(),
+                unlinked_bytes,
+                unlinked_files: (!is_named).into(),
                 inline_bytes: weight_of(self.layout.inline_bytes as usize),
             },
         }
@@ -120,12 +121,12 @@ impl Reader<'_> {
         let mut answer = Ok(());
         for account in self.accounts(volume) {
             let Account { limits, used, .. } = account?;
-            let staying = used.bytes.saturating_sub(used.nameless_bytes.saturating_sub(own));
+            let staying = used.bytes.saturating_sub(used.unlinked_bytes.saturating_sub(own));
             if !fits(used.names, names, limits.names) || !fits(staying, bytes, limits.bytes) {
                 return Err(FsError::QuotaExceeded);
             }
             if !fits(used.bytes, bytes, limits.bytes) {
-                answer = Err(crate::again(crate::why::NAMELESS));
+                answer = Err(crate::again(crate::why::UNLINKED));
             }
         }
         answer
@@ -153,14 +154,14 @@ impl Reader<'_> {
         self.check_space(dir.volume, names, bytes, 0)?;
         self.check_unreserved(dir.volume, names)?;
         match self.has_max_unlinked_files(dir.volume)? {
-            true => Err(crate::again(crate::why::NAMELESS)),
+            true => Err(crate::again(crate::why::UNLINKED)),
             false => Ok(()),
         }
     }
 
     /// Whether a volume has reached its limit of unlinked files. Even an empty file has records.
     fn has_max_unlinked_files(&self, volume: VolumeId) -> FsResult<bool> {
-        let is_full = |a: Account| a.used.nameless_files >= a.limits.names.max(NAMELESS_FILES_MIN);
+        let is_full = |a: Account| a.used.unlinked_files >= a.limits.names.max(UNLINKED_FILES_MIN);
         Ok(self.account(quota_account(volume))?.is_some_and(is_full))
     }
 
@@ -226,7 +227,7 @@ impl Reader<'_> {
         let mut grant = self.make_grant(n, session, mode)?;
         if mode == GrantMode::Write && self.limits_bytes(n.volume) {
             grant.alloc_limit =
-                grant.alloc_limit.min(crate::state::inode_parts::whole_runs(n.size.max(end)));
+                grant.alloc_limit.min(crate::state::inode_parts::whole_stripes(n.size.max(end)));
         }
         Ok(grant)
     }
@@ -275,7 +276,7 @@ impl Accounts<'_> {
             }
         }
         let sum = |r: &Reservation| (r.each.inline_bytes * r.accounts.len() as u64) as i64;
-        self.kv.add(Counter::ReservedBodyBytes, sum(new) - sum(old)).map(drop)
+        self.kv.add(Counter::ReservedInlineBytes, sum(new) - sum(old)).map(drop)
     }
 
     /// Updates the accounts after a change of an inode's name, size or volume.

@@ -18,7 +18,7 @@ use ebb_dataplane_protocol::{
     FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
 };
 use ebb_metaplane_protocol::flush::Notice;
-use ebb_metaplane_protocol::user_table::{Limits, Roster, VolumeUse, is_within};
+use ebb_metaplane_protocol::user_table::{Limits, UserTable, VolumeUse, is_within};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,21 +28,21 @@ fn path_key(prefix: &[u8]) -> Vec<u8> {
 }
 
 /// The records of [`VOLUME_PATH`] that follow from a user table.
-pub(crate) fn paths_of(roster: &Roster) -> BTreeMap<Vec<u8>, Vec<u8>> {
+pub(crate) fn paths_of(user_table: &UserTable) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let place = |path: &str| path_key(format!("{path}/").as_bytes());
-    roster.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
+    user_table.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
 }
 
 impl Reader<'_> {
     /// All users and volumes.
-    pub fn roster(&self) -> FsResult<Roster> {
-        let Some(record) = self.0.get(&[ROSTER]) else { return Ok(Roster::default()) };
+    pub fn user_table(&self) -> FsResult<UserTable> {
+        let Some(record) = self.0.get(&[USER_TABLE]) else { return Ok(UserTable::default()) };
         codec::decode(&record).map_err(|_| corrupt("user table"))
     }
 
     /// The user table's version, without reading the user table.
-    pub fn roster_version(&self) -> FsResult<u64> {
-        self.counter(Counter::Roster)
+    pub fn user_table_version(&self) -> FsResult<u64> {
+        self.counter(Counter::UserTable)
     }
 
     /// Whether the volume pass is running.
@@ -193,7 +193,7 @@ impl Reader<'_> {
     /// How much of each volume is used in this metadata shard.
     pub fn volume_uses(&self) -> FsResult<Vec<VolumeUse>> {
         let (is_stamping, mut uses) = (self.is_stamping()?, Vec::new());
-        for volume in self.roster()?.volumes {
+        for volume in self.user_table()?.volumes {
             let Some(dir) = self.known_directory(&volume.path)? else { continue };
             let used = self.account(volume.id)?.unwrap_or_default().used;
             let counted = !is_stamping && dir.dir.as_ref().is_some_and(|d| d.incomplete == 0);
@@ -205,32 +205,36 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Installs a newer user table. With `after`, the present table must have that version.
-    pub(crate) fn set_roster(&mut self, roster: &Roster, after: Option<u64>) -> FsResult<()> {
-        let version = self.read().roster_version()?;
+    pub(crate) fn set_user_table(
+        &mut self,
+        user_table: &UserTable,
+        after: Option<u64>,
+    ) -> FsResult<()> {
+        let version = self.read().user_table_version()?;
         if after.is_some_and(|after| after != version) {
             return crate::nodes::map::refused(
                 "the users and volumes have just changed: try again",
             );
         }
-        if roster.version > version {
-            let before = self.read().roster()?;
-            let kept: BTreeSet<VolumeId> = roster.volumes.iter().map(|v| v.id).collect();
+        if user_table.version > version {
+            let before = self.read().user_table()?;
+            let kept: BTreeSet<VolumeId> = user_table.volumes.iter().map(|v| v.id).collect();
             for gone in before.volumes.iter().filter(|v| !kept.contains(&v.id)) {
                 self.bill(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
             }
-            self.kv.put(&[ROSTER], &codec::encode(roster));
-            self.follow_roster()?;
+            self.kv.put(&[USER_TABLE], &codec::encode(user_table));
+            self.follow_user_table()?;
         }
         Ok(())
     }
 
     /// Writes all records that follow from the user table, and begins the volume pass if stamps
     /// have become wrong.
-    pub(crate) fn follow_roster(&mut self) -> FsResult<()> {
-        let roster = self.read().roster()?;
-        self.kv.set_counter(Counter::Roster, roster.version);
-        self.kv.set_counter(Counter::Volumes, roster.volumes.len() as u64);
-        let mut new = paths_of(&roster);
+    pub(crate) fn follow_user_table(&mut self) -> FsResult<()> {
+        let user_table = self.read().user_table()?;
+        self.kv.set_counter(Counter::UserTable, user_table.version);
+        self.kv.set_counter(Counter::Volumes, user_table.volumes.len() as u64);
+        let mut new = paths_of(&user_table);
         let mut changed = Vec::new();
         for (k, v) in self.read().scan_prefix(&[VOLUME_PATH], None, usize::MAX) {
             if new.get(&k) == Some(&v) {
@@ -245,9 +249,9 @@ impl Ctx<'_> {
             self.kv.put(&k, &v);
             changed.push(k);
         }
-        let of_jobs = roster.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
+        let of_jobs = user_table.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
         let all: Vec<(VolumeId, Limits)> =
-            roster.volumes.iter().map(|v| (v.id, v.limits)).chain(of_jobs).collect();
+            user_table.volumes.iter().map(|v| (v.id, v.limits)).chain(of_jobs).collect();
         for (volume, limits) in all {
             self.accounts().open(volume, limits);
         }

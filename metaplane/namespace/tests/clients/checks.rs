@@ -81,10 +81,11 @@ impl Sim {
         {
             return target;
         }
-        let layout = self.w.read().grant_view(attr.inode).expect("a file has a layout").layout;
+        let layout = self.w.read().control_grant(attr.inode).expect("a file has a layout").layout;
         let object =
             |base: Backing| self.w.bucket.objects.get(&base.key).expect("an object is gone");
-        let mut bytes = layout.backing.map_or(layout.inline_data.0, |base| object(base).body.clone());
+        let mut bytes =
+            layout.backing.map_or(layout.inline_data.0, |base| object(base).body.clone());
         bytes.resize(attr.size as usize, 0);
         let extents = self.w.node.get(&attr.inode).into_iter().flat_map(|held| &held.extents);
         for (_, at, written) in extents.filter(|extent| extent.0 > layout.clean_generation.0) {

@@ -178,8 +178,8 @@ impl Sim {
                     Call::Make(at, ..) | Call::Remove(at, _) => {
                         (0..p.pow(4)).find_map(|_| core.before_change(at.0, now))
                     }
-                    Call::Lookup(at) if core.holds(at.0) => core.before_look(at.0, now),
-                    Call::List(dir, _) => core.before_look(*dir, now),
+                    Call::Lookup(at) if core.holds(at.0) => core.before_lookup(at.0, now),
+                    Call::List(dir, _) => core.before_lookup(*dir, now),
                     Call::Sync if self.broken != Some(Break::Sync) => Some(core.queue.begun()),
                     _ => None,
                 };
@@ -202,7 +202,7 @@ impl Sim {
                     let (op, core) = (leader::op_of(&call), &mut self.clients[c].core);
                     let mut touches = op.as_ref().map(Op::touches).unwrap_or_default();
                     if self.broken == Some(Break::FirstContent) && matches!(call, Call::Write(..)) {
-                        touches.inode.take_if(|file| core.awaits_body(*file));
+                        touches.inode.take_if(|file| core.awaits_inline_data(*file));
                     }
                     let place = touches.ends().map(|at| (at.dir, text(at.name)));
                     let cached = place.and_then(|at| self.model.find(&at).ok());
@@ -256,15 +256,18 @@ impl Sim {
         let has_handle = matches!(client.files.get(&subject), Some(Some(_)));
         let decided = match call {
             Call::Make((dir, name), kind, inline_data) => {
-                let new = New { kind: *kind, mode: MODE, uid: 0, gid: 0, inline_data: inline_data.as_deref() };
+                let new = New {
+                    kind: *kind,
+                    mode: MODE,
+                    uid: 0,
+                    gid: 0,
+                    inline_data: inline_data.as_deref(),
+                };
                 core.make(*dir, name.as_bytes(), new, now)
             }
-            Call::Remove((dir, name), is_dir) => core.remove(
-                *dir, name.as_bytes(),
-                *is_dir,
-                |f| client.files.contains_key(&f),
-                now,
-            ),
+            Call::Remove((dir, name), is_dir) => {
+                core.remove(*dir, name.as_bytes(), *is_dir, |f| client.files.contains_key(&f), now)
+            }
             Call::Chmod(inode, mode) if !has_handle => {
                 core.set(*inode, &SetAttr { mode: Some(*mode), ..SetAttr::default() }, now)
             }

@@ -24,7 +24,8 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
                     Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
                 }
                 (_, Some(bytes)) => {
-                    let (replace, source) = (Replace::Nothing, Source::InlineData(InlineData(bytes)));
+                    let (replace, source) =
+                        (Replace::Nothing, Source::InlineData(InlineData(bytes)));
                     Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
                 }
             }
@@ -79,7 +80,7 @@ impl Sim {
     }
 
     pub(super) fn set_quota(&mut self, names: u64) {
-        let limit = roster::Change::Limit { path: "v".into(), bytes: None, names: Some(names) };
+        let limit = user_table::Change::Limit { path: "v".into(), bytes: None, names: Some(names) };
         self.w.change(&limit).expect("set");
     }
 
@@ -117,7 +118,8 @@ impl Sim {
     }
 
     fn tamper(&self, c: usize, batch: &mut Batch) {
-        if self.broken == Some(Break::Tenure) && self.w.now < self.clients[c].paused_until {
+        if self.broken == Some(Break::DelegationState) && self.w.now < self.clients[c].paused_until
+        {
             batch.changes.insert(0, Change::returns(ALL));
         }
         for Change { inode, act, .. } in &mut batch.changes {

@@ -15,13 +15,15 @@ mod model;
 use crate::common::{OpenFile, World, seeds_by_form};
 use client::Client;
 use ebb_client::delegated::WAIT_MAX;
-use ebb_dataplane_protocol::{Backing, InlineData, HandleId, InodeId, Sequence, SessionId, VolumeId};
+use ebb_dataplane_protocol::{
+    Backing, HandleId, InlineData, InodeId, Sequence, SessionId, VolumeId,
+};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Batched, Change};
 use ebb_metaplane_protocol::job::HOLD_MS_MAX;
 use ebb_metaplane_protocol::query::KnownPart;
 use ebb_metaplane_protocol::{
-    Attr, Command, FileKind, FsError, FsResult, Op, Query, QueryReply, Time, roster,
+    Attr, Command, FileKind, FsError, FsResult, Op, Query, QueryReply, Time, user_table,
 };
 use model::{Call, MODE, Place, Queued, Tree, stamps};
 use rand::rngs::StdRng;
@@ -41,7 +43,7 @@ enum Break {
     /// The `stat` of a file doesn't recall its directory.
     Cover,
     /// A pause of the holder ends its delegations.
-    Tenure,
+    DelegationState,
     /// A directory is returned before its open files have handles.
     Handles,
     /// A removal takes whichever object the file has by then.
@@ -226,7 +228,7 @@ fn each_rule_that_is_taken_out_is_noticed() {
     let rules = [
         Order,
         Cover,
-        Tenure,
+        DelegationState,
         Handles,
         Lineage,
         Times,

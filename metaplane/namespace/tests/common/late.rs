@@ -62,7 +62,7 @@ impl World {
         }
     }
     /// Handles a changed source of a copy: an outside change, unless the file has dirty data.
-    pub fn look_at_base(&mut self, plan: &StorePlan) {
+    pub fn check_base(&mut self, plan: &StorePlan) {
         let inode = plan.inode;
         let Some(b) = plan.layout.backing.clone() else { return };
         let found = match self.bucket.objects.get(&b.key) {
@@ -119,7 +119,7 @@ impl World {
         let work = self.read().key_work(None, 10_000, false, Time(self.now)).expect("readable");
         for w in work.into_iter().filter(|w| w.kind == KeyWorkKind::FinalCheck) {
             let nonce = self.nonce();
-            let begin = Command::LookBegin(vec![(w.key.clone(), nonce)]);
+            let begin = Command::FinalCheckBegin(vec![(w.key.clone(), nonce)]);
             let CommandReply::Keys(go_on) = self.apply(begin) else { panic!("it answers keys") };
             if go_on.is_empty() {
                 continue;

@@ -5,16 +5,16 @@
 mod bucket;
 mod cold;
 mod late;
+mod new_files;
 mod node;
 mod states;
-mod new_files;
 mod xattrs;
 pub use bucket::{Bucket, Object, attrs_of};
 pub use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
 use late::left_over;
+pub use new_files::{batch, making};
 use node::Held;
 pub use states::{check, dump, load};
-pub use new_files::{batch, making};
 
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::*;
@@ -237,7 +237,7 @@ impl World {
         }
     }
     /// Expects the content of S3 for a file that came from the bucket.
-    fn expect_known(&mut self, inode: InodeId, layout: &FileView) {
+    fn expect_known(&mut self, inode: InodeId, layout: &FileLayout) {
         let found = layout.backing.as_ref().and_then(|b| self.bucket.objects.get(&b.key));
         let body = found.map_or(Vec::new(), |o| o.body.clone());
         self.expected.entry(inode).or_insert(body);
@@ -282,9 +282,9 @@ impl World {
     /// Writes under the present grant, without asking for a new one. `Err`: the node refused.
     pub fn write_once(&mut self, f: &mut OpenFile, at: u64, bytes: &[u8]) -> Result<(), ()> {
         // R26: the present primary of the group refuses grants from before its primary term.
-        let group = PgId::of(f.inode, RunIndex(0), 64);
+        let group = PgId::of(f.inode, StripeIndex(0), 64);
         let since = self.read().map().map_err(drop)?.pgs[usize::from(group.0)].since_map_version;
-        if f.grant.least_map_version < since {
+        if f.grant.min_map_version < since {
             return Err(());
         }
         self.node.entry(f.inode).or_default().write(&f.grant, at, bytes)?;
@@ -292,7 +292,8 @@ impl World {
         f.ends.push((f.grant.generation, end));
         // A write under a grant from before a truncate counts as before it, as long as this node
         // hasn't journaled the truncate, which is answered only after every primary has.
-        let truncates = self.read().grant_view(f.inode).map_or(Vec::new(), |g| g.layout.truncates);
+        let truncates =
+            self.read().control_grant(f.inode).map_or(Vec::new(), |g| g.layout.truncates);
         let end = truncates
             .iter()
             .filter(|c| c.generation >= f.grant.generation)
@@ -567,7 +568,7 @@ impl World {
             self.report(&flight, result);
         }
         if source_changed && let Flight::Put { plan, .. } = &flight {
-            self.look_at_base(plan);
+            self.check_base(plan);
         }
     }
     /// kill -9: requests that were sent may still be carried out.
@@ -629,8 +630,8 @@ impl World {
                 let h = self.node.entry(*inode).or_default();
                 h.pins.retain(|&g, _| g > generation.0);
             }
-            Notice::ApplyView { inode, .. } => {
-                if let Ok(grant) = self.read().grant_view(*inode) {
+            Notice::ApplyLayout { inode, .. } => {
+                if let Ok(grant) = self.read().control_grant(*inode) {
                     self.node.entry(*inode).or_default().install(&grant.layout);
                 }
             }

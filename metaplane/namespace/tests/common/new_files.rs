@@ -22,7 +22,8 @@ pub fn batch(number: u64, changes: Vec<Change>, dirs: &[InodeId]) -> Batch {
 
 /// The change that makes a file.
 pub fn making(number: u64, dir: InodeId, name: &str, inline_data: Option<&[u8]>) -> Change {
-    let (stat, inline_data) = (Stat { mode: 0o640, ..Stat::default() }, inline_data.map(|b| InlineData(b.to_vec())));
+    let (stat, inline_data) =
+        (Stat { mode: 0o640, ..Stat::default() }, inline_data.map(|b| InlineData(b.to_vec())));
     let act = Act::Make { name: name.into(), at: Time(1), kind: FileKind::File, stat, inline_data };
     Change { dir, inode: InodeId(number).with_origin(dir.origin()), act }
 }
@@ -37,7 +38,10 @@ impl World {
         bytes: &[u8],
         replace: Replace,
     ) -> FsResult<Attr> {
-        match self.op(s, publishing(parent, name, replace, Source::InlineData(InlineData(bytes.to_vec()))))? {
+        match self.op(
+            s,
+            publishing(parent, name, replace, Source::InlineData(InlineData(bytes.to_vec()))),
+        )? {
             OpOutcome::Attr(attr) => {
                 self.expected.insert(attr.inode, bytes.to_vec());
                 Ok(attr)
@@ -70,7 +74,8 @@ impl World {
         name: &str,
         inline_data: Option<&[u8]>,
     ) -> Option<InodeId> {
-        let change = making(self.batch(s, Vec::new(), &[]).numbers.first()?, dir, name, inline_data);
+        let change =
+            making(self.batch(s, Vec::new(), &[]).numbers.first()?, dir, name, inline_data);
         let inode = Some(change.inode).filter(|_| self.queue(s, change))?;
         self.expected.insert(inode, inline_data.unwrap_or_default().to_vec());
         Some(inode)
@@ -78,7 +83,8 @@ impl World {
     /// Whether a file that was made without inline data gets these bytes.
     pub fn fill(&mut self, s: SessionId, dir: InodeId, inode: InodeId, bytes: &[u8]) -> bool {
         let stat = Stat { mode: 0o600, ctime: Time(self.now), ..Stat::default() };
-        let act = Act::Set { lineage: Lineage(1), stat, inline_data: Some(InlineData(bytes.to_vec())) };
+        let act =
+            Act::Set { lineage: Lineage(1), stat, inline_data: Some(InlineData(bytes.to_vec())) };
         let is_taken = self.queue(s, Change { dir, inode, act });
         if is_taken {
             assert_eq!(self.expected.insert(inode, bytes.to_vec()), Some(vec![]), "it hides bytes");

@@ -10,13 +10,13 @@ pub type Extents = Vec<(u64, u64, Vec<u8>)>;
 #[derive(Clone, Debug, Default)]
 pub struct Held {
     pub min_generation: u64,
-    pub layout: FileView,
+    pub layout: FileLayout,
     pub extents: Extents,
     pub pins: BTreeMap<u64, Extents>,
 }
 
 impl Held {
-    pub fn install(&mut self, layout: &FileView) {
+    pub fn install(&mut self, layout: &FileLayout) {
         if layout.version < self.layout.version {
             return;
         }

@@ -51,7 +51,7 @@ fn at_rest_the_bucket_holds_each_name_of_a_file() {
 /// The same with other programs that replace objects: their content and ours both survive, under
 /// some name.
 #[test]
-fn a_stranger_at_one_name_of_a_file_takes_nothing_from_the_others() {
+fn a_foreign_object_at_one_name_of_a_file_takes_nothing_from_the_others() {
     for seed in seeds_by_form(60, 300) {
         println!("seed {seed}");
         let mut r = Run::new(seed, true);
@@ -237,7 +237,7 @@ fn a_dump_of_any_moment_loads_as_a_sound_namespace() {
 }
 
 #[test]
-fn strangers_objects_and_ours_both_survive() {
+fn foreign_objects_and_ours_both_survive() {
     for seed in seeds_by_form(60, 300) {
         println!("seed {seed}");
         let mut r = run(seed, true, 300);

@@ -514,12 +514,12 @@ impl Run {
     pub(crate) fn check_replacements(&mut self) {
         let r = self.w.read();
         for (inode, want) in &self.w.expected {
-            let Ok(grant) = r.grant_view(*inode) else { continue };
-            let pg = PgId::of(*inode, RunIndex(0), PgCount::new(64));
+            let Ok(grant) = r.control_grant(*inode) else { continue };
+            let pg = PgId::of(*inode, StripeIndex(0), PgCount::new(64));
             let held = r.held_in(pg, u64::MAX, None, usize::MAX).expect("readable");
             let may = grant.alloc_limit > 0 && grant.generation > grant.layout.clean_generation;
             assert_eq!(held.contains(inode), may, "{inode}: the table is wrong");
-            assert_eq!(r.may_stand_in(pg, u64::MAX), Ok(held.is_empty()));
+            assert_eq!(r.may_replace_member(pg, u64::MAX), Ok(held.is_empty()));
             if held.contains(inode) {
                 continue;
             }
@@ -559,8 +559,8 @@ impl Run {
             let refused = w.apply(Command::RemoveNode { node, cut_off });
             assert!(matches!(refused, CommandReply::Refused(_)), "{inodes:?} would be lost");
             for id in &inodes {
-                let FileView { backing: base, inline_data, .. } =
-                    w.read().grant_view(*id).expect("there").layout;
+                let FileLayout { backing: base, inline_data, .. } =
+                    w.read().control_grant(*id).expect("there").layout;
                 let told = w.read().given_up(*id).expect("readable").expect("there");
                 let inline_bytes = Some(inline_data.0.len() as u64).filter(|bytes| *bytes > 0);
                 assert_eq!(told.stored, base.as_ref().map(|b| b.length).or(inline_bytes));

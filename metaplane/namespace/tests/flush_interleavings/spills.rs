@@ -19,7 +19,8 @@ fn files(w: &World) -> Vec<(InodeId, String)> {
 fn lose(r: &mut Run, file: InodeId, path: &str) -> bool {
     r.end_delegations();
     let (node, w) = (r.node.expect("registered"), &mut r.w);
-    let was_spilled = w.read().grant_view(file).is_ok_and(|grant| grant.layout.backing.is_some());
+    let was_spilled =
+        w.read().control_grant(file).is_ok_and(|grant| grant.layout.backing.is_some());
     w.done(Command::AbandonInodes { node, cut_off: u64::MAX, inodes: vec![file] });
     if w.read().attr(file).is_ok() {
         return false;

@@ -64,7 +64,7 @@ impl World {
             self.s3.bucket_config(BUCKET),
         );
         config.ready_file = Some(self.dir.path().join(format!("{dir}.ready")));
-        config.s3_patience_s = 10;
+        config.s3_start_timeout_s = 10;
         // An injected SlowDown fails its request.
         config.bucket.timeouts.throttled_ms = 0;
         config.timings.flush_after_ms = 3_600_000;

@@ -12,8 +12,8 @@
 mod open_leases;
 mod table;
 
-pub use open_leases::Lent;
-pub use table::{RecallExemption, Leases};
+pub use open_leases::OpenLeaseTable;
+pub use table::{Leases, RecallExemption};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
@@ -41,7 +41,7 @@ pub struct SharedLeases {
 #[derive(Default)]
 struct LeaseState {
     leases: Leases,
-    open_leases: Lent,
+    open_leases: OpenLeaseTable,
     /// Waiting `Watch` calls, which the next recall answers.
     watch_calls: HashMap<SessionId, Arc<Notify>>,
     /// Sessions that get no new leases of any kind, because their user has too many (R122).
@@ -151,7 +151,8 @@ impl SharedLeases {
         by: Option<(SessionId, Sequence)>,
     ) -> Waits {
         self.with(|s| {
-            let kept = by.and_then(|by| Some(RecallExemption { session: by.0, dirs: s.kept.get(&by)? }));
+            let kept =
+                by.and_then(|by| Some(RecallExemption { session: by.0, dirs: s.kept.get(&by)? }));
             let waits = s.leases.applied(read, written, kept, Instant::now());
             for session in s.leases.recalled() {
                 if let Some(call) = s.watch_calls.get(&session) {

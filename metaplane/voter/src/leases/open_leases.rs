@@ -5,11 +5,11 @@
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{LENT_PER_SESSION_MAX, RECALLS_MAX};
+use ebb_metaplane_protocol::lease::{OPEN_LEASES_PER_SESSION_MAX, RECALLS_MAX};
 use std::collections::BTreeMap;
 
 /// Maximum number of open leases of all sessions together.
-const LENT_MAX: usize = 2_000_000;
+const OPEN_LEASES_MAX: usize = 2_000_000;
 
 #[derive(Default)]
 struct SessionLeases {
@@ -27,7 +27,7 @@ struct SessionLeases {
 /// An open lease doesn't expire with the lease on the client's cache. It ends when the session
 /// returns the file, or when the session ends.
 #[derive(Default)]
-pub struct Lent {
+pub struct OpenLeaseTable {
     term: u64,
     files: HashMap<InodeId, Vec<(SessionId, u64)>>,
     sessions: HashMap<SessionId, SessionLeases>,
@@ -36,7 +36,7 @@ pub struct Lent {
     unsettled: Option<HashSet<SessionId>>,
 }
 
-impl Lent {
+impl OpenLeaseTable {
     /// Notes that this voter leads in `term`. Must come before every other call.
     pub fn lead(&mut self, term: u64) {
         if self.term != term {
@@ -62,7 +62,7 @@ impl Lent {
     /// Returns `false` if there are too many open leases.
     pub fn grant(&mut self, session: SessionId, inode: InodeId, number: u64) -> bool {
         let has = self.sessions.get(&session).map_or(0, |b| b.files.len());
-        if has >= LENT_PER_SESSION_MAX || self.count >= LENT_MAX {
+        if has >= OPEN_LEASES_PER_SESSION_MAX || self.count >= OPEN_LEASES_MAX {
             return false;
         }
         let leases = self.sessions.entry(session).or_default();
@@ -79,7 +79,7 @@ impl Lent {
     /// Whether the sessions of one user may get more open leases (R122).
     pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
         let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
-        ebb_dataplane_protocol::share::has_room(LENT_MAX, self.count, own)
+        ebb_dataplane_protocol::share::has_room(OPEN_LEASES_MAX, self.count, own)
     }
 
     /// Ends open leases up to the given numbers. `session` has closed the files, or has handles in

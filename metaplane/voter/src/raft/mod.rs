@@ -30,8 +30,8 @@ mod rows;
 mod skips;
 pub mod snapshot;
 pub mod state;
-pub mod write_gate;
 pub mod wire;
+pub mod write_gate;
 
 pub use state::Raft;
 

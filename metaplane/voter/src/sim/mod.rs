@@ -23,15 +23,15 @@
 //! sim::groups -- --nocapture`.
 
 mod clients;
-mod rng;
 mod disk;
-mod processes;
+mod faults;
 mod net;
+mod processes;
+mod rng;
 pub(crate) mod runtime;
 mod seen;
 mod silence;
 mod slow_links;
-mod faults;
 mod world;
 
 use clients::Client;

@@ -37,7 +37,7 @@ async fn play(seed: u64) -> bool {
 }
 
 #[test]
-fn a_command_fails_only_together_with_its_lead() {
+fn a_command_fails_only_together_with_its_leadership() {
     let outlives = |seed: &u64| {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");

@@ -7,7 +7,7 @@ use super::world::{Process, World, address};
 use crate::raft::environment::Pace;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
-use ebb_dataplane_protocol::{InlineData, ClusterId, Incarnation, InodeId, Sequence, SessionId};
+use ebb_dataplane_protocol::{ClusterId, Incarnation, InlineData, InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::{Command, CommandReply, Op};

@@ -1,9 +1,9 @@
 //! A simulated group of voters. Each has a device, and a process that may end at any moment. Also
 //! keeps what was observed of them.
 
-use super::rng::SimRng;
 use super::disk::{Device, DiskDefect, Power};
 use super::net::Net;
+use super::rng::SimRng;
 use super::seen::Seen;
 use crate::VoterConfig;
 use crate::raft::Raft;

@@ -3,8 +3,8 @@
 use super::{Findings, Installation, Level};
 use crate::cluster::local::{dead_controller_warning, local_layout};
 use crate::observe::watch::{self, Safety, Watcher};
-use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_bucket::{Bucket, ErrorKind};
+use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};

@@ -133,7 +133,8 @@ impl Installation {
         let default_files = default_files.filter(|_| !is_local && args.config.is_empty());
         for file in default_files.chain(args.config.iter().cloned()) {
             if let Err(why) = found.add_server(&file) {
-                let advice = "give a server's file (docs/run/OPERATIONS.md) that this user may read";
+                let advice =
+                    "give a server's file (docs/run/OPERATIONS.md) that this user may read";
                 findings.error("settings", format!("{}: {why}", file.display()), advice);
             }
             found.settings.push(file);
@@ -149,7 +150,8 @@ impl Installation {
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
                     found.is_running = process::running_pid(&layout, "controller").is_some()
-                        || servers.any(|voter| process::running_pid(&layout, &name(voter.id)).is_some());
+                        || servers
+                            .any(|voter| process::running_pid(&layout, &name(voter.id)).is_some());
                     if !found.is_running {
                         found.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
                         found.ports = config.meta_addresses();
