@@ -260,8 +260,14 @@ fn publish(parent: InodeId, source: Source) -> Op {
 
 /// Makes the file `g`.
 fn queued_file(dir: InodeId, inode: InodeId) -> batch::Change {
-    let (stat, body) = (batch::Stat::default(), Some(ebb_client::InlineData(vec![1])));
-    let act = batch::Act::Make { name: b"g".into(), at: Time(1), kind: FileKind::File, stat, body };
+    let (stat, inline_data) = (batch::Stat::default(), Some(ebb_client::InlineData(vec![1])));
+    let act = batch::Act::Make {
+        name: b"g".into(),
+        at: Time(1),
+        kind: FileKind::File,
+        stat,
+        inline_data,
+    };
     batch::Change { dir, inode, act }
 }
 
@@ -407,7 +413,7 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
         assert_eq!((&got.applied.delegated[..], got.listings.len()), (&[own][..], 1));
         let new = InodeId(got.applied.numbers.first().expect("a number")).with_origin(dir.origin());
         let (inode, lineage) = (file.inode, file.lineage);
-        let set = batch::Act::Set { lineage, stat: batch::Stat::default(), body: None };
+        let set = batch::Act::Set { lineage, stat: batch::Stat::default(), inline_data: None };
         let remove = batch::Act::Remove { name: b"f".into(), at: Time(1), lineage };
         // He names her directory, or her file as one in his directory.
         for (dir, made) in [(dir, new), (own, inode)] {

@@ -250,7 +250,7 @@ impl Heartbeat {
             map_version: version.unwrap_or_default(),
             stats,
             dirty_groups: groups.into_iter().collect(),
-            wishes: membership_requests,
+            membership_requests,
             s3_error: self.s3_error.last(),
             s3_requests: bucket.as_ref().map(ebb_bucket::Bucket::requests).unwrap_or_default(),
             s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),

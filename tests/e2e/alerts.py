@@ -25,8 +25,8 @@ from harness import (
     check_time,
     cluster,
     free_port,
-    slow,
     paused_process,
+    slow,
     wait_for,
 )
 from metrics import MIB, ROOT, address_of, fetch, targets
@@ -162,7 +162,9 @@ def test_each_alert_has_a_fault_in_this_file():
     injected = set(re.findall(r'fires\(\s*"(Ebb\w+)"', Path(__file__).read_text()))
     rules = set(re.findall(r"alert: (\w+)", RULES))
     page = set(re.findall(r"\| `(Ebb\w+)`", (ROOT / "docs/run/METRICS.md").read_text()))
-    check(rules == injected == page, f"rules {rules}, faults {injected}, docs/run/METRICS.md {page}")
+    check(
+        rules == injected == page, f"rules {rules}, faults {injected}, docs/run/METRICS.md {page}"
+    )
 
 
 @also_timed

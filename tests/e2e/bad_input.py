@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import harness
-from harness import HANG_SECONDS, check, cluster, free_port, slow, paused_process
+from harness import HANG_SECONDS, check, cluster, free_port, paused_process, slow
 
 
 def refused(p, code, *words):

@@ -7,7 +7,7 @@ import sys
 import time
 
 import harness
-from harness import check, cluster, digest, make_tree, same, slow, paused_process, wait_for
+from harness import check, cluster, digest, make_tree, paused_process, same, slow, wait_for
 
 FILES = int(os.environ.get("EBB_E2E_FILES", "1500"))
 

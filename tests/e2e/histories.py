@@ -14,7 +14,7 @@ import subprocess
 import time
 
 import harness
-from harness import alone, check, cluster, slow, paused_process, wait_for
+from harness import alone, check, cluster, paused_process, slow, wait_for
 from partitions import in_namespaces, machines
 from voters import complete, leader, voter_elsewhere, voters
 

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import harness
-from harness import check, cluster, server_of, slow, paused_process, wait_for
+from harness import check, cluster, paused_process, server_of, slow, wait_for
 
 # Eight workers write in parallel, each in a directory of its own; then one reads everything.
 WORK = """

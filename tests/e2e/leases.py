@@ -23,13 +23,13 @@ from harness import (
     expect_delegated,
     is_delegated,
     mount_stats,
+    paused_process,
     server_of,
     slow,
-    paused_process,
     time_limit,
     wait_for,
 )
-from keeper import finish, python
+from supervisor import finish, python
 from voters import leader
 
 

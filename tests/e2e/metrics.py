@@ -14,7 +14,7 @@ import urllib.parse
 from pathlib import Path
 
 import harness
-from harness import HANG_SECONDS, check, cluster, free_port, slow, paused_process, wait_for
+from harness import HANG_SECONDS, check, cluster, free_port, paused_process, slow, wait_for
 
 ROOT = Path(__file__).parents[2]
 MIB = 1 << 20

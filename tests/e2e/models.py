@@ -21,7 +21,7 @@ from harness import (
     time_limit,
     wait_for,
 )
-from keeper import replace_server
+from supervisor import replace_server
 
 MIB = 1 << 20
 HEADER = (2).to_bytes(8, "little") + b'{"'

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 
-from harness import check, cluster, kill_mount, server_of, slow, pause_process, wait_for
+from harness import check, cluster, kill_mount, pause_process, server_of, slow, wait_for
 from leases import counters
 from voters import leader
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import harness
 import pages
-from harness import check, cluster, free_port, slow, paused_process, wait_for
+from harness import check, cluster, free_port, paused_process, slow, wait_for
 from network import HERE, ip, network
 from partitions import in_namespaces
 

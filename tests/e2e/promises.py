@@ -33,9 +33,9 @@ from harness import (
     kill_mount,
     mount_stats,
     names_in,
+    paused_process,
     server_of,
     slow,
-    paused_process,
     stop_holders,
     wait_for,
 )

@@ -6,7 +6,7 @@ import os
 import random
 import time
 
-from harness import also_delegated, check, cluster, directory, slow, paused_process, wait_for
+from harness import also_delegated, check, cluster, directory, paused_process, slow, wait_for
 from kills import Writer
 from lost_nodes import lose
 

@@ -21,10 +21,10 @@ from harness import (
     digest,
     kill_mount,
     mount_stats,
+    paused_process,
     same,
     server_of,
     slow,
-    paused_process,
     wait_for,
 )
 

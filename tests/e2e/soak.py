@@ -13,7 +13,7 @@ import time
 import soak_work
 from buckets import BUCKET
 from front import refuse
-from harness import check, cluster, kill_mount, server_of, slow, paused_process, wait_for
+from harness import check, cluster, kill_mount, paused_process, server_of, slow, wait_for
 from network import limit_ports, own_loopback
 from partitions import in_namespaces
 from users import team

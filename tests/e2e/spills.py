@@ -8,7 +8,7 @@ import shutil
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from harness import check, cluster, is_running, slow, paused_process, wait_for
+from harness import check, cluster, is_running, paused_process, slow, wait_for
 from jobs import begin, spilled
 from lost_nodes import healed, id_of, lose, write
 

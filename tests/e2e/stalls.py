@@ -10,7 +10,7 @@ import subprocess
 import time
 
 import harness
-from harness import check, cluster, slow, paused_process, wait_for
+from harness import check, cluster, paused_process, slow, wait_for
 from sizing import PROGRAM
 
 

@@ -31,9 +31,9 @@ from harness import (
     cluster,
     directory,
     is_running,
+    paused_process,
     server_of,
     slow,
-    paused_process,
     stop_holders,
     supervisor_of,
     time_limit,
@@ -166,7 +166,9 @@ def test_a_mount_whose_servers_die_young_lets_others_append():
     with cluster() as c:
         a, b, stop = c.mount("a"), c.mount("b"), c.dir.parent / "stop"
         (a / "log").touch()
-        first = subprocess.Popen([sys.executable, supervisor_work.__file__, "appends", a, stop, "1"])
+        first = subprocess.Popen(
+            [sys.executable, supervisor_work.__file__, "appends", a, stop, "1"]
+        )
         wait_for("the first line", lambda: (a / "log").stat().st_size > 0)
         replace_server(a)
         second = subprocess.Popen(["sh", "-c", f"echo second >> {b}/log"])
@@ -461,7 +463,7 @@ def test_another_user_cannot_pose_as_a_supervisor():
         m = c.mount()
         pretend = """
 import socket
-os.setuid(65534); names = [f"\\0ebb-keeper-0:{sys.argv[1]}-{n}" for n in range(100)]
+os.setuid(65534); names = [f"\\0ebb-supervisor-0:{sys.argv[1]}-{n}" for n in range(100)]
 sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in names]
 [(s.bind(name), s.listen()) for s, name in zip(sockets, names)]; wait()
 """

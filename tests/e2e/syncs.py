@@ -16,7 +16,7 @@ import time
 from os import O_APPEND, O_DIRECT, O_DSYNC, O_SYNC
 
 from harness import check, cluster, kill_mount, slow, wait_for
-from keeper import replace_server
+from supervisor import replace_server
 from through import make_through
 
 PAGE, MIB = 4096, 1 << 20

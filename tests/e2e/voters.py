@@ -17,7 +17,7 @@ from pathlib import Path
 
 import cloud
 import harness
-from harness import Failure, check, cluster, slow, paused_process, wait_for
+from harness import Failure, check, cluster, paused_process, slow, wait_for
 from partitions import in_namespaces, machines
 
 ROUNDS = int(os.environ.get("EBB_SOAK", "1"))

@@ -192,9 +192,9 @@ mod tests {
         ];
         let encoded = records.map(|record| codec::encode(&record));
         assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
-        let (name, body) = (vec![b'n'; 9], Some(InlineData(vec![35; 9])));
+        let (name, inline_data) = (vec![b'n'; 9], Some(InlineData(vec![35; 9])));
         let stat = Stat { mode: 36, gid: 37, mtime: Time(38), ..Stat::default() };
-        let act = Act::Make { name, at: Time(39), kind: FileKind::Symlink, stat, body };
+        let act = Act::Make { name, at: Time(39), kind: FileKind::Symlink, stat, inline_data };
         let change = Change { dir: InodeId(40), inode, act };
         let (most, change) = (change.bytes(), codec::encode(&SavedChange { call, change }));
         assert!(change.len() + 4 <= most, "a batch fits into an extent");

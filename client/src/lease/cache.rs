@@ -1,7 +1,7 @@
 //! The client's cache of attributes, names, listings and open leases.
 
+use super::ahead::Streak;
 use super::open_leases::OpenLeases;
-use super::prefetch::Streak;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};

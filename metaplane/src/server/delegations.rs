@@ -91,8 +91,8 @@ impl Service {
             for change in batch.changes.iter_mut().filter(|change| change.act != Act::Return) {
                 // A placeholder: a symbolic link without a target, which the state machine reports
                 // as dropped.
-                let (name, at, stat, body) = Default::default();
-                change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, body };
+                let (name, at, stat, inline_data) = Default::default();
+                change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, inline_data };
             }
         }
         // A holder sends no lookups in the directories where it makes names. So only this refresh

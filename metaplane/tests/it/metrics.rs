@@ -62,7 +62,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             map_version: MapVersion(0),
             stats: vec![core; CORES.into()],
             dirty_groups: Vec::new(),
-            wishes: Default::default(),
+            membership_requests: Default::default(),
             s3_error: None,
             s3_requests: Default::default(),
             s3_failing: false,

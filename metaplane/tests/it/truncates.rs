@@ -94,7 +94,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
             map_version: MapVersion(0),
             stats: Vec::new(),
             dirty_groups: Vec::new(),
-            wishes: Default::default(),
+            membership_requests: Default::default(),
             s3_error: None,
             s3_requests: Default::default(),
             s3_failing: false,

@@ -1,5 +1,5 @@
 //! The supervisor: a small process that holds a mount's device and journal open, and starts a new
-//! server when the old one has died (docs/adr/0019-keeper.md).
+//! server when the old one has died (docs/adr/0019-supervisor.md).
 //!
 //! The kernel ends a mount only when the last descriptor of its device is closed. The supervisor
 //! reads no request, has one thread, and never uses the mount. Both processes run the same command

@@ -60,9 +60,9 @@ impl LeaseState {
 }
 
 /// The guard of [`SharedLeases::exempt_from_recall`]. Dropping it ends the exemption from recalls.
-pub struct RecallExemption<'a>(&'a SharedLeases, (SessionId, Sequence));
+pub struct ExemptionGuard<'a>(&'a SharedLeases, (SessionId, Sequence));
 
-impl Drop for RecallExemption<'_> {
+impl Drop for ExemptionGuard<'_> {
     fn drop(&mut self) {
         self.0.state().kept.remove(&self.1);
     }
@@ -129,12 +129,12 @@ impl SharedLeases {
         session: SessionId,
         sequence: Sequence,
         dirs: Vec<(InodeId, u64)>,
-    ) -> Option<RecallExemption<'_>> {
+    ) -> Option<ExemptionGuard<'_>> {
         if dirs.is_empty() {
             return None;
         }
         self.state().kept.insert((session, sequence), dirs);
-        Some(RecallExemption(self, (session, sequence)))
+        Some(ExemptionGuard(self, (session, sequence)))
     }
 
     /// Marks a directory that all users change, so that replies which show it wait only for its own
