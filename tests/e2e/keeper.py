@@ -461,7 +461,7 @@ def test_another_user_cannot_stand_in_for_a_keeper():
         m = c.mount()
         pretend = """
 import socket
-os.setuid(65534); names = [f"\\0ebb-keeper-0:{sys.argv[1]}-{n}" for n in range(100)]
+os.setuid(65534); names = ["\\0" + f"ebb-keeper-0:{sys.argv[1]}-{n}" for n in range(100)]
 sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in names]
 [(s.bind(name), s.listen()) for s, name in zip(sockets, names)]; wait()
 """
