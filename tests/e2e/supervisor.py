@@ -463,7 +463,7 @@ def test_another_user_cannot_pose_as_a_supervisor():
         m = c.mount()
         pretend = """
 import socket
-os.setuid(65534); names = [f"\\0ebb-supervisor-0:{sys.argv[1]}-{n}" for n in range(100)]
+os.setuid(65534); names = ["\\0" + f"ebb-supervisor-0:{sys.argv[1]}-{n}" for n in range(100)]
 sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in names]
 [(s.bind(name), s.listen()) for s, name in zip(sockets, names)]; wait()
 """
