@@ -198,11 +198,9 @@ impl OpenInode {
         let mut end = std::pin::pin!(self.new_end());
         let end = match tokio::time::timeout(LAST_BYTE_WAIT, &mut end).await {
             Ok(end) => end,
-            Err(_) => {
-                // A slow node must not keep the old bytes in use.
-                self.drop_from_other_caches(None).await;
-                end.await
-            }
+            // A slow node must not keep the old bytes in use. The read goes on meanwhile: the drop
+            // may wait for a page whose read needs a lock that this read holds.
+            Err(_) => futures::join!(self.drop_from_other_caches(None), end).1,
         };
         self.drop_from_other_caches(end).await;
     }
