@@ -234,10 +234,15 @@ impl Service {
         }
     }
 
-    /// Records the leader's address in the membership.
+    /// Completes an interrupted change of voters, and records the leader's address in the
+    /// membership.
     async fn run_membership(self: &Arc<Self>, stop: Stop) {
-        while let Err(e) = self.voter.update_own_address().await {
-            tracing::debug!(error = %e, "noting the leader's address");
+        let update = || async {
+            self.voter.end_joint_membership().await.map_err(|e| e.to_string())?;
+            self.voter.update_own_address().await
+        };
+        while let Err(e) = update().await {
+            tracing::debug!(error = %e, "updating the membership failed; retrying");
             if stop.sleep(Duration::from_millis(500)).await {
                 return;
             }

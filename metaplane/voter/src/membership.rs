@@ -272,6 +272,22 @@ impl Voter {
             .collect()
     }
 
+    /// Completes a change of voters that was interrupted in its joint membership, for example by a
+    /// change of the leader. Until then the group needs majorities of the old and the new voters.
+    #[boxed]
+    pub async fn end_joint_membership(&self) -> FsResult<()> {
+        if !self.has_joint_membership() {
+            return Ok(());
+        }
+        self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
+    }
+
+    pub(crate) fn has_joint_membership(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.membership().get_joint_config().len() > 1
+    }
+
     /// Updates the leader's own address and directory in the membership.
     #[boxed]
     pub async fn update_own_address(&self) -> Result<(), String> {
@@ -296,6 +312,7 @@ impl Voter {
             )));
         }
         self.lead_confirmed().await?;
+        self.end_joint_membership().await?;
         let node = VoterNode { addr: address, store: there.store };
         match self.node_of(id) {
             Some(known) if known != node => {
@@ -338,6 +355,7 @@ impl Voter {
     #[boxed]
     pub async fn remove_voter(&self, id: u64) -> FsResult<()> {
         self.lead_confirmed().await?;
+        self.end_joint_membership().await?;
         let begun = Instant::now();
         let voter = loop {
             let all = self.voters();
@@ -348,7 +366,7 @@ impl Voter {
                     || v.heard_ms.is_some_and(|ms| u128::from(ms) < waited.as_millis())
             };
             let remain: Vec<&VoterStatus> =
-                all.iter().filter(|v| v.id != id && v.role != VoterRole::Learner).collect();
+                all.iter().filter(|v| v.id != id && self.votes(v.id)).collect();
             let answer = remain.iter().copied().filter(answered).count();
             if answer * 2 > remain.len() {
                 break voter.clone();

@@ -241,3 +241,53 @@ fn a_group_can_lose_an_old_voter_as_soon_as_it_shows_the_new_one() {
         timeout(Duration::from_secs(60), all).await.expect("the other two are a majority");
     });
 }
+
+/// A group of two voters whose leader has stopped adding the voter 4 in the joint membership.
+/// Returns the leader and the other old voter.
+async fn interrupted_addition(seed: u64) -> (Arc<World>, Arc<Process>, u64) {
+    let (world, leader) = group(seed, SLOW).await;
+    let old = follower_of(&leader);
+    let removed = old % 3 + 1;
+    leader.voter.remove_voter(removed).await.expect("removed");
+    world.crash(removed);
+    world.make(4, BTreeMap::from([(leader.id.to_string(), address(leader.id))]), true);
+    world.start(4);
+    let add = async {
+        loop {
+            let _ = leader.voter.add_voter(4, address(4)).await;
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let is_joint = wait_for("the joint membership", 30, || leader.voter.has_joint_membership());
+    tokio::select! { () = add => {}, () = is_joint => {} }
+    open_session(&leader, 1).await;
+    assert!(leader.voter.has_joint_membership());
+    (world, leader, old)
+}
+
+#[test]
+fn an_interrupted_addition_lets_no_removal_stop_the_group() {
+    simulate(async |seed| {
+        let (world, leader, old) = interrupted_addition(seed).await;
+        world.crash(4);
+        leader.voter.remove_voter(old).await.expect_err("only one of two voters would be left");
+        let serves = timeout(Duration::from_secs(60), open_session(&leader, 2));
+        serves.await.expect("the old voters are a majority");
+    });
+}
+
+#[test]
+fn a_new_voter_that_leads_completes_its_own_addition() {
+    simulate(async |seed| {
+        let (world, leader, old) = interrupted_addition(seed).await;
+        let new = world.process(4).expect("it runs");
+        leader.voter.hand_over_to(4).await;
+        wait_for("the new leader", 30, || new.leads().is_some()).await;
+        while new.voter.add_voter(4, address(4)).await.is_err() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        world.crash(old);
+        let serves = timeout(Duration::from_secs(60), open_session(&new, 2));
+        serves.await.expect("the other two are a majority");
+    });
+}
