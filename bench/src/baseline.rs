@@ -2,8 +2,7 @@
 //! turns with our own measurements. If a tool isn't installed, a note names its package.
 
 use crate::BenchError;
-use crate::chunk::histogram;
-use crate::files::together;
+use crate::measure::{self, histogram, together};
 use bytes::Bytes;
 use serde_json::Value;
 use std::io::Write;
@@ -178,7 +177,7 @@ impl Baseline {
     /// Writes the whole file before anything is measured, because unwritten extents are read as
     /// zeros without the device.
     fn write_file(&self) -> std::io::Result<()> {
-        let block = crate::chunk::pattern();
+        let block = measure::pattern();
         let mut file = std::fs::File::create(&self.file)?;
         let mut left = self.file_bytes;
         while left > 0 {
@@ -359,7 +358,7 @@ pub(crate) async fn redis_values(
     size: u64,
     connections: u32,
     seconds: u64,
-) -> Result<[crate::meta::Sample; 2], BenchError> {
+) -> Result<[measure::Sample; 2], BenchError> {
     let log = dir.join(format!(".ebb-bench-redis-{}", std::process::id()));
     std::fs::create_dir(&log).map_err(BenchError::file("create", &log))?;
     let result = async {

@@ -9,8 +9,7 @@
 
 use crate::BenchError;
 use crate::baseline;
-use crate::chunk::histogram;
-use crate::meta::Sample;
+use crate::measure::{Latencies, Sample, histogram, together};
 use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use ebb_dataplane_protocol::Medium;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -208,29 +207,6 @@ async fn calls(
         gets(client, dir, known.cycle().map(shuffled(count)), time)
     });
     Ok([put, first, together(again).await?.0])
-}
-
-/// Latencies in ns.
-pub(crate) type Latencies = hdrhistogram::Histogram<u64>;
-
-/// Runs tasks concurrently. Returns their combined results, and the number of calls of each task.
-pub(crate) async fn together<F>(
-    tasks: impl Iterator<Item = F>,
-) -> Result<(Sample, Vec<u64>), BenchError>
-where
-    F: Future<Output = Result<Latencies, BenchError>> + Send + 'static,
-{
-    let begun = Instant::now();
-    let tasks: Vec<_> = tasks.map(tokio::spawn).collect();
-    let (mut sum, mut counts) = (histogram(), Vec::new());
-    for task in tasks {
-        let latencies = task.await.map_err(|e| BenchError::Worker(e.to_string()))??;
-        counts.push(latencies.len());
-        sum.add(&latencies).map_err(|e| BenchError::Worker(e.to_string()))?;
-    }
-    let micros = |quantile| sum.value_at_quantile(quantile) as f64 / 1e3;
-    let per_s = sum.len() as f64 / begun.elapsed().as_secs_f64();
-    Ok((Sample { per_s, p50_us: micros(0.5), p99_us: micros(0.99) }, counts))
 }
 
 async fn puts(

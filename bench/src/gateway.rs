@@ -4,8 +4,7 @@
 //! once, and sent again and again on a plain connection. The servers check the signature each time.
 
 use crate::BenchError;
-use crate::files::{Latencies, together};
-use crate::meta::Sample;
+use crate::measure::{Latencies, Sample, histogram, together};
 use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use aws_sigv4::http_request::{
     PayloadChecksumKind, SignableBody, SignableRequest, SigningSettings, sign,
@@ -170,7 +169,7 @@ async fn gets(
 ) -> Result<Latencies, BenchError> {
     let stream = TcpStream::connect(&host).await.map_err(failed)?;
     let (mut stream, mut head) = (BufReader::with_capacity(256 << 10, stream), String::new());
-    let (begun, mut latencies) = (Instant::now(), crate::chunk::histogram());
+    let (begun, mut latencies) = (Instant::now(), histogram());
     for request in requests.iter().cycle().skip(first) {
         let at = Instant::now();
         if at > begun + time {

@@ -20,6 +20,7 @@ pub mod files;
 pub mod gateway;
 pub mod history;
 pub mod journal;
+mod measure;
 pub mod meta;
 pub mod model;
 pub mod mount;

@@ -333,7 +333,7 @@ fn spawn(program: &'static str, args: &[&Path]) -> Result<f64, BenchError> {
 
 /// Writes and fsyncs a file. Returns MB/s.
 fn write_large(path: &Path, bytes: u64) -> Result<f64, BenchError> {
-    let block = crate::chunk::pattern();
+    let block = crate::measure::pattern();
     let mut file = File::create(path).map_err(BenchError::file("create", path))?;
     let started = Instant::now();
     let mut write = || -> std::io::Result<()> {
@@ -351,7 +351,7 @@ fn read_large(path: &Path, plan: &Plan) -> Result<f64, BenchError> {
     let mut file = File::open(path).map_err(BenchError::file("open", path))?;
     drop_pages(&file, path, plan)?;
     let mut buffer = vec![0; 1 << 20];
-    let expected = crate::chunk::pattern();
+    let expected = crate::measure::pattern();
     let started = Instant::now();
     let mut total = 0u64;
     loop {

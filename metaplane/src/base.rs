@@ -150,6 +150,14 @@ pub(crate) fn again(why: &str) -> FsError {
     FsError::Again { retry_after_ms: 500, why: why.to_owned() }
 }
 
+/// The error for a reply whose variant doesn't fit the command.
+pub(crate) fn unexpected(reply: &CommandReply) -> FsError {
+    match reply {
+        CommandReply::Refused(why) => FsError::Invalid(why.clone()),
+        other => FsError::Io(format!("the state machine answered {other:?}")),
+    }
+}
+
 /// The state that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of them dereferences to
 /// it.
 pub(crate) struct Base {

@@ -1,5 +1,5 @@
 //! The metadata server: a Raft voter, the RPC port, and the leader's work against S3 and the data
-//! nodes. `start.rs` starts it from `config.rs`, and `service.rs` shows which part may call which.
+//! nodes. `start.rs` starts it from `config.rs`, and `service/` shows which part may call which.
 //!
 //! A file, from its create to its object:
 //!

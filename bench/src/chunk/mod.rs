@@ -48,6 +48,7 @@ pub use outcome::{Against, JournalBatches, Outcome, Record, Verdict};
 use crate::BenchError;
 use crate::baseline::{Baseline, Durable, FioJob, Sample};
 use crate::journal::{Group, Journals};
+use crate::measure::{histogram, pattern};
 use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, OpenFlags, Owner};
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef};
 use ebb_metaplane_protocol::AdminCall;
@@ -179,11 +180,6 @@ pub async fn run(
     released?;
     removed?;
     Ok(outcome)
-}
-
-/// 1 MiB without zeros, because a store may treat zeros as holes.
-pub(crate) fn pattern() -> Vec<u8> {
-    (0..1u32 << 20).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect()
 }
 
 async fn measure(
@@ -533,11 +529,6 @@ async fn worker(
         bytes.fetch_add(slots.size, Ordering::Relaxed);
     }
     Ok(times)
-}
-
-pub(crate) fn histogram() -> Histogram<u64> {
-    // From 100 ns to 100 s, with two significant digits.
-    Histogram::new_with_bounds(100, 100_000_000_000, 2).expect("constant bounds are valid")
 }
 
 /// CPU seconds that all processes of Ebbtide on this machine have used so far.

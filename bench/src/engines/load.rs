@@ -8,7 +8,8 @@
 use super::child::Usage;
 use super::job::{BLOCK, READ_BYTES_MAX, REQUEST_BYTES, is_content};
 use crate::BenchError;
-use crate::chunk::{Slots, histogram};
+use crate::chunk::Slots;
+use crate::measure::histogram;
 use ebb_dataplane_protocol::data::{DataContext, decode_checksums};
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
 use ebb_dataplane_protocol::{Header, Status, crc32c};

@@ -1,7 +1,8 @@
 //! The clients that send requests to our metadata servers.
 
-use super::{Large, Operation, Plan, Sample, micros, us};
+use super::{Large, Operation, Plan, micros, us};
 use crate::BenchError;
+use crate::measure::Sample;
 use crate::report::Limit;
 use ebb_client::{Cluster, Config, FileSystem, InodeId, OpenFlags, Owner};
 use ebb_dataplane_protocol::{HandleId, Sequence, SessionId};

@@ -26,6 +26,7 @@ mod plain;
 
 use crate::BenchError;
 use crate::baseline;
+use crate::measure::Sample;
 use crate::report::{Bar, Limit, Report, Row, ToReport, measured, median};
 use clients::Clients;
 pub(crate) use clients::name_in;
@@ -33,7 +34,7 @@ use ebb_rpc::Identity;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// The options of a measurement.
 #[derive(Clone, Debug)]
@@ -111,26 +112,6 @@ impl Side {
             Self::Local => "local",
             Self::LocalSynced => "local, synced",
             Self::Redis => "redis, synced",
-        }
-    }
-}
-
-/// The results of one phase, in one run.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Sample {
-    pub(crate) per_s: f64,
-    pub(crate) p50_us: f64,
-    pub(crate) p99_us: f64,
-}
-
-impl Sample {
-    /// The results of `count` operations that took `elapsed` in total. `micros` has their
-    /// latencies.
-    pub(crate) fn new(count: u64, elapsed: Duration, micros: &Histogram<u64>) -> Self {
-        Self {
-            per_s: count as f64 / elapsed.as_secs_f64().max(1e-9),
-            p50_us: micros.value_at_quantile(0.5) as f64,
-            p99_us: micros.value_at_quantile(0.99) as f64,
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The baseline: the same phases on the local file system, by threads with system calls.
 
-use super::{Operation, Sample, Side, micros, us};
+use super::{Operation, Side, micros, us};
 use crate::BenchError;
+use crate::measure::Sample;
 use hdrhistogram::Histogram;
 use std::fs::File;
 use std::path::{Path, PathBuf};

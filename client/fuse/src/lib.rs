@@ -17,8 +17,9 @@
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
 //!
-//! [`mount`] serves a mount in this process. With a supervisor ([`keep`], [`SupervisorLink`]) the mount
-//! outlives the process that serves it.
+//! [`mount`] serves a mount in this process. With a supervisor ([`supervise`], [`SupervisorLink`])
+//! the mount outlives the process that serves it. The two processes exchange messages through
+//! `link.rs`, and `processes.rs` finds them.
 
 mod answer;
 mod connection;
@@ -27,6 +28,7 @@ mod directory;
 mod filesystem;
 mod kernel;
 mod kernel_cache;
+mod link;
 mod locks;
 mod models;
 mod mount;
@@ -34,6 +36,7 @@ mod mountinfo;
 mod nodes;
 mod notes;
 mod privileges;
+mod processes;
 mod session;
 mod shim;
 mod stale;
@@ -51,7 +54,8 @@ pub use supervisor::{Handover, Role, SupervisorLink, become_supervisor, supervis
 
 /// For a program that mounts, keeps the descriptors, and starts `ebb mount --fd` with them.
 pub mod driver {
+    pub use crate::link::Link;
     pub use crate::mount::{attach, mount_table, raise_read_ahead};
     pub use crate::mountinfo::Mounted;
-    pub use crate::supervisor::{Link, UNSEEN_IS_DEAD, is_connected};
+    pub use crate::supervisor::{UNSEEN_IS_DEAD, is_connected};
 }

@@ -5,6 +5,7 @@
 //! so that no write can follow the last flush.
 
 use crate::mountinfo::{self, MountPlace, Mounted};
+use crate::processes::{find_supervisor, has_dead_orphan};
 use crate::session::{InheritedState, Session};
 use crate::stats::Meter;
 use ebb_client::{ClientError, FileSystem};
@@ -280,7 +281,7 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
 /// nothing: the supervisor may be in another namespace, and its server may wait for the cluster.
 fn is_stuck(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
-    crate::supervisor::find(path).is_none() && crate::supervisor::has_dead_orphan() && {
+    find_supervisor(path).is_none() && has_dead_orphan() && {
         std::thread::spawn(move || answer.send(crate::MountStats::read(&own).is_ok()));
         answered.recv_timeout(STUCK_AFTER).is_err()
     }
@@ -336,7 +337,7 @@ fn mount_as_user(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
         .map_err(|e| {
             io::Error::other(format!("cannot run fusermount3, of the package fuse3: {e}"))
         })?;
-    let device = crate::supervisor::receive(own.as_fd())?.1.pop();
+    let device = crate::link::receive(own.as_fd())?.1.pop();
     device.ok_or_else(|| io::Error::other(String::from_utf8_lossy(&out.stderr).trim().to_owned()))
 }
 

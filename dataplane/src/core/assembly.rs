@@ -13,10 +13,9 @@
 use super::dram::Dram;
 use super::fill::Target;
 use super::grants::base_of;
+use super::pending::{AsmId, DevicePiece, Pending, UploadId, Waiter};
 use super::placement::Refusal;
-use super::{
-    Buffer, Buffers, Command, Core, Pending, Piece, Purpose, RETRY_BUSY_MS, Starved, Waiter,
-};
+use super::{Buffer, Buffers, Command, Core, Piece, Purpose, RETRY_BUSY_MS, Starved};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::{ChunkIndex, FileLayout, Generation, InodeId, Status};
 use ebb_store::{BLOCK, PieceSource, ReadGuard, ReadPlan, zero_block_crc};
@@ -30,9 +29,6 @@ const TEMPORARY_BYTES_MAX: usize = 64 << 10;
 const TEMPORARIES_MAX: usize = 32;
 /// Attempts to read a range, the repair included.
 const ATTEMPTS_MAX: u8 = 3;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct AsmId(pub(crate) u64);
 
 /// The range to assemble.
 #[derive(Clone, Debug)]
@@ -54,7 +50,7 @@ pub(crate) struct Wanted {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Consumer {
     Read(u64),
-    Upload(super::upload::UploadId, usize),
+    Upload(UploadId, usize),
     Peer(u64),
 }
 
@@ -79,26 +75,6 @@ impl<B> Assembled<B> {
             None if self.copies.is_empty() => vec![Piece::Zeros(bytes)],
             None => self.copies,
         }
-    }
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct DevicePiece {
-    offset: u64,
-    /// First block, relative to the assembly's range.
-    at: u32,
-    crcs: Vec<u32>,
-    tail_valid: u32,
-    dirty: bool,
-}
-
-impl DevicePiece {
-    fn bytes(&self) -> usize {
-        self.crcs.len() * BLOCK
-    }
-    fn range(&self) -> Range<usize> {
-        let start = self.at as usize * BLOCK;
-        start..start + self.bytes()
     }
 }
 

@@ -5,11 +5,12 @@
 //! durable; tickets become durable in order, so that one covers all. All steps are idempotent, so a
 //! repeated request simply runs again.
 
+use super::pending::{ControlId, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
 use super::placement::Refusal;
 use super::replica::lead::Barrier;
 use super::upload::PutTask;
 use super::write::waits_for_batch;
-use super::{Buffer, Command, Core, PeerInfo, RETRY_BUSY_MS, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
+use super::{Buffer, Command, Core, PeerInfo, RETRY_BUSY_MS};
 use ebb_dataplane_protocol::control::{
     BATCH_MAX, Control, ControlReply, FlushDone, SealItem, SealedItem, WindowEntry,
 };
@@ -19,9 +20,6 @@ use ebb_dataplane_protocol::{
 };
 use ebb_store::{ControlError, LayoutUpdate, Scope, Ticket};
 use std::sync::Arc;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct ControlId(u64);
 
 /// A record to journal, or an action between two records.
 #[derive(Clone, Debug)]

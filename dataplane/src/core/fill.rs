@@ -12,12 +12,11 @@
 //! valid bytes; the rest of the last block is zero. If the bytes cannot be cached, they are only
 //! served.
 
-use super::assembly::AsmId;
 use super::parts::Filler;
+use super::pending::{AsmId, FillNo, Pending, Waiter, WriteKey};
 use super::placement::Refusal;
 use super::warm::WarmId;
-use super::write::WriteKey;
-use super::{Buffer, Command, FetchError, Job, Pending, Purpose, Starved, Waiter, Work};
+use super::{Buffer, Command, FetchError, Job, Purpose, Starved, Work};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -47,9 +46,6 @@ const STREAMS_MAX: usize = 256;
 const RETRY_S3_MS: u32 = 500;
 
 const _: () = assert!(GRANULES == 16 && InlineData::BYTES_MAX <= GRANULE_BLOCKS as usize * BLOCK);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct FillNo(u64);
 
 pub(crate) type FillKey = (InodeId, ChunkIndex, ContentId);
 

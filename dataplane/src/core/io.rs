@@ -1,8 +1,10 @@
 //! A core's unfinished work: commands for its caller, completions and tickets that it
 //! waits for, and requests without a reply. Every part of the core may use it.
 
+use super::buffer::Buffer;
+use super::event::{Command, Piece, Reply, Token};
+use super::pending::{Pending, ReplyTo, Waiter};
 use super::placement::Refusal;
-use super::{Buffer, Command, Pending, Piece, Reply, ReplyTo, Token, Waiter};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{RequestId, Status};
 use ebb_store::Ticket;

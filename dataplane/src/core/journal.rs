@@ -6,7 +6,8 @@
 
 use super::batch_cache::BatchCache;
 use super::io::Io;
-use super::{Buffer, Buffers, Command, Pending, Purpose, Token};
+use super::pending::{JournalStep, MoveTo, Pending};
+use super::{Buffer, Buffers, Command, Purpose, Token};
 use ebb_store::{
     AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,
     Ticket,
@@ -16,32 +17,6 @@ use std::sync::Arc;
 /// Limit of the moves that are read at once. Reading all moves of a step would occupy the device
 /// for milliseconds, and delay the next journal batch, for which writers wait.
 const MOVES_READ_MAX: usize = 16;
-
-/// A completed part of the journal's or the checkpoint's work.
-#[derive(Debug)]
-pub(crate) enum Step {
-    /// The data named by the batch is durable.
-    Synced,
-    /// The batch is durable.
-    Batch(BatchId),
-    /// A step of the checkpoint is done.
-    Checkpoint(CheckpointToken),
-    /// The data of a move was read.
-    MoveRead(MoveTo),
-    /// A merged write of moves is done.
-    MergedWriteDone,
-    /// All moves of the step are durable.
-    MovesSynced(CheckpointToken),
-}
-
-/// A move, and the position of its bytes in the buffer of its merged write.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct MoveTo {
-    from: u64,
-    bytes: u32,
-    merged: usize,
-    at: usize,
-}
 
 /// Moves with adjacent targets: they are read one by one and written together.
 #[derive(Debug)]
@@ -128,7 +103,7 @@ pub(super) struct Journal<'a, B> {
 }
 
 impl<B: Buffer> Journal<'_, B> {
-    fn expect(&mut self, step: Step) -> Token {
+    fn expect(&mut self, step: JournalStep) -> Token {
         self.io.expect(Pending::Journal(step))
     }
 
@@ -136,7 +111,7 @@ impl<B: Buffer> Journal<'_, B> {
     /// was started.
     pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
         match self.io.pending.get(&token) {
-            Some(&Pending::Journal(Step::Batch(id))) if !self.store.failed() => {
+            Some(&Pending::Journal(JournalStep::Batch(id))) if !self.store.failed() => {
                 self.next_batch(id).map(|()| self.driver.in_flight)
             }
             _ => Ok(false),
@@ -172,7 +147,7 @@ impl<B: Buffer> Journal<'_, B> {
             *self.has_room = true;
             if batch.sync_data_first {
                 self.driver.syncing = Some(batch);
-                let token = self.expect(Step::Synced);
+                let token = self.expect(JournalStep::Synced);
                 self.io.out.push(Command::Sync { token });
             } else {
                 self.write_batch(batch);
@@ -184,7 +159,7 @@ impl<B: Buffer> Journal<'_, B> {
         let JournalBatch { id, offset, in_journal, .. } = batch;
         let bytes = Arc::new(batch.bytes);
         self.driver.to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
-        let token = self.expect(Step::Batch(id));
+        let token = self.expect(JournalStep::Batch(id));
         self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
     }
 
@@ -221,18 +196,18 @@ impl<B: Buffer> Journal<'_, B> {
             }
             CheckpointStep::Write { token, offset, bytes } => {
                 self.driver.step = Some(token);
-                let token = self.expect(Step::Checkpoint(token));
+                let token = self.expect(JournalStep::Checkpoint(token));
                 let bytes = Arc::new(bytes);
                 self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: false });
             }
             CheckpointStep::Sync { token } => {
                 self.driver.step = Some(token);
-                let token = self.expect(Step::Checkpoint(token));
+                let token = self.expect(JournalStep::Checkpoint(token));
                 self.io.out.push(Command::Sync { token });
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
                 self.driver.step = Some(token);
-                let token = self.expect(Step::Checkpoint(token));
+                let token = self.expect(JournalStep::Checkpoint(token));
                 let bytes = Arc::new(bytes);
                 self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
             }
@@ -256,22 +231,22 @@ impl<B: Buffer> Journal<'_, B> {
                 return;
             };
             self.driver.reading += 1;
-            let token = self.expect(Step::MoveRead(m));
+            let token = self.expect(JournalStep::MoveRead(m));
             let range = 0..m.bytes as usize;
             self.io.out.push(Command::Read { token, offset: m.from, buf, range });
         }
     }
 
     fn write_merged(&mut self, merged: MergedWrite) {
-        let token = self.expect(Step::MergedWriteDone);
+        let token = self.expect(JournalStep::MergedWriteDone);
         let bytes = Arc::new(merged.bytes);
         self.io.out.push(Command::WriteMeta { token, offset: merged.to, bytes, durable: false });
     }
 
     /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
     /// But if the device cannot be read at all, the core stops.
-    pub(super) fn read_done(&mut self, step: Step, buf: B, ok: bool) -> Result<()> {
-        let Step::MoveRead(m) = step else {
+    pub(super) fn read_done(&mut self, step: JournalStep, buf: B, ok: bool) -> Result<()> {
+        let JournalStep::MoveRead(m) = step else {
             debug_assert!(false, "only moves are read");
             return Ok(());
         };
@@ -290,18 +265,18 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     /// A write or a sync has ended. Returns the tickets that are durable now, in order.
-    pub(super) fn step_done(&mut self, step: Step) -> Result<Vec<Ticket>> {
+    pub(super) fn step_done(&mut self, step: JournalStep) -> Result<Vec<Ticket>> {
         // A failed write has stopped the store.
         if self.store.failed() {
             return Ok(Vec::new());
         }
         match step {
-            Step::Synced => {
+            JournalStep::Synced => {
                 if let Some(batch) = self.driver.syncing.take() {
                     self.write_batch(batch);
                 }
             }
-            Step::Batch(id) => {
+            JournalStep::Batch(id) => {
                 if self.driver.written != Some(id) {
                     self.next_batch(id)?;
                 }
@@ -309,20 +284,20 @@ impl<B: Buffer> Journal<'_, B> {
                 *self.has_room = true;
                 return self.store.batch_durable(id).map_err(out_of_order);
             }
-            Step::Checkpoint(token) => self.checkpoint_step_done(token)?,
-            Step::MergedWriteDone => {
+            JournalStep::Checkpoint(token) => self.checkpoint_step_done(token)?,
+            JournalStep::MergedWriteDone => {
                 self.driver.unwritten -= 1;
                 if self.driver.unwritten == 0
                     && let Some(step) = self.driver.step
                 {
                     // The sync is here and not in the batch that records the moves: all writes of
                     // that batch would wait for it.
-                    let token = self.expect(Step::MovesSynced(step));
+                    let token = self.expect(JournalStep::MovesSynced(step));
                     self.io.out.push(Command::Sync { token });
                 }
             }
-            Step::MovesSynced(token) => self.checkpoint_step_done(token)?,
-            Step::MoveRead(_) => debug_assert!(false, "a read is not a write"),
+            JournalStep::MovesSynced(token) => self.checkpoint_step_done(token)?,
+            JournalStep::MoveRead(_) => debug_assert!(false, "a read is not a write"),
         }
         Ok(Vec::new())
     }

@@ -24,7 +24,7 @@
 //!
 //! A read goes from `read.rs` to `assembly.rs`, which takes blocks from `dram.rs`, the device or
 //! `fill.rs`. Requests of the metadata leader go to `control.rs`, and uploads from there to
-//! `upload.rs`.
+//! `upload.rs`. All of them queue their commands in `io.rs`, with the types of `pending.rs`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -33,6 +33,7 @@ mod assembly;
 mod batch_cache;
 mod buffer;
 mod call;
+mod capacity;
 mod control;
 mod dram;
 mod event;
@@ -43,6 +44,7 @@ mod journal;
 mod lru;
 mod parts;
 mod peer_read;
+mod pending;
 mod placement;
 mod present;
 mod read;
@@ -57,30 +59,29 @@ pub use buffer::Buffer;
 pub use call::*;
 pub use event::*;
 
-use assembly::{AsmId, Assembly};
-use control::{ControlId, ControlTask};
+use assembly::Assembly;
+use control::ControlTask;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::replica::MembershipRequests;
-use ebb_dataplane_protocol::{
-    ChunkIndex, ClusterId, Header, InodeId, MapVersion, Opcode, PgId, Status,
-};
+use ebb_dataplane_protocol::{ChunkIndex, ClusterId, InodeId, MapVersion, Opcode, PgId, Status};
 use ebb_store::Store;
 use grants::Grants;
 use lru::Lru;
+use pending::{
+    AsmId, ControlId, FillNo, Pending, ReplyTo, UploadId, WAIT_TIMEOUT_MS, Waiter, WriteKey,
+};
 use placement::{Placement, Refusal};
 pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_REST_S};
 use std::collections::{BTreeMap, VecDeque};
 pub(crate) use upload::SMALL_RESERVE_BYTES;
-use upload::{PutTask, Upload, UploadId, UploadQueue};
+use upload::{PutTask, Upload, UploadQueue};
 use warm::{WarmId, WarmTask};
-use write::{WriteKey, WriteTask};
+use write::WriteTask;
 
 /// Requests in progress in a core at most; further ones are answered `Busy`.
 pub(crate) const REQUESTS_MAX: usize = 8192;
-/// How long a request waits for a buffer or for another request before it is answered `Busy`.
-const WAIT_TIMEOUT_MS: u64 = 1000;
 /// How many dropped inodes are remembered, so that a delayed write does not bring one back.
 const DROPPED_MAX: usize = 65_536;
 /// The default of [`CoreLimits::uploads`].
@@ -135,68 +136,12 @@ pub struct Report {
     pub requests: MembershipRequests,
 }
 
-/// A request that has no reply yet: what is needed to send the reply.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplyTo {
-    conn: ConnRef,
-    header: Header,
-}
-
-/// The operation that a completion's token belongs to.
-#[derive(Debug)]
-enum Pending {
-    /// A device read into an assembly's target buffer.
-    Target(AsmId, assembly::DevicePiece),
-    /// A device read into a temporary buffer of an assembly.
-    Temporary(AsmId, assembly::DevicePiece),
-    /// A read of the old block at a write's edge.
-    Edge(WriteKey, usize),
-    /// One device write of a write.
-    WriteData(WriteKey),
-    /// One device write of a fill.
-    FillData(fill::FillNo),
-    /// A fill's GET from S3.
-    Fetch(fill::FillNo),
-    /// A fill's request to the former primary of its group.
-    Asked(fill::FillNo, PgId),
-    /// An upload to S3.
-    Upload(UploadId),
-    /// A step of the journal or of a checkpoint.
-    Journal(journal::Step),
-    /// A message in the stream to a member.
-    Ship(PgId, ebb_dataplane_protocol::CoreRef, u64, replica::lead::RequestKind),
-    /// The device write of a mutation that another core sent.
-    ShippedData(ReplyTo),
-    /// A read of blocks that are copied to another core.
-    CopyRead(u64, usize),
-    /// A read of blocks that the scrub checks.
-    Scrub(ebb_store::ScrubPiece),
-}
-
-/// A task that waits for a ticket to become durable.
-#[derive(Debug)]
-pub(crate) enum Waiter {
-    Write(WriteKey),
-    Control(ControlId),
-    Fill(fill::FillNo),
-    /// An eviction: writes that wait for space try again.
-    Space,
-    /// A read that found damaged clean data, which is now dropped.
-    Repair(AsmId),
-    /// A write that found a damaged clean block at its edge, which is now dropped.
-    RepairWrite(WriteKey),
-    /// The reply to a mutation that the primary sent.
-    Shipped(ReplyTo),
-    /// A read of data that not all members have yet.
-    Read(u64),
-}
-
 /// A task that waits for a buffer.
 #[derive(Clone, Copy, Debug)]
 enum Starved {
     Assembly(AsmId),
     Edge(WriteKey, usize),
-    Fill(fill::FillNo),
+    Fill(FillNo),
 }
 
 /// One core of a data node.

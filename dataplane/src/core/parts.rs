@@ -1,18 +1,20 @@
 //! The parts of a core that know no client's request: journal, fills, and both sides of
 //! replication. Each part borrows only the fields that it may touch, as openraft's handlers do. A
 //! part never calls back: it notes which waiters may go on, and the core runs them afterwards.
+//! [`Journal`] is defined in `journal.rs`, and [`Primary`] and [`Follower`] in `replica/`.
 
-use super::fill::{FillNo, Fills, Progress, Target};
+use super::fill::{Fills, Progress, Target};
 use super::grants::Grants;
 use super::io::Io;
 use super::journal::{self, Journal};
 use super::lru::Lru;
 use super::peer_read::Moved;
+use super::pending::{FillNo, Waiter};
 use super::placement::{Placement, Refusal};
-use super::replica::Replication;
+use super::replica::{Follower, Outcome, Primary};
 use super::space::Space;
 use super::write::RETRY_SPACE_MS;
-use super::{Buffer, Buffers, Core, RETRY_BUSY_MS, Starved, Waiter};
+use super::{Buffer, Buffers, Core, RETRY_BUSY_MS, Starved};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{InodeId, PgId, Status};
 use ebb_store::{BLOCK, Store, Ticket};
@@ -36,42 +38,6 @@ pub(super) struct Filler<'a, B> {
     /// Fills that completed at once, from inline data. They are cached after their waiters got the
     /// bytes.
     pub(super) arrived: Vec<FillNo>,
-}
-
-/// Sends mutations and copies to the other members of groups ([`super::replica::lead`]).
-pub(super) struct Primary<'a, B> {
-    pub(super) replication: &'a mut Replication<B>,
-    pub(super) store: &'a mut Store,
-    pub(super) space: &'a mut Space,
-    pub(super) buffers: &'a mut dyn Buffers<B>,
-    pub(super) io: &'a mut Io<B>,
-    pub(super) stats: &'a mut CoreStats,
-    pub(super) retry_waiting: &'a mut bool,
-    pub(super) placement: &'a Placement,
-    pub(super) now_ms: u64,
-    pub(super) woken: Vec<(Waiter, Outcome)>,
-}
-
-/// How the wait for the other members of a group has ended.
-#[derive(Clone, Copy)]
-pub(super) enum Outcome {
-    /// The required members have the awaited mutations, or a further part of them.
-    Ready,
-    /// This core is not the primary any more, and members may lack the mutation.
-    TermEnded,
-    /// A required member has no space (R56).
-    MemberFull,
-}
-
-/// Applies what primaries send ([`super::replica::follow`]).
-pub(super) struct Follower<'a, B> {
-    pub(super) replication: &'a mut Replication<B>,
-    pub(super) store: &'a mut Store,
-    pub(super) space: &'a mut Space,
-    pub(super) io: &'a mut Io<B>,
-    pub(super) stats: &'a mut CoreStats,
-    pub(super) placement: &'a Placement,
-    pub(super) now_ms: u64,
 }
 
 impl<B: Buffer> Core<B> {

@@ -15,12 +15,10 @@
 //! Checksums travel with the blocks, from the sender's index to the comparison here (I10).
 
 use super::assembly::{Assembled, Consumer, Wanted};
-use super::fill::FillNo;
 use super::parts::Filler;
+use super::pending::{FillNo, Pending, ReplyTo};
 use super::placement::Refusal;
-use super::{
-    Answer, Buffer, Call, Channel, Command, Core, PeerError, Pending, Purpose, Reply, ReplyTo, Want,
-};
+use super::{Answer, Buffer, Call, Channel, Command, Core, PeerError, Purpose, Reply, Want};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::data::{PeerRead, decode_checksums, encode_checksums};
 use ebb_dataplane_protocol::hash::HashMap;

@@ -7,8 +7,9 @@
 
 use super::control::{Finish, Step};
 use super::grants::{Freshness, base_of};
+use super::pending::ReplyTo;
 use super::placement::Refusal;
-use super::{Buffer, Core, PeerInfo, ReplyTo};
+use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::{

@@ -1,8 +1,9 @@
 //! Clients' reads: checked, assembled, checked again, and answered in whole blocks.
 
 use super::assembly::{Assembled, Consumer, Wanted};
+use super::pending::{ReplyTo, Waiter};
 use super::placement::{Claim, Refusal};
-use super::{Buffer, Core, PeerInfo, Purpose, Reply, ReplyTo, Waiter};
+use super::{Buffer, Core, PeerInfo, Purpose, Reply};
 use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_MISSED, FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
 use ebb_dataplane_protocol::{ByteRange, RequestId, Status};

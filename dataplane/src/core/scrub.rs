@@ -7,7 +7,8 @@
 //! wrong is dropped, so that the next read fetches it from S3; damaged dirty data is counted and
 //! logged. If a chunk changes during a pass, the next pass checks it.
 
-use super::{Buffer, Command, Core, Pending, Purpose};
+use super::pending::Pending;
+use super::{Buffer, Command, Core, Purpose};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_store::{BLOCK, ScrubAt, ScrubPiece};
 

@@ -1,34 +1,26 @@
-//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11), reserves a part
-//! of the device for files that are not in jobs (R90), and forgets the minimum generations of files
-//! that have no data here (R96).
+//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11). `capacity.rs`
+//! evicts earlier, to keep a part of the device free.
 
+use super::buffer::Buffer;
 use super::io::Io;
-use super::{Buffer, Core, Waiter};
-use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
-use ebb_store::{Store, StoreStats, Ticket};
+use super::pending::Waiter;
+use ebb_store::{Store, Ticket};
 
 /// The minimum that one eviction frees, so that it makes space for several writes.
 const EVICT_BYTES_MIN: u64 = 8 << 20;
-/// While there is clean data to evict, one part in this many of the capacity is kept free.
-const FREE_SHARE: u64 = 32;
-/// The upper limit of that free part.
-const FREE_BYTES_MAX: u64 = 256 << 20;
-/// The time between two checks of the free space, in ms.
-const SPACE_CHECK_MS: u64 = 20;
 /// How long a refused write counts as pressure, in ms: a few heartbeats.
 const REFUSED_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct Space {
     /// An eviction is in the journal.
-    evicting: bool,
+    pub(super) evicting: bool,
     /// When to check the free space again. The check is too expensive for every turn.
-    check_at_ms: u64,
+    pub(super) check_at_ms: u64,
     /// Until this time a refused write counts as pressure.
-    refused_until_ms: u64,
+    pub(super) refused_until_ms: u64,
     /// The last record that forgets empty scopes.
-    forgetting: Option<Ticket>,
+    pub(super) forgetting: Option<Ticket>,
     pub(super) evicted_bytes: u64,
 }
 
@@ -60,62 +52,5 @@ impl Space {
     /// A write was refused: only flushes can make space now.
     pub(crate) fn refused(&mut self, now_ms: u64) {
         self.refused_until_ms = now_ms + REFUSED_MS;
-    }
-}
-
-impl<B: Buffer> Core<B> {
-    /// Whether writes of jobs must wait for space (R90). The limit is lifted while other files fill
-    /// the whole device, because a job would then wait until their writers are done.
-    pub(crate) fn is_full_for_jobs(&self) -> bool {
-        self.now_ms >= self.space.refused_until_ms
-            && self.store.taken_permille() > JOBS_PERMILLE_MAX
-    }
-
-    /// See `CoreStats::pressure_permille`.
-    pub(crate) fn pressure(&self, s: &StoreStats) -> u16 {
-        if self.now_ms < self.space.refused_until_ms { 1000 } else { s.dirty_permille() }
-    }
-
-    /// Each file that was written here leaves its minimum generation in the index, even after its
-    /// data is evicted. If these entries fill the index, the core requests new primary terms for
-    /// its groups. Then it can forget the entries.
-    pub(crate) fn request_new_terms(&self) -> Option<(CoreRef, MapVersion)> {
-        let settled = self.space.forgetting.is_none_or(|ticket| self.store.is_durable(ticket));
-        let me = self.placement.me().filter(|_| settled && self.store.has_many_empty_scopes())?;
-        Some((me, self.placement.version()))
-    }
-
-    /// Forgets the empty scopes if all primary terms are new. Called with each map, before any
-    /// request is served under it. This is safe: each grant that such a scope would refuse was made
-    /// under the map `before` or an older one, and a newer term refuses that grant anyway (R26).
-    pub(crate) fn forget_empty_scopes(&mut self, before: Option<&ClusterMap>) {
-        let Some(before) = before.filter(|map| map.version < self.placement.version()) else {
-            return;
-        };
-        // If the journal is busy, the core requests new terms again.
-        if self.placement.all_terms_began_after(before.version)
-            && let Ok(Some(ticket)) = self.store.forget_empty_scopes()
-        {
-            self.space.forgetting = Some(ticket);
-        }
-    }
-
-    pub(crate) fn space_freed(&mut self) {
-        self.space.evicting = false;
-        self.retry_waiting = true;
-    }
-
-    /// Evicts before the space is needed.
-    pub(crate) fn keep_space(&mut self) {
-        if self.space.evicting || self.store.failed() || self.now_ms < self.space.check_at_ms {
-            return;
-        }
-        self.space.check_at_ms = self.now_ms + SPACE_CHECK_MS;
-        let s = self.store.stats();
-        let wanted = (s.capacity_bytes / FREE_SHARE).min(FREE_BYTES_MAX);
-        // Also counts freed bytes that still wait for readers or for the journal.
-        if s.clean_bytes > 0 && s.free_bytes + s.waiting_bytes < wanted {
-            self.space.evict_for(wanted - s.free_bytes, &mut self.store, &mut self.io);
-        }
     }
 }

@@ -8,8 +8,9 @@
 //! Small PUTs have their own concurrency limit and memory, so they wait for no large upload (R146).
 
 use super::assembly::{Assembled, Consumer, Wanted};
+use super::pending::{Pending, ReplyTo, UploadId};
 use super::placement::Refusal;
-use super::{Buffer, Command, Core, CoreLimits, Job, Pending, Piece, Purpose, ReplyTo, Work};
+use super::{Buffer, Command, Core, CoreLimits, Job, Piece, Purpose, Work};
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::control::{
     ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
@@ -22,9 +23,6 @@ use std::collections::VecDeque;
 
 /// Memory of a core for the bodies of small PUTs, beside `flush_bytes`.
 pub(crate) const SMALL_RESERVE_BYTES: u64 = 2 << 20;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct UploadId(u64);
 
 /// A `PutObjects` batch.
 #[derive(Debug)]

@@ -6,8 +6,9 @@
 
 use super::fill::Target;
 use super::grants::base_of;
+use super::pending::ReplyTo;
 use super::placement::Refusal;
-use super::{Buffer, Core, RETRY_BUSY_MS, ReplyTo};
+use super::{Buffer, Core, RETRY_BUSY_MS};
 use ebb_dataplane_protocol::control::ControlReply;
 use ebb_dataplane_protocol::{
     ByteRange, CHUNK_BYTES, ChunkIndex, FileLayout, Grant, InodeId, Opcode, Status,

@@ -11,10 +11,9 @@
 //! flight waits the same way and is then answered as done. If the lease or epoch ends meanwhile,
 //! the write is durable but not acked: the client retries elsewhere, and the window answers.
 
+use super::pending::{Pending, ReplyTo, WAIT_TIMEOUT_MS, Waiter, WriteKey};
 use super::placement::{Claim, Refusal};
-use super::{
-    Buffer, Command, Core, PeerInfo, Pending, Purpose, RETRY_BUSY_MS, ReplyTo, Starved, Waiter,
-};
+use super::{Buffer, Command, Core, PeerInfo, Purpose, RETRY_BUSY_MS, Starved};
 use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB;
@@ -27,9 +26,6 @@ use std::sync::Arc;
 pub(crate) const RETRY_SPACE_MS: u32 = 200;
 /// The retry hint of `Frozen`, in ms.
 const RETRY_FROZEN_MS: u32 = 50;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct WriteKey(u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteState {
@@ -573,9 +569,9 @@ impl<B: Buffer> Core<B> {
             .values()
             .flatten()
             .filter(|key| {
-                self.writes.get(key).is_some_and(|t| {
-                    self.now_ms >= t.since_ms.saturating_add(super::WAIT_TIMEOUT_MS)
-                })
+                self.writes
+                    .get(key)
+                    .is_some_and(|t| self.now_ms >= t.since_ms.saturating_add(WAIT_TIMEOUT_MS))
             })
             .copied()
             .collect();

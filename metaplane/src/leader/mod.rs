@@ -22,9 +22,9 @@ pub(crate) mod group_moves;
 mod history;
 pub(crate) mod open_leases;
 pub(crate) mod planner;
-pub(crate) mod sessions;
-pub(crate) mod shutdown;
-pub(crate) mod users;
+mod sessions;
+mod shutdown;
+mod users;
 pub(crate) mod walks;
 
 use crate::base::Stop;

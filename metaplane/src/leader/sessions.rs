@@ -8,53 +8,24 @@ use crate::base::{Stop, count, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Command, FsResult};
-use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::awake::Instant;
 use futures::StreamExt;
-use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-const TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 /// How often to check for expired sessions.
 const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// Most sessions of tokens that are ended at once.
 const ENDS_AT_ONCE: usize = 256;
-/// A session with more handles than this takes the lock of [`SessionClock`] for each step.
+/// A session with more handles than this locks `SessionClock::large_end` for each step.
 const FEW_HANDLES: u32 = 128;
-
-/// The last renewal of each session. The second lock lets only one session with many handles end at
-/// a time.
-#[derive(Debug, Default)]
-pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Instant>>, tokio::sync::Mutex<()>);
-
-impl SessionClock {
-    fn all(&self) -> MutexGuard<'_, HashMap<SessionId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records a renewal.
-    pub(crate) fn renew(&self, session: SessionId) {
-        self.all().insert(session, Instant::now());
-    }
-
-    /// Returns those of `sessions`, all sessions of the state machine, that have expired. The lease
-    /// of a session that is new here begins now. Sessions that aren't in the list are forgotten.
-    fn expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
-        let mut all = self.all();
-        *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
-        sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + TTL <= now));
-        sessions
-    }
-}
 
 impl Service {
     /// The leader's loop that ends expired sessions.
     pub(crate) async fn run_sessions(&self, stop: Stop) {
         // Renewals from an earlier leadership are outdated: since then clients have renewed at
         // another leader, or have reached none.
-        self.sessions.all().clear();
+        self.sessions.clear();
         while !stop.sleep(POLL_INTERVAL).await {
             if let Err(e) = self.expire().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
@@ -87,7 +58,7 @@ impl Service {
                 // One large step at a time, so that other commands get in between. The step doesn't
                 // wait for the recall of leases: a user could delay that, and all other sessions
                 // would wait for this lock.
-                let _alone = self.sessions.1.lock().await;
+                let _alone = self.sessions.large_end.lock().await;
                 self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
                 self.wakes.applied.notify_one();
             } else {
@@ -120,24 +91,5 @@ impl Service {
         }
         self.wakes.open_leases.notify_one();
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_session_expires_a_lease_after_its_renewal_or_after_it_was_first_seen() {
-        let (clock, renewed, unknown) = (SessionClock::default(), SessionId(1), SessionId(2));
-        clock.renew(renewed);
-        let start = clock.all()[&renewed];
-        let expired = |after| clock.expired(vec![renewed, unknown], start + after);
-        assert_eq!(expired(TTL - POLL_INTERVAL), []);
-        assert_eq!(expired(TTL), [renewed]);
-        assert_eq!(expired(2 * (TTL - POLL_INTERVAL)), [renewed]);
-        assert_eq!(expired(2 * TTL), [renewed, unknown]);
-        assert_eq!(clock.expired(Vec::new(), start), []);
-        assert!(clock.all().is_empty(), "ended sessions are forgotten");
     }
 }

@@ -5,40 +5,11 @@ use crate::base::{Stop, fs_error};
 use crate::service::Service;
 use ebb_metaplane_protocol::admin::SHUTDOWN_LEASE;
 use ebb_metaplane_protocol::{Command, FsResult};
-use ebb_rpc::awake::Instant;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::{Mutex, MutexGuard};
 
 /// Pause between two checks of the shutdown's lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// When `ebb down` last called this leader. Each step that begins or ends a shutdown holds the
-/// lock.
-#[derive(Debug)]
-pub(crate) struct ShutdownLease(Mutex<Instant>);
-
-impl Default for ShutdownLease {
-    fn default() -> Self {
-        Self(Mutex::new(Instant::now()))
-    }
-}
-
-/// A running call of `ebb down`. Dropping this renews the shutdown's lease.
-pub(crate) struct Step<'a>(MutexGuard<'a, Instant>);
-
-impl Drop for Step<'_> {
-    fn drop(&mut self) {
-        *self.0 = Instant::now();
-    }
-}
-
-impl ShutdownLease {
-    /// Waits until no other step runs, and begins one.
-    pub(crate) async fn step(&self) -> Step<'_> {
-        Step(self.0.lock().await)
-    }
-}
 
 impl Service {
     /// The leader's loop that undoes a shutdown whose lease has ended.

@@ -4,9 +4,8 @@
 //! An inode that the token may not read gets the same error as an inode that doesn't exist. An
 //! inode that doesn't exist is refused, too: it may be made before the command is applied.
 
-use super::Call;
 use crate::base::fs_error;
-use crate::service::Service;
+use crate::service::{Call, Service};
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
@@ -20,9 +19,8 @@ use ebb_metaplane_protocol::{
 use ebb_namespace::Reader;
 use ebb_rpc::server::Peer;
 use ebb_voter::raft::clock;
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Most tokens whose rights are cached. When there are more, the cache is cleared.
 const RIGHTS_KEPT_MAX: usize = 4_096;
@@ -33,32 +31,6 @@ const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Stands for no session.
 const NO_SESSION: SessionId = SessionId(0);
-
-/// The user table, and the rights that follow from it.
-#[derive(Default)]
-struct RightsCache {
-    user_table: Arc<UserTable>,
-    /// The cached rights, by [`Claims::principal`].
-    rights: HashMap<u128, Arc<Rights>>,
-    /// When this shard sent the last request for the user table that the first shard answered. That
-    /// begins a lease which this process holds, so the time is by the machine's clock.
-    followed: Option<Instant>,
-}
-
-/// The leader's cache of the user table.
-#[derive(Default)]
-pub(crate) struct Access(Mutex<RightsCache>);
-
-impl Access {
-    fn known(&self) -> MutexGuard<'_, RightsCache> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records that this shard's user table is as new as the first shard's was at `at`.
-    pub(crate) fn followed(&self, at: Instant) {
-        self.known().followed = Some(at);
-    }
-}
 
 /// The sender of a request, whose token is valid now.
 pub(crate) struct Caller {

@@ -6,6 +6,7 @@ use crate::flush::flusher::{Flushed, is_ready};
 use crate::leader::group_moves::check_cores_exist;
 use crate::nodes::cores;
 use crate::service::Service;
+use crate::service::shutdown::ShutdownProgress;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control};
 use ebb_dataplane_protocol::{
@@ -61,14 +62,6 @@ struct FailingFile {
     /// The number of failed attempts. Waits aren't counted.
     attempts: usize,
     why: String,
-}
-
-/// The progress of a shutdown's last phase, in which only unlinked files are left.
-#[derive(Default)]
-pub(crate) struct ShutdownProgress {
-    since: Option<Instant>,
-    /// When it last checked which sessions have unlinked files open.
-    readers_checked: Option<Instant>,
 }
 
 impl FailingFile {

@@ -6,93 +6,22 @@
 
 use crate::base::fs_error;
 use crate::service::Service;
+use crate::service::check::{CheckState, RunningCheck};
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::{CoreRef, PgId};
-use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Finding, Stray, Strays};
+use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Stray, Strays};
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_namespace::{Check, Reader};
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::kv::FrozenState;
 use futures::StreamExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Most findings that wait to be fetched.
-const WAITING_MAX: usize = 10 * BATCH_MAX;
-/// A check that no client asked for in this time ends.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 /// How long a reply waits for the end of the check.
 const PROGRESS_WAIT: Duration = Duration::from_secs(1);
 /// Cores asked at once, and the timeout of one reply.
 const CORES_AT_ONCE: usize = 64;
 const CORE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The running check, or the last one.
-#[derive(Default)]
-pub(crate) struct Checks(Mutex<Option<Arc<RunningCheck>>>);
-
-impl Checks {
-    fn current(&self) -> MutexGuard<'_, Option<Arc<RunningCheck>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-struct RunningCheck {
-    number: u64,
-    state: Mutex<CheckState>,
-    progressed: Notify,
-}
-
-struct CheckState {
-    progress: CheckProgress,
-    asked: Instant,
-    failed: Option<String>,
-}
-
-impl RunningCheck {
-    fn state(&self) -> MutexGuard<'_, CheckState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn is_over(&self) -> bool {
-        let state = self.state();
-        state.progress.done || state.asked.elapsed() > FORGOTTEN_AFTER
-    }
-
-    /// Checks the whole snapshot. Blocks on disk.
-    fn work(&self, frozen_state: &FrozenState) {
-        let view = frozen_state.view();
-        let (mut check, mut found) = (Check::new(), Vec::new());
-        loop {
-            let step = check.step(Reader(&view), &mut |f: Finding| found.push(f));
-            let step = match (step, view.check()) {
-                (Ok(more), Ok(())) => Ok(more),
-                (Err(e), _) => Err(e.to_string()),
-                (_, Err(e)) => Err(e.to_string()),
-            };
-            let mut state = self.state();
-            let capacity =
-                WAITING_MAX.saturating_sub(state.progress.findings.len()).min(found.len());
-            state.progress.unnamed += (found.len() - capacity) as u64;
-            state.progress.findings.extend(found.drain(..).take(capacity));
-            state.progress.checked = check.checked();
-            let over = match step {
-                Ok(more) => !more,
-                Err(why) => {
-                    state.failed = Some(why);
-                    true
-                }
-            };
-            state.progress.done |= over;
-            drop(state);
-            if over || self.is_over() {
-                self.progressed.notify_waiters();
-                return;
-            }
-        }
-    }
-}
 
 impl Service {
     /// Begins a check, or reports the progress of a running one.

@@ -8,8 +8,8 @@ use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched};
 use ebb_metaplane_protocol::lease::LEASE;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
 use ebb_namespace::LookupState;
-use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a call waits here for a delegation to be returned.
@@ -18,43 +18,9 @@ const RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// A directory that another session has waited for is not delegated for this time.
 const CONTENDED_FOR: Duration = Duration::from_secs(10);
-/// No directory is delegated for this time after a call has waited for a whole tree.
-const PAUSE_ALL_FOR: Duration = Duration::from_millis(250);
-/// Most directories in [`DelegationBackoff`]. When there are more, all are forgotten.
-const SHARED_MAX: usize = 65_536;
 
 /// Stands for no session.
 const NO_SESSION: SessionId = SessionId(0);
-
-/// The directories that are not delegated for now, each with the end of that time. [`ALL`] stands
-/// for all directories.
-#[derive(Default)]
-pub(crate) struct DelegationBackoff(Mutex<HashMap<InodeId, Instant>>);
-
-impl DelegationBackoff {
-    fn all(&self) -> MutexGuard<'_, HashMap<InodeId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn add(&self, dir: InodeId, time: Duration) {
-        let mut all = self.all();
-        if all.len() >= SHARED_MAX {
-            all.clear();
-        }
-        all.insert(dir, Instant::now() + time);
-    }
-
-    /// Stops new delegations for a moment. Otherwise a call that waits for a whole tree might never
-    /// run: while a client fills the tree, some directory in it is always delegated.
-    pub(crate) fn pause(&self) {
-        self.add(ALL, PAUSE_ALL_FOR);
-    }
-
-    fn has(&self, dir: InodeId) -> bool {
-        let all = self.all();
-        all.get(&dir).max(all.get(&ALL)).is_some_and(|until| Instant::now() < *until)
-    }
-}
 
 /// Polls `is_over` until it returns true. Returns `false` if `timeout` ends first.
 async fn wait_until(timeout: Duration, is_over: impl Fn() -> FsResult<bool>) -> FsResult<bool> {

@@ -9,27 +9,7 @@ use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{Reader, Walk};
-use ebb_rpc::awake::Instant;
 use ebb_voter::raft::kv::FrozenState;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
-
-/// A snapshot that no client asked for in this time is dropped.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
-
-/// The snapshot that is being dumped.
-#[derive(Default)]
-pub(crate) struct Dumps(Arc<Mutex<DumpSlot>>);
-
-#[derive(Default)]
-struct DumpSlot {
-    number: u64,
-    held: Option<(Arc<FrozenState>, Instant)>,
-}
-
-fn open(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl Service {
     /// Returns a page: the first one of a new snapshot, or the next one of the snapshot in use.
@@ -42,26 +22,15 @@ impl Service {
                 (number, Some(walk))
             }
         };
-        let frozen_state = {
-            let mut slot = open(&self.dumps.0);
-            let current = slot.number == number;
-            let held = slot.held.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
-                *asked = Instant::now();
-                Arc::clone(frozen_state)
-            });
-            held.ok_or_else(|| {
-                FsError::Invalid("this dump ended (new leader, or a timeout): start again".into())
-            })?
-        };
+        let frozen_state = self.dumps.snapshot(number).ok_or_else(|| {
+            FsError::Invalid("this dump ended (new leader, or a timeout): start again".into())
+        })?;
         let cluster = self.cluster.to_string();
         let page =
             tokio::task::spawn_blocking(move || page(&frozen_state, number, walk, cluster)).await;
         let page = page.map_err(|e| FsError::Io(e.to_string()))??;
         if page.next.is_none() {
-            let mut slot = open(&self.dumps.0);
-            if slot.number == number {
-                slot.held = None;
-            }
+            self.dumps.end(number);
         }
         Ok(page)
     }
@@ -74,33 +43,7 @@ impl Service {
             // The name would be in the dump twice, or not at all.
             return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
         }
-        let number = {
-            let mut slot = open(&self.dumps.0);
-            if slot.held.as_ref().is_some_and(|(_, asked)| asked.elapsed() < FORGOTTEN_AFTER) {
-                let why = "another dump is running".into();
-                return Err(FsError::Again { retry_after_ms: 1_000, why });
-            }
-            slot.number += 1;
-            slot.held = Some((Arc::new(frozen_state), Instant::now()));
-            slot.number
-        };
-        tokio::spawn(drop_when_idle(Arc::downgrade(&self.dumps.0), number));
-        Ok(number)
-    }
-}
-
-/// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
-async fn drop_when_idle(slot: std::sync::Weak<Mutex<DumpSlot>>, number: u64) {
-    loop {
-        tokio::time::sleep(FORGOTTEN_AFTER / 3).await;
-        let Some(slot) = slot.upgrade() else { return };
-        let mut slot = open(&slot);
-        let asked = slot.held.as_ref().map(|(_, asked)| asked.elapsed());
-        match asked {
-            Some(age) if slot.number == number && age < FORGOTTEN_AFTER => {}
-            Some(_) if slot.number == number => slot.held = None,
-            _ => return,
-        }
+        self.dumps.begin(frozen_state)
     }
 }
 

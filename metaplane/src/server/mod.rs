@@ -6,7 +6,7 @@
 //! 2. `access.rs` checks the token, and its rights to each inode of the request.
 //! 3. A change goes to `mutate.rs`, which submits one command and signs the grant. A read goes to
 //!    `query.rs`, and an open for reading to `fetch.rs`.
-//! 4. The request may wait: in `delegations.rs` for a recall, in `lock_waits.rs` for a lock, in
+//! 4. The request may wait: in `delegations.rs` for a recall, in `mutate.rs` for a lock, in
 //!    `write_through.rs` for S3.
 //! 5. `audit.rs` logs the request with its result.
 //!
@@ -19,15 +19,14 @@
 //! per user (here). No request waits for a permit that all share, except on its way into the log
 //! (R150).
 
-pub(crate) mod access;
-pub(crate) mod admin;
+mod access;
+mod admin;
 mod audit;
-pub(crate) mod check;
-pub(crate) mod delegations;
-pub(crate) mod dump;
+mod check;
+mod delegations;
+mod dump;
 mod fetch;
 mod held;
-pub(crate) mod lock_waits;
 mod mutate;
 mod nodes;
 mod query;
@@ -36,11 +35,10 @@ mod user_table;
 mod write_through;
 
 use self::access::Caller;
-pub(crate) use self::mutate::Call;
-use crate::base::{count, fs_error};
+use crate::base::{count, fs_error, unexpected};
 use crate::bucket::fair_queue::Client;
-use crate::leader::users::UserPermits;
-use crate::service::Service;
+use crate::service::users::UserPermits;
+use crate::service::{Call, Service};
 use bytes::Bytes;
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
@@ -414,13 +412,5 @@ impl Service {
                 Ok(SessionReply::Watched(leases.finish_watch(session, answer).await))
             }
         }
-    }
-}
-
-/// The error for a reply whose variant doesn't fit the command.
-pub(crate) fn unexpected(reply: &CommandReply) -> FsError {
-    match reply {
-        CommandReply::Refused(why) => FsError::Invalid(why.clone()),
-        other => FsError::Io(format!("the state machine answered {other:?}")),
     }
 }

@@ -6,8 +6,8 @@
 use crate::base::fs_error;
 use crate::bucket::NO_DELETE;
 use crate::bucket::owner::BUCKET_LOST;
-use crate::service::Service;
-use ebb_dataplane_protocol::{GrantMode, InodeId, Sequence, SessionId, SignedGrant};
+use crate::service::{Call, Service};
+use ebb_dataplane_protocol::{GrantMode, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Changed;
@@ -32,14 +32,6 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Most keys below a directory that a rename lists. A larger directory gets EXDEV.
 const RENAME_INODES_MAX: u64 = 100_000;
-
-/// Identifies a client's request, which is done only once (PROTOCOL I7).
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
-    pub(crate) session: SessionId,
-    pub(crate) sequence: Sequence,
-    pub(crate) answered_below: Sequence,
-}
 
 /// Classifies an error that was found before the command was proposed. `Ok`: the error is final, so
 /// the log must record it before the client gets it (R70). `Err`: the client gets it at once.
@@ -199,7 +191,7 @@ impl Service {
         };
         match self.submit(command).await? {
             CommandReply::Op(decided) => Ok(decided),
-            other => Err(super::unexpected(&other)),
+            other => Err(crate::base::unexpected(&other)),
         }
     }
 
@@ -216,7 +208,7 @@ impl Service {
         let refuse = ShardCommand::Refuse { session, sequence, answered_below, error };
         match self.submit(Command::Shard(refuse)).await? {
             CommandReply::Op(decided) => Ok(decided),
-            other => Err(super::unexpected(&other)),
+            other => Err(crate::base::unexpected(&other)),
         }
     }
 

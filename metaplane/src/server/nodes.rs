@@ -17,7 +17,7 @@ impl Service {
             NodeCall::Register { boot, .. } => {
                 let reply = self.submit(Command::RegisterNode(call)).await?;
                 let CommandReply::Node(node) = reply else {
-                    return Err(super::unexpected(&reply));
+                    return Err(crate::base::unexpected(&reply));
                 };
                 let node = node?;
                 self.nodes.liveness.registered(node, boot);

@@ -18,11 +18,11 @@ pub(crate) mod follow;
 mod gather;
 mod root;
 mod seating;
-pub(crate) mod transfer;
+mod transfer;
 
 use crate::base::fs_error;
-use crate::server::admin::ShutdownProgress;
 use crate::service::Service;
+use crate::service::shutdown::ShutdownProgress;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};

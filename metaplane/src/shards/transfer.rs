@@ -6,8 +6,7 @@
 //! from any step.
 
 use crate::base::{Stop, again, fs_error};
-use crate::server::Call;
-use crate::service::Service;
+use crate::service::{Call, Service};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
@@ -16,8 +15,8 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, Time}
 use ebb_namespace::{Prepared, why};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a request waits for files that are being stored, before the client has to retry.
@@ -29,30 +28,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 const ASK_AFTER_NS: i64 = 2_000_000_000;
 /// Most transactions, and most messages, of one round.
 const PAGE: usize = 1_000;
-
-/// The transactions that requests of this server are executing.
-#[derive(Debug, Default)]
-pub(crate) struct RunningTransactions(Mutex<BTreeSet<u128>>);
-
-/// A transaction is running until this is dropped.
-struct RunningGuard<'r>(&'r RunningTransactions, u128);
-
-impl RunningTransactions {
-    fn all(&self) -> MutexGuard<'_, BTreeSet<u128>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn begin(&self, tx: u128) -> RunningGuard<'_> {
-        self.all().insert(tx);
-        RunningGuard(self, tx)
-    }
-}
-
-impl Drop for RunningGuard<'_> {
-    fn drop(&mut self) {
-        self.0.all().remove(&self.1);
-    }
-}
 
 /// Sleeps, and doubles the pause for the next time.
 async fn back_off(pause: &mut Duration) {
@@ -127,7 +102,7 @@ impl Service {
         // If this gets no reply, the outcome is unknown here, and the source shard will ask for it.
         let (decided, committed) = match self.submit(Command::Shard(commit)).await? {
             CommandReply::Committed(decided, committed) => (decided, committed),
-            other => return Err(crate::server::unexpected(&other)),
+            other => return Err(crate::base::unexpected(&other)),
         };
         let service = Arc::clone(self);
         // The source keeps the name locked until it gets the outcome, so clients can't see the old
@@ -157,7 +132,7 @@ impl Service {
         }
         match self.submit(Command::Shard(ShardCommand::Decide(tx))).await? {
             CommandReply::Decided(committed) => Ok(committed),
-            other => Err(crate::server::unexpected(&other)),
+            other => Err(crate::base::unexpected(&other)),
         }
     }
 
@@ -194,7 +169,7 @@ impl Service {
         loop {
             let prepared = self.submit(Command::Shard(ShardCommand::Prepare(p.clone()))).await?;
             let CommandReply::Op(outcome) = prepared else {
-                return Err(crate::server::unexpected(&prepared));
+                return Err(crate::base::unexpected(&prepared));
             };
             let why = match outcome {
                 Ok(_) => break,

@@ -13,22 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const FLOORS: [&str; 7] =
     ["bench", "tests", "client", "controller", "metaplane", "dataplane", "common"];
 
-/// Folders that are still in a circle with their neighbours. Entries may only leave this list.
-const CIRCLES_LEFT: &[&str] = &[
-    // `Service` has a field for the state of each kind of request and loop. The type of such a
-    // field is in one file with the methods of `Service` that use it.
-    "metaplane/src/leader",
-    "metaplane/src/server",
-    "metaplane/src/shards",
-    // `Core` owns the state of replication, whose steps queue `Core`'s commands and waiters.
-    "dataplane/src/core/replica",
-    // `mount::prepare` asks whether a dead mount has a supervisor, and a supervisor mounts.
-    "client/fuse/src/supervisor",
-    // These share types of samples with `baseline.rs`.
-    "bench/src/chunk",
-    "bench/src/meta",
-];
-
 /// For each node, the nodes that it imports.
 type Graph<T> = BTreeMap<T, BTreeSet<T>>;
 
@@ -306,22 +290,17 @@ fn folders_in_circles(modules: &Modules) -> Vec<(String, Vec<String>)> {
 #[test]
 fn no_circle_of_imports_crosses_a_folder() {
     let sources = sources();
-    let (mut left, mut offenders) = (BTreeSet::from_iter(CIRCLES_LEFT.iter().copied()), Vec::new());
-    let mut files = 0;
+    let (mut files, mut offenders) = (0, Vec::new());
     for root in sources.iter().filter(|s| s.path.contains("/src/")) {
         let Some((src, "lib.rs" | "main.rs")) = root.path.rsplit_once('/') else { continue };
         let mut modules = Modules::new();
         load(&sources, &root.path, src, ItemPath::new(), &mut modules);
         files += modules.len();
         for (folder, others) in folders_in_circles(&modules) {
-            let folder = format!("{src}/{folder}");
-            if !left.remove(folder.as_str()) {
-                offenders.push(format!("{folder} is in a circle with {}", others.join(", ")));
-            }
+            offenders.push(format!("{src}/{folder} is in a circle with {}", others.join(", ")));
         }
     }
     assert!(files > 400, "only {files} modules were found");
-    offenders.extend(left.iter().map(|f| format!("{f} is in no circle: remove its exception")));
     none("no circle of imports crosses a folder", &offenders);
 }
 

@@ -8,28 +8,24 @@
 //!
 //! When a server dies:
 //!
-//! 1. This file sees the server's link (`link.rs`) close, and starts the next server.
+//! 1. This file sees the server's link ([`Link`]) close, and starts the next server.
 //! 2. That server (`server.rs`) sends [`Message::Take`], and gets the device and the journal.
 //! 3. It locks the journal, has the kernel resend the unanswered requests, and takes the session
 //!    over.
 //! 4. When it has answered those requests, it sends [`Message::Serving`].
 
-mod link;
 mod server;
 
-pub use link::Link;
-pub(crate) use link::receive;
 pub use server::{Handover, SupervisorLink, UNSEEN_IS_DEAD};
 
-use crate::mountinfo::{self, MountPlace};
-use link::{Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
+use crate::link::{Link, Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
+use crate::mountinfo::MountPlace;
+use crate::processes::{find_supervisor, has_died, listen};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{major, makedev, minor};
 use nix::unistd::{Pid, geteuid, getppid};
-use rustix::net::SocketAddrUnix;
 use std::fs::File;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -112,58 +108,10 @@ pub fn become_supervisor(passed: &[RawFd]) -> io::Error {
     command("/proc/self/exe", &role).exec()
 }
 
-/// Whether a process runs no code any more. One of its threads may still wait in the kernel, for a
-/// request that only the next server can answer. Then its descriptors stay open.
-fn has_died(pid: Pid) -> bool {
-    let state = |dir: &Path| {
-        let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
-        stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('X')
-    };
-    let dir = Path::new("/proc").join(pid.to_string());
-    let threads = || std::fs::read_dir(dir.join("task")).into_iter().flatten().flatten();
-    "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
-}
-
-/// Whether this process sees a dead server that still has a thread, and has no supervisor.
-pub(crate) fn has_dead_orphan() -> bool {
-    let field = |pid: &str, name: &str| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
-    };
-    let is_dead_orphan = |pid: &str| {
-        let is_server = field(pid, "Name:")? == "ebb" && field(pid, "Threads:")? != "1";
-        let is_supervised =
-            field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-supervisor");
-        Some(is_server && !is_supervised && has_died(Pid::from_raw(pid.parse().ok()?)))
-    };
-    let mut all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.any(|entry| is_dead_orphan(&entry.file_name().to_string_lossy()) == Some(true))
-}
-
 /// Whether the device belongs to a mount.
 pub fn is_connected(device: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(device.as_fd(), PollFlags::empty())];
     poll(&mut asked, PollTimeout::ZERO) == Ok(0)
-}
-
-/// The prefix of the name of a supervisor's socket. The rest is random, because any user could take
-/// a predictable name first.
-fn socket_prefix(device: &str) -> String {
-    format!("ebb-supervisor-{device}-")
-}
-
-/// A link to the supervisor of the mount at an absolute path, if it is in this network namespace.
-pub(crate) fn find(path: &Path) -> Option<Link> {
-    let (mounted, sockets) = (mountinfo::at(path)?, std::fs::read("/proc/net/unix").ok()?);
-    let (prefix, sockets) = (socket_prefix(&mounted.device), String::from_utf8_lossy(&sockets));
-    let connect = |name: &str| -> io::Result<(Link, u32)> {
-        let socket = Link::connect(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
-        socket.peer().map(|user| (socket, user))
-    };
-    let names = sockets.lines().filter_map(|line| Some(line.split_once(" @")?.1));
-    let mut links = names.filter(|name| name.starts_with(&prefix)).filter_map(|n| connect(n).ok());
-    let trusted = [Some(0), Some(geteuid().as_raw()), mounted.user];
-    links.find(|(_, user)| trusted.contains(&Some(*user))).map(|(link, _)| link)
 }
 
 struct Server {
@@ -468,11 +416,6 @@ impl Supervisor {
     }
 }
 
-fn listen(device: &str) -> io::Result<Link> {
-    let name = format!("{}{:x}", socket_prefix(device), RandomState::new().hash_one(device));
-    Link::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
-}
-
 /// Makes this program the server of the mount at `path`. Returns when it serves.
 ///
 /// # Errors
@@ -492,7 +435,7 @@ pub fn upgrade(path: &Path) -> io::Result<()> {
             "this program is on the mount: copy it to a local disk first",
         ));
     }
-    let supervisor = find(&path).ok_or_else(|| {
+    let supervisor = find_supervisor(&path).ok_or_else(|| {
         io::Error::other(
             "its supervisor is dead, or in another network namespace: unmount, and mount again",
         )

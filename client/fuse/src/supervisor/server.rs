@@ -1,12 +1,13 @@
 //! The server's side of a supervised mount. It takes the device and the journal, serves the mount
 //! with them, and replaces a supervisor that has died.
 
-use super::link::{Link, Message, Origin};
-use super::{RESTARTED_SUPERVISOR, has_died, start};
+use super::{RESTARTED_SUPERVISOR, start};
 use crate::kernel_cache::CACHED_MAX;
+use crate::link::{Link, Message, Origin};
 use crate::mount::{MountConfig, MountError, attach, finish, prepare, sync, unmount_own};
 use crate::mountinfo::MountPlace;
 use crate::notes::Notes;
+use crate::processes::has_died;
 use crate::session::{InheritedState, Session, answered};
 use ebb_client::{ClientError, FileSystem, JOURNAL_FORMAT, Journal, Takeover};
 use ebb_dataplane_protocol::codec;

@@ -10,10 +10,11 @@
 //! result says which of the *primary's* data is in S3. So it is included in the copy of its inode,
 //! or waits while that copy is under way. Other mutations go to all members immediately.
 
-use super::Replication;
-use super::lead::{Payload, RequestKind};
-use crate::core::parts::Primary;
-use crate::core::{Buffer, Command, Pending, Purpose};
+use super::lead::Payload;
+use super::{Primary, Replication};
+use crate::core::buffer::Buffer;
+use crate::core::event::{Command, Purpose};
+use crate::core::pending::{Pending, RequestKind};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{CHUNKS_NAMED_MAX, STAGE_BLOCKS_MAX, Ship};
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, InodeId, PgId, crc32c};

@@ -3,9 +3,11 @@
 //! The data of several writes may be written to the device at once. Records are appended strictly
 //! in order, and each reply is sent when its record is durable.
 
-use crate::core::parts::Follower;
+use super::Follower;
+use crate::core::buffer::Buffer;
+use crate::core::event::{Command, ConnRef, PeerInfo};
+use crate::core::pending::{Pending, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
 use crate::core::placement::Refusal;
-use crate::core::{Buffer, Command, ConnRef, PeerInfo, Pending, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{
     CopiedExtent, STAGE_BLOCKS_MAX, Ship, Shipped, ShippedWrite,

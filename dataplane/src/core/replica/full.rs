@@ -13,10 +13,9 @@
 //! Limit: a group that needs its full member must wait for space from elsewhere, because its own
 //! flushes wait for that member too.
 
-use super::Replication;
 use super::lead::Member;
-use crate::core::Buffer;
-use crate::core::parts::{Follower, Outcome, Primary};
+use super::{Follower, Outcome, Primary, Replication};
+use crate::core::buffer::Buffer;
 use crate::core::placement::Refusal;
 use ebb_dataplane_protocol::{CoreRef, PgId, Status};
 

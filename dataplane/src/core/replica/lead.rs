@@ -3,12 +3,13 @@
 //! A *primary term* lasts while this core is a group's primary, and may span several epochs. A
 //! member is *required* if replies wait for its acks.
 
-use super::Replication;
 use super::ops::{Candidates, Ops, Touches};
+use super::{Outcome, Primary, Replication};
+use crate::core::buffer::Buffer;
 use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
-use crate::core::parts::{Outcome, Primary};
+use crate::core::event::Command;
+use crate::core::pending::{Pending, RequestKind, Waiter};
 use crate::core::placement::Placement;
-use crate::core::{Buffer, Command, Pending, Waiter};
 use ebb_dataplane_protocol::replica::{MembershipRequest, MembershipRequests, Ship, Shipped};
 use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, Status, codec,
@@ -130,20 +131,6 @@ impl Barrier {
             | (Self::Inode(..), Self::Since(_)) => false,
         }
     }
-}
-
-/// The kind of a stream's request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestKind {
-    Begin,
-    Op(u64),
-    Copy,
-    /// The end of a chunk's copy, and the number of the next mutation at that time.
-    Chunk(InodeId, ChunkIndex, u64),
-    /// The end of an inode's copy, and the number of the next mutation at that time.
-    Scope(InodeId, u64),
-    /// The end of the whole copy, and the number of the next mutation at that time.
-    End(u64),
 }
 
 impl<B> Member<B> {

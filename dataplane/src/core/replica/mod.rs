@@ -20,8 +20,15 @@ mod full;
 pub(crate) mod lead;
 mod ops;
 
+use super::event::Buffers;
+use super::io::Io;
+use super::pending::Waiter;
+use super::placement::Placement;
+use super::space::Space;
+use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{CoreRef, PgId};
+use ebb_store::Store;
 use std::collections::VecDeque;
 
 /// The state of both sides.
@@ -43,6 +50,42 @@ pub(crate) struct Replication<B> {
     /// Tickets of mutations that other members must have too: the group, the primary term's id, and
     /// the mutation's number.
     pub(crate) shipped: HashMap<ebb_store::Ticket, (PgId, u64, u64)>,
+}
+
+/// Sends mutations and copies to the other members of groups ([`lead`]).
+pub(super) struct Primary<'a, B> {
+    pub(super) replication: &'a mut Replication<B>,
+    pub(super) store: &'a mut Store,
+    pub(super) space: &'a mut Space,
+    pub(super) buffers: &'a mut dyn Buffers<B>,
+    pub(super) io: &'a mut Io<B>,
+    pub(super) stats: &'a mut CoreStats,
+    pub(super) retry_waiting: &'a mut bool,
+    pub(super) placement: &'a Placement,
+    pub(super) now_ms: u64,
+    pub(super) woken: Vec<(Waiter, Outcome)>,
+}
+
+/// How the wait for the other members of a group has ended.
+#[derive(Clone, Copy)]
+pub(super) enum Outcome {
+    /// The required members have the awaited mutations, or a further part of them.
+    Ready,
+    /// This core is not the primary any more, and members may lack the mutation.
+    TermEnded,
+    /// A required member has no space (R56).
+    MemberFull,
+}
+
+/// Applies what primaries send ([`follow`]).
+pub(super) struct Follower<'a, B> {
+    pub(super) replication: &'a mut Replication<B>,
+    pub(super) store: &'a mut Store,
+    pub(super) space: &'a mut Space,
+    pub(super) io: &'a mut Io<B>,
+    pub(super) stats: &'a mut CoreStats,
+    pub(super) placement: &'a Placement,
+    pub(super) now_ms: u64,
 }
 
 impl<B> Default for Replication<B> {

@@ -4,7 +4,7 @@
 //! durable here. Each event checks only what it may have settled: an ack settles a range of
 //! numbers, a copied chunk the mutations of that chunk.
 
-use crate::core::Waiter;
+use crate::core::pending::Waiter;
 use ebb_dataplane_protocol::{ChunkIndex, InodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

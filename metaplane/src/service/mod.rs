@@ -6,12 +6,31 @@
 //!     Objects     Nodes       S3; the data nodes
 //!            Base             the voter, counters, other shards
 //! ```
+//!
+//! The methods of [`Service`] are in `server/`, `leader/` and `shards/`. This folder has the types
+//! of its fields: tables that are only in memory, and that know nothing of those three folders.
+//!
+//! A user's request finds its token's rights in `access.rs`, and takes a permit from `users.rs`.
+//! While it waits for a lock, it is in `lock_waits.rs`; while it renames between shards, in
+//! `transactions.rs`. If it recalls a delegation, `delegations.rs` remembers the directory.
+//! `sessions.rs` has the renewals of sessions. `check.rs`, `dump.rs` and `shutdown.rs` have the
+//! state of operators' commands that take several calls.
+
+mod access;
+pub(crate) mod check;
+mod delegations;
+mod dump;
+mod lock_waits;
+mod sessions;
+pub(crate) mod shutdown;
+mod transactions;
+pub(crate) mod users;
 
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::flush::Flusher;
-use crate::leader::sessions::SessionClock;
 use crate::nodes::Nodes;
+use ebb_dataplane_protocol::{Sequence, SessionId};
 use std::sync::{Arc, Mutex};
 
 /// The parts, and the state of requests in progress.
@@ -23,26 +42,26 @@ pub(crate) struct Service {
     /// One permit for each command of a client on its way through the log.
     pub(crate) commands: tokio::sync::Semaphore,
     /// The requests that wait for a lock.
-    pub(crate) lock_waits: crate::server::lock_waits::LockWaits,
-    pub(crate) sessions: SessionClock,
+    pub(crate) lock_waits: lock_waits::LockWaits,
+    pub(crate) sessions: sessions::SessionClock,
     /// How much of this process's stall time was already added to the holds of jobs.
     pub(crate) stall_time_added: tokio::sync::Mutex<std::time::Duration>,
-    pub(crate) shutdown: crate::leader::shutdown::ShutdownLease,
+    pub(crate) shutdown: shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.
     pub(crate) resize_reason: Mutex<String>,
     /// The last hour, for the page and `ebb top`.
     pub(crate) history: Mutex<ebb_metaplane_protocol::history::History>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
-    pub(crate) access: crate::server::access::Access,
-    pub(crate) users: crate::leader::users::Users,
+    pub(crate) access: access::Access,
+    pub(crate) users: users::Users,
     /// Locked during a change of the user table.
     pub(crate) user_table_change: tokio::sync::Mutex<()>,
     pub(crate) port: Arc<ebb_rpc::server::Counters>,
-    pub(crate) withheld: crate::server::delegations::DelegationBackoff,
-    pub(crate) checks: crate::server::check::Checks,
-    pub(crate) transactions: crate::shards::transfer::RunningTransactions,
-    pub(crate) dumps: crate::server::dump::Dumps,
+    pub(crate) withheld: delegations::DelegationBackoff,
+    pub(crate) checks: check::Checks,
+    pub(crate) transactions: transactions::RunningTransactions,
+    pub(crate) dumps: dump::Dumps,
 }
 
 impl std::ops::Deref for Service {
@@ -51,4 +70,12 @@ impl std::ops::Deref for Service {
     fn deref(&self) -> &Base {
         &self.base
     }
+}
+
+/// Identifies a client's request, which is done only once (PROTOCOL I7).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call {
+    pub(crate) session: SessionId,
+    pub(crate) sequence: Sequence,
+    pub(crate) answered_below: Sequence,
 }

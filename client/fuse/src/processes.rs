@@ -1,0 +1,63 @@
+//! Finds the processes of a mount through /proc: its supervisor, and servers that have died.
+
+use crate::link::Link;
+use crate::mountinfo;
+use nix::unistd::{Pid, geteuid};
+use rustix::net::SocketAddrUnix;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::path::Path;
+
+/// Whether a process runs no code any more. One of its threads may still wait in the kernel, for a
+/// request that only the next server can answer. Then its descriptors stay open.
+pub(crate) fn has_died(pid: Pid) -> bool {
+    let state = |dir: &Path| {
+        let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('X')
+    };
+    let dir = Path::new("/proc").join(pid.to_string());
+    let threads = || std::fs::read_dir(dir.join("task")).into_iter().flatten().flatten();
+    "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
+}
+
+/// Whether this process sees a dead server that still has a thread, and has no supervisor.
+pub(crate) fn has_dead_orphan() -> bool {
+    let field = |pid: &str, name: &str| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+    };
+    let is_dead_orphan = |pid: &str| {
+        let is_server = field(pid, "Name:")? == "ebb" && field(pid, "Threads:")? != "1";
+        let is_supervised =
+            field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-supervisor");
+        Some(is_server && !is_supervised && has_died(Pid::from_raw(pid.parse().ok()?)))
+    };
+    let mut all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    all.any(|entry| is_dead_orphan(&entry.file_name().to_string_lossy()) == Some(true))
+}
+
+/// The prefix of the name of a supervisor's socket. The rest is random, because any user could take
+/// a predictable name first.
+fn socket_prefix(device: &str) -> String {
+    format!("ebb-supervisor-{device}-")
+}
+
+/// Opens the socket by which [`find_supervisor`] finds this process.
+pub(crate) fn listen(device: &str) -> io::Result<Link> {
+    let name = format!("{}{:x}", socket_prefix(device), RandomState::new().hash_one(device));
+    Link::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
+}
+
+/// A link to the supervisor of the mount at an absolute path, if it is in this network namespace.
+pub(crate) fn find_supervisor(path: &Path) -> Option<Link> {
+    let (mounted, sockets) = (mountinfo::at(path)?, std::fs::read("/proc/net/unix").ok()?);
+    let (prefix, sockets) = (socket_prefix(&mounted.device), String::from_utf8_lossy(&sockets));
+    let connect = |name: &str| -> io::Result<(Link, u32)> {
+        let socket = Link::connect(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
+        socket.peer().map(|user| (socket, user))
+    };
+    let names = sockets.lines().filter_map(|line| Some(line.split_once(" @")?.1));
+    let mut links = names.filter(|name| name.starts_with(&prefix)).filter_map(|n| connect(n).ok());
+    let trusted = [Some(0), Some(geteuid().as_raw()), mounted.user];
+    links.find(|(_, user)| trusted.contains(&Some(*user))).map(|(link, _)| link)
+}

@@ -1,0 +1,34 @@
+//! The leader's cache of the user table and of the tokens' rights. `server/access.rs` fills it, and
+//! checks requests against it.
+
+use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::user_table::UserTable;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// The user table, and the rights that follow from it.
+#[derive(Default)]
+pub(crate) struct RightsCache {
+    pub(crate) user_table: Arc<UserTable>,
+    /// The cached rights, by `Claims::principal`.
+    pub(crate) rights: HashMap<u128, Arc<Rights>>,
+    /// When this shard sent the last request for the user table that the first shard answered. That
+    /// begins a lease which this process holds, so the time is by the machine's clock.
+    pub(crate) followed: Option<Instant>,
+}
+
+/// The leader's cache of the user table.
+#[derive(Default)]
+pub(crate) struct Access(Mutex<RightsCache>);
+
+impl Access {
+    pub(crate) fn known(&self) -> MutexGuard<'_, RightsCache> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that this shard's user table is as new as the first shard's was at `at`.
+    pub(crate) fn followed(&self, at: Instant) {
+        self.known().followed = Some(at);
+    }
+}

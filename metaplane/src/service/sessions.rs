@@ -1,0 +1,64 @@
+//! When each session was last renewed. `leader/sessions.rs` ends the sessions that have expired.
+
+use ebb_dataplane_protocol::SessionId;
+use ebb_namespace::limits::SESSION_TTL_MS;
+use ebb_rpc::awake::Instant;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+const TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
+
+/// The last renewal of each session.
+#[derive(Debug, Default)]
+pub(crate) struct SessionClock {
+    renewals: Mutex<HashMap<SessionId, Instant>>,
+    /// Lets only one session with many handles end at a time.
+    pub(crate) large_end: tokio::sync::Mutex<()>,
+}
+
+impl SessionClock {
+    fn all(&self) -> MutexGuard<'_, HashMap<SessionId, Instant>> {
+        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets all renewals.
+    pub(crate) fn clear(&self) {
+        self.all().clear();
+    }
+
+    /// Records a renewal.
+    pub(crate) fn renew(&self, session: SessionId) {
+        self.all().insert(session, Instant::now());
+    }
+
+    /// Returns those of `sessions`, all sessions of the state machine, that have expired. The lease
+    /// of a session that is new here begins now. Sessions that aren't in the list are forgotten.
+    pub(crate) fn expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
+        let mut all = self.all();
+        *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
+        sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + TTL <= now));
+        sessions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn a_session_expires_a_lease_after_its_renewal_or_after_it_was_first_seen() {
+        let (clock, renewed, unknown) = (SessionClock::default(), SessionId(1), SessionId(2));
+        clock.renew(renewed);
+        let start = clock.all()[&renewed];
+        let expired = |after| clock.expired(vec![renewed, unknown], start + after);
+        assert_eq!(expired(TTL - SECOND), []);
+        assert_eq!(expired(TTL), [renewed]);
+        assert_eq!(expired(2 * (TTL - SECOND)), [renewed]);
+        assert_eq!(expired(2 * TTL), [renewed, unknown]);
+        assert_eq!(clock.expired(Vec::new(), start), []);
+        assert!(clock.all().is_empty(), "ended sessions are forgotten");
+    }
+}

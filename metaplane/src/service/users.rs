@@ -1,0 +1,124 @@
+//! What each user holds of the leader's resources, and the limits that requests are checked against
+//! (R122, R123). `leader/users.rs` updates the counts once a second.
+
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
+use ebb_metaplane_protocol::lock::{END_OWNER, LockMode};
+use ebb_metaplane_protocol::{FsError, FsResult, Op};
+use ebb_namespace::{SessionRecords, quota_account};
+use ebb_rpc::awake::Instant;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Semaphore;
+
+/// Most requests of one user that the leader works on. That is a quarter of `COMMANDS_MAX`.
+const WORKING_MAX: usize = 1_024;
+/// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
+const WAITING_MAX: usize = 256;
+/// Most long admin calls (flushes, evictions, bills) of one user at a time.
+const LONG_CALLS_MAX: usize = 8;
+/// Most open handles of all sessions of a user, in one metadata shard.
+const HANDLES_PER_USER_MAX: u64 = 262_144;
+/// Most locked ranges of a user's sessions. Above this, they can only unlock whole files.
+const LOCKS_PER_USER_MAX: u64 = 65_536;
+/// Most remembered replies of a user's sessions.
+const REPLIES_PER_USER_MAX: u64 = 65_536;
+/// While a user is above [`REPLIES_PER_USER_MAX`], each session may still have this many changes
+/// whose replies it hasn't confirmed.
+const REPLIES_PER_SESSION_MIN: u64 = 16;
+
+/// The semaphores that limit one user's concurrent requests.
+pub(crate) struct UserPermits {
+    pub(crate) working: Arc<Semaphore>,
+    pub(crate) waiting: Arc<Semaphore>,
+    long_calls: Arc<Semaphore>,
+    /// Locked while a session is opened, so that the count of the user's sessions stays right.
+    pub(crate) opening: tokio::sync::Mutex<()>,
+}
+
+impl UserPermits {
+    /// Takes the permit for one long admin call. Fails if the user runs too many.
+    pub(crate) fn long_call_permit(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
+        let why = format!("{LONG_CALLS_MAX} such commands of this user run already");
+        Arc::clone(&self.long_calls).try_acquire_owned().map_err(|_| crate::base::again(&why))
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct UsersState {
+    /// At most one entry for each user of the user table.
+    permits: HashMap<UserId, Arc<UserPermits>>,
+    /// For each user, the handles, locks and replies of all its sessions.
+    pub(crate) records: HashMap<UserId, SessionRecords>,
+    /// The volumes, and the users' job accounts, that have more dirty data than their quota.
+    /// `true`: far more.
+    pub(crate) over_quota: HashMap<VolumeId, bool>,
+    /// The recalled delegations of tokens. Each has its stamp, and the time of its first recall.
+    pub(crate) recalled: HashMap<(SessionId, InodeId), (u64, Instant)>,
+}
+
+/// What each user holds of the leader's resources.
+#[derive(Default)]
+pub(crate) struct Users(Mutex<UsersState>);
+
+impl Users {
+    pub(crate) fn state(&self) -> MutexGuard<'_, UsersState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn permits_of(&self, user: UserId) -> Arc<UserPermits> {
+        let new = || UserPermits {
+            working: Arc::new(Semaphore::new(WORKING_MAX)),
+            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+            long_calls: Arc::new(Semaphore::new(LONG_CALLS_MAX)),
+            opening: tokio::sync::Mutex::default(),
+        };
+        Arc::clone(self.state().permits.entry(user).or_insert_with(|| Arc::new(new())))
+    }
+
+    fn records(&self, user: UserId) -> SessionRecords {
+        self.state().records.get(&user).copied().unwrap_or_default()
+    }
+
+    /// Refuses an operation that may add a handle or a lock, if its user has reached that limit.
+    pub(crate) fn check_records(&self, user: UserId, op: &Op) -> FsResult<()> {
+        match op {
+            // An unlock may add a record, too: in the middle of a range, it splits the range.
+            Op::Lock { lock, .. }
+                if (lock.mode, lock.start, lock.end) != (LockMode::Unlock, 0, u64::MAX)
+                    && lock.owner != END_OWNER
+                    && self.records(user).locks >= LOCKS_PER_USER_MAX =>
+            {
+                Err(FsError::NoLocks)
+            }
+            _ if op.opens() && self.records(user).handles >= HANDLES_PER_USER_MAX => {
+                Err(FsError::NotPermitted("this user has too many open files".into()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `Again` for a change if its user has too many remembered replies, and its sequence
+    /// is at least [`REPLIES_PER_SESSION_MIN`] after the session's oldest unanswered change
+    /// (`distance`). So the oldest change is never refused.
+    pub(crate) fn check_replies(&self, user: UserId, distance: u64) -> FsResult<()> {
+        match distance >= REPLIES_PER_SESSION_MIN
+            && self.records(user).replies >= REPLIES_PER_USER_MAX
+        {
+            true => Err(ebb_namespace::again(ebb_namespace::why::REPLIES)),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn is_any_over_quota(&self) -> bool {
+        !self.state().over_quota.is_empty()
+    }
+
+    /// Refuses a write grant in a volume whose dirty data exceeds its quota. Clients that write
+    /// without a commit don't change the files' sizes, so the usual quota check misses them.
+    pub(crate) fn check_dirty(&self, volume: VolumeId) -> FsResult<()> {
+        match self.state().over_quota.contains_key(&quota_account(volume)) {
+            true => Err(FsError::QuotaExceeded),
+            false => Ok(()),
+        }
+    }
+}
