@@ -182,7 +182,7 @@ async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
     let give_back = async {
         let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
         let call = |watch: &Watch| SessionCall::Watch(holder.session, watch.clone());
-        while let Response::Session(Ok(SessionReply::Watched(reply))) =
+        while let Response::Session(Ok(SessionReply::Watch(reply))) =
             holder.call(Request::Session(call(&watch))).await
             && reply.names.is_empty()
         {

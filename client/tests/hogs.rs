@@ -218,7 +218,7 @@ async fn bytes_that_are_never_committed_stop_the_grants() {
     ada_is_served(&team).await;
     let handles = files.iter().map(|file| file.handle).collect();
     bob.op(Op::Release { handles }).await.expect("released");
-    until("the room is back", || async { (!is_refused().await).then_some(()) }).await;
+    until("the capacity is back", || async { (!is_refused().await).then_some(()) }).await;
     team.cluster.stop().await;
 }
 
@@ -385,8 +385,9 @@ async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
     let changes = futures::stream::iter(0..4_096).map(|_| bob.op(op())).buffer_unordered(200);
     assert!(changes.all(async |done| done.is_ok()).await);
     let (session, sequence, answered_below) = (bob.session, Sequence(4_097), Sequence(0));
-    let (dropped, kept) = (Vec::new(), Vec::new());
-    let one_more = Request::Mutate { session, sequence, answered_below, op: op(), dropped, kept };
+    let (dropped, recall_exempt) = (Vec::new(), Vec::new());
+    let one_more =
+        Request::Mutate { session, sequence, answered_below, op: op(), dropped, recall_exempt };
     let reply = bob.meta.call(&one_more, TIMEOUT).await.expect("a reply");
     assert!(matches!(reply.error(), Some(FsError::Again { .. })), "{reply:?}");
     team.cluster.stop().await;
@@ -472,7 +473,7 @@ async fn keep_lease(liar: Liar, file: InodeId, tasks: &mut JoinSet<()>) {
     tasks.spawn(async move {
         let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
         let call = |watch: &Watch| SessionCall::Watch(watching.session, watch.clone());
-        while let Response::Session(Ok(SessionReply::Watched(reply))) =
+        while let Response::Session(Ok(SessionReply::Watch(reply))) =
             watching.call(Request::Session(call(&watch))).await
             && reply.recalled.is_empty()
         {
@@ -576,8 +577,9 @@ async fn one_users_locks_and_remembered_replies_are_limited() {
     // Each session locks 4,096 ranges, and confirms no reply.
     let send = async |liar: &Liar, sequence: u64, answered_below: u64, op| {
         let (sequence, answered_below) = (Sequence(sequence), Sequence(answered_below));
-        let (session, dropped, kept) = (liar.session, Vec::new(), Vec::new());
-        let request = Request::Mutate { session, sequence, answered_below, op, dropped, kept };
+        let (session, dropped, recall_exempt) = (liar.session, Vec::new(), Vec::new());
+        let request =
+            Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt };
         match liar.meta.call(&request, TIMEOUT).await.expect("a reply") {
             Response::Op(reply) => reply.map(drop),
             _ => Ok(()),
@@ -613,7 +615,7 @@ async fn one_users_locks_and_remembered_replies_are_limited() {
     let ada = team.liar(team.token("ada").await).await;
     ada.open(hers, OpenMode::default()).await;
     assert!(ada.op_as(ada.session, 100, lock(hers, 0, LockMode::Shared)).await.is_ok());
-    // The end of a session gives its room back.
+    // The end of a session gives its capacity back.
     late.call(Request::Session(SessionCall::Close(liars[0].0.session))).await;
     until("room for a lock", || async {
         late.op(lock(inode, 1 << 20, LockMode::Shared)).await.ok()

@@ -4,7 +4,7 @@
 use crate::common::{TestCluster, until};
 use ebb_client::{ClientError, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::lease::{LEASE, Watch, Watched};
+use ebb_metaplane_protocol::lease::{LEASE, Watch, WatchReply};
 use ebb_metaplane_protocol::{
     FsError, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
@@ -171,10 +171,10 @@ impl RawClient {
         }
     }
 
-    async fn watch(&self, watch: Watch) -> Watched {
+    async fn watch(&self, watch: Watch) -> WatchReply {
         let call = Request::Session(SessionCall::Watch(self.session, watch));
         match self.meta.call(&call, TIMEOUT).await.expect("an answer") {
-            Response::Session(Ok(SessionReply::Watched(answer))) => answer,
+            Response::Session(Ok(SessionReply::Watch(answer))) => answer,
             other => panic!("{other:?}"),
         }
     }

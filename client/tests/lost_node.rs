@@ -108,9 +108,10 @@ async fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_
         assert!(seen == vec![*byte; LEN], "{name}");
     }
     let config_short = Config { timeout: Duration::from_secs(2), ..Config::default() };
-    let hasty = FileSystem::new(&cluster.connect_with("hasty", config_short).await);
+    let short_timeouts =
+        FileSystem::new(&cluster.connect_with("short_timeouts", config_short).await);
     for name in ["old", "new"] {
-        let read = hasty.read_file(name.as_bytes()).await;
+        let read = short_timeouts.read_file(name.as_bytes()).await;
         assert!(matches!(read, Err(ClientError::Data { .. })), "{name} waits: {read:?}");
     }
 

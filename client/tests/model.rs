@@ -471,9 +471,9 @@ async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
     let model = Model { root: BTreeMap::new(), files: Vec::new() };
     let rng = StdRng::seed_from_u64(seed);
     let other = cluster.fs("model, other").await;
-    let (looks_on, open, ending) = (other.clone(), Vec::new(), Vec::new());
+    let (observer, open, ending) = (other.clone(), Vec::new(), Vec::new());
     let mut run =
-        Run { fs, other: looks_on, ending, model, open, rng, dirs: BTreeMap::new(), is_alone };
+        Run { fs, other: observer, ending, model, open, rng, dirs: BTreeMap::new(), is_alone };
     for step in 0..steps {
         run.is_alone &= step < steps * 2 / 3;
         run.step().await;

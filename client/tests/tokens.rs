@@ -158,9 +158,9 @@ impl Liar {
         op: Op,
     ) -> FsResult<OpReply> {
         let (sequence, answered_below) = (Sequence(sequence), Sequence(0));
-        let (dropped, kept) = (Vec::new(), Vec::new());
+        let (dropped, recall_exempt) = (Vec::new(), Vec::new());
         match self
-            .call(Request::Mutate { session, sequence, answered_below, op, dropped, kept })
+            .call(Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt })
             .await
         {
             Response::Op(reply) => reply,
@@ -513,8 +513,8 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
     // An owner gives rights. Taking one would end the other's sessions.
     let narrowed =
         team.token("ada").await.narrow(Caveat::Volumes(vec!["shared".into()])).expect("valid");
-    let kept = team.liar(narrowed).await.admin(share("shared", "bob", Some(Right::Write))).await;
-    assert!(matches!(kept, Err(FsError::Denied(_))), "the right would outlive the token");
+    let shared = team.liar(narrowed).await.admin(share("shared", "bob", Some(Right::Write))).await;
+    assert!(matches!(shared, Err(FsError::Denied(_))), "the right would outlive the token");
     ada.admin(share("shared", "bob", Some(Right::Write))).await.expect("her own");
     assert!(matches!(ada.admin(share("shared", "bob", None)).await, Err(FsError::Denied(_))));
     team.change(promote).await;

@@ -29,7 +29,7 @@ impl MachineCapacity {
     pub fn measure(layout: &Layout) -> Self {
         let nodes = layout.nodes();
         let disk = nodes.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
-        let mut room = Self {
+        let mut capacity = Self {
             nodes: 0,
             disk_bytes: disk.map_or(0, |fs| fs.blocks() * fs.fragment_size()),
             disk_usable_bytes: disk.map_or(0, |fs| fs.blocks_available() * fs.fragment_size()),
@@ -41,14 +41,14 @@ impl MachineCapacity {
                 continue;
             }
             let files = std::fs::read_dir(node.path()).into_iter().flatten().flatten();
-            room.nodes += 1;
-            room.disk_usable_bytes +=
+            capacity.nodes += 1;
+            capacity.disk_usable_bytes +=
                 files.filter_map(|f| f.metadata().ok()).map(|m| m.blocks() * 512).sum::<u64>();
             let resident = process::running_pid(layout, &name)
                 .and_then(|pid| read_number(Path::new(&format!("/proc/{pid}/status")), "RssAnon:"));
-            room.memory_usable_bytes += resident.unwrap_or(0) << 10;
+            capacity.memory_usable_bytes += resident.unwrap_or(0) << 10;
         }
-        room
+        capacity
     }
 
     /// The maximum number of data nodes, and the resource that limits it.
@@ -125,9 +125,9 @@ mod tests {
 
     fn max_nodes(nodes: u32, disk_mib: u64, memory_mib: u64) -> (u32, Limit) {
         let (disk_usable_bytes, memory_usable_bytes) = (disk_mib << 20, memory_mib << 20);
-        let room =
+        let capacity =
             MachineCapacity { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
-        room.max_nodes_of(1_000 << 20, 300 << 20)
+        capacity.max_nodes_of(1_000 << 20, 300 << 20)
     }
 
     #[test]

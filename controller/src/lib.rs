@@ -10,7 +10,7 @@
 //!    cluster's [`program`] file. [`voters`] lists the metadata servers.
 //! 2. The loop reads the cluster's status from the metadata leader.
 //! 3. With automatic sizing, [`sizer`] makes a sample of the load, and [`size`] recommends a number
-//!    of nodes. [`room`] limits it to what this machine's disk and memory hold.
+//!    of nodes. [`capacity`] limits it to what this machine's disk and memory hold.
 //! 4. [`plan`] compares the desired number with the status, and returns actions. A node is stopped
 //!    only when no data depends on it (I8).
 //! 5. [`local`] starts and stops nodes on this machine, including the [`memory`] node. For nodes on

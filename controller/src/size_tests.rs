@@ -183,8 +183,9 @@ fn the_limit_holds_and_data_has_room_below_it() {
         let mut case = Case::random(rng);
         case.policy.copies = 1 + rng.below(3);
         let (nodes, max) = (case.nodes(), case.policy.max);
-        let has_room = u64::from(nodes) * case.policy.node_bytes >= case.last().unevictable_bytes;
-        assert!(nodes == max || nodes < max && has_room, "{nodes} nodes: {case:?}");
+        let has_capacity =
+            u64::from(nodes) * case.policy.node_bytes >= case.last().unevictable_bytes;
+        assert!(nodes == max || nodes < max && has_capacity, "{nodes} nodes: {case:?}");
     });
 }
 

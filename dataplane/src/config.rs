@@ -220,7 +220,7 @@ impl NodeConfig {
         let uploads = FLUSH_BYTES.max(cores * SHARE_MIN) + cores * crate::core::SMALL_RESERVE_BYTES;
         let fixed = UNBUDGETED_BYTES + uploads;
         let least = fixed + cores * (ARENA_BYTES_MIN + SHARE_MIN);
-        let room = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
+        let spare_bytes = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
         let budgets = [
             (&mut self.arena_bytes, ARENA_BYTES_MIN, cores),
             (&mut self.index_bytes, cores * SHARE_MIN, 1),
@@ -228,9 +228,9 @@ impl NodeConfig {
         ];
         let above = |bytes: u64, least: u64| u128::from(bytes.saturating_sub(least));
         let wanted: u128 = budgets.iter().map(|b| above(*b.0, b.1) * u128::from(b.2)).sum();
-        if wanted > room.into() {
+        if wanted > spare_bytes.into() {
             for (bytes, least, _) in budgets {
-                let share = (above(*bytes, least) * u128::from(room) / wanted) as u64;
+                let share = (above(*bytes, least) * u128::from(spare_bytes) / wanted) as u64;
                 *bytes = (least + (share >> 20 << 20)).min(*bytes);
             }
             let Self { arena_bytes, index_bytes, dram_bytes, .. } = *self;

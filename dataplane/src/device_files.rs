@@ -67,7 +67,7 @@ pub enum DeviceFileError {
         bytes >> 20,
         reserve_bytes >> 20
     )]
-    NoRoom {
+    NoCapacity {
         /// The path.
         path: PathBuf,
         /// The size of the file.
@@ -283,14 +283,14 @@ impl Drop for Temporary {
 
 /// Checks that a new file leaves the disk's reserve free: the metadata may be on this disk. A
 /// `fallocate` that fails would fill the disk for a moment.
-fn check_room(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
+fn check_free_space(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
     let disk = path.parent().and_then(|dir| nix::sys::statvfs::statvfs(dir).ok());
     // Some file systems report no size.
     let Some(disk) = disk.filter(|disk| disk.blocks() > 0) else { return Ok(()) };
     let reserve_bytes =
         if is_memory { 0 } else { reserve_bytes(disk.blocks() * disk.fragment_size()) };
     if disk.blocks_available() * disk.fragment_size() < bytes.saturating_add(reserve_bytes) {
-        return Err(DeviceFileError::NoRoom { path: path.to_owned(), bytes, reserve_bytes });
+        return Err(DeviceFileError::NoCapacity { path: path.to_owned(), bytes, reserve_bytes });
     }
     Ok(())
 }
@@ -335,7 +335,7 @@ impl Unopened {
         let temporary = Temporary(path.with_extension("ebb.new"));
         // Removes the leftover of a process that was killed while it formatted.
         let _ = std::fs::remove_file(&temporary.0);
-        check_room(&path, geometry.device_bytes, is_memory)?;
+        check_free_space(&path, geometry.device_bytes, is_memory)?;
         let file = DeviceFile::open(&temporary.0, OpenMode::CreateNew)?;
         if file.reserve(geometry.device_bytes)? {
             let filler = file.zero_filler();

@@ -33,7 +33,7 @@ impl Relay {
             let mut node = TcpStream::connect(("127.0.0.1", node)).await?;
             let (mut up, mut down) = (vec![0; 1 << 16], vec![0; 1 << 16]);
             loop {
-                let (bytes, kept, to) = tokio::select! {
+                let (bytes, recorded, to) = tokio::select! {
                     n = caller.read(&mut up) => (up[..n?].to_vec(), &requests, &mut node),
                     n = node.read(&mut down) => (down[..n?].to_vec(), &replies, &mut caller),
                     Some(bytes) = injected.recv() => (bytes, &requests, &mut node),
@@ -41,7 +41,7 @@ impl Relay {
                 if bytes.is_empty() {
                     return std::io::Result::Ok(());
                 }
-                kept.lock().expect("sound").extend(&bytes);
+                recorded.lock().expect("sound").extend(&bytes);
                 to.write_all(&bytes).await?;
             }
         });
@@ -53,8 +53,8 @@ impl Relay {
     }
 
     fn has_seen(&self, bytes: &[u8]) -> bool {
-        let has = |kept: &Mutex<Vec<u8>>| {
-            kept.lock().expect("sound").windows(bytes.len()).any(|window| window == bytes)
+        let has = |recorded: &Mutex<Vec<u8>>| {
+            recorded.lock().expect("sound").windows(bytes.len()).any(|window| window == bytes)
         };
         has(&self.requests) || has(&self.replies)
     }

@@ -177,15 +177,15 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     // The metadata leader has S3 copy clean stripes.
     let first = Some(0..STRIPE_BYTES);
     let copy = world.bucket.upload_part_copy("big", &upload, 1, "big", Some(&old), first).await;
-    let part = |run: u32, length: u32| {
+    let part = |stripe: u32, length: u32| {
         Control::UploadPart(UploadPart {
             inode: file.inode,
             generation: file.generation,
             grant: file.meta_grant(),
             key: "big".into(),
             upload_id: upload.as_str().into(),
-            part_number: run + 1,
-            stripe: StripeIndex(run),
+            part_number: stripe + 1,
+            stripe: StripeIndex(stripe),
             length,
         })
     };
@@ -482,12 +482,12 @@ async fn a_seal_ends_a_generation_also_where_nothing_was_written_yet() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = File::new(1);
     assert_eq!(client.present(&file).await, Status::Ok);
-    client.write(&file, 0, 0, b"one run of it").await;
+    client.write(&file, 0, 0, b"one stripe of it").await;
     assert_eq!(seal(&meta, &file).await.high_water, 13);
-    // The first chunks of the next runs are in other groups, of which the store knows nothing.
-    for run in 1..5 {
-        let late = client.write_status(&file, run * 4, 0, b"late").await;
-        assert_eq!(late, Status::StaleGeneration, "run {run}");
+    // The first chunks of the next stripes are in other groups, of which the store knows nothing.
+    for stripe in 1..5 {
+        let late = client.write_status(&file, stripe * 4, 0, b"late").await;
+        assert_eq!(late, Status::StaleGeneration, "stripe {stripe}");
     }
     node.shutdown().await;
 }

@@ -56,7 +56,7 @@ impl Base {
             | ShardCall::Spill(_)
             | ShardCall::CheckBorder(_)
             | ShardCall::GiveUpJobFiles(..)
-            | ShardCall::MakeWay(..)
+            | ShardCall::UnblockKey(..)
             | ShardCall::Abandon { .. }
             | ShardCall::AddVoter(..)
             | ShardCall::RemoveVoter(..) => LONG_CALL_TIMEOUT,

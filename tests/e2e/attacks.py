@@ -304,6 +304,6 @@ def test_unlinked_files_and_tmpfiles_count_in_their_quota():
             c.check_sound()
             with contextlib.suppress(OSError):
                 os.close(fd)
-            # The room is back at once, although the mount reports a close later.
+            # The space is back at once, although the mount reports a close later.
             os.truncate(m / "team/other", 19 * MIB)
             (m / "team/other").unlink()

@@ -199,9 +199,9 @@ def test_a_full_disk_and_a_disk_that_stands_still_are_named():
         finally:
             subprocess.run(["fsfreeze", "--unfreeze", disk])
         doctor.communicate()
-        room = os.statvfs(disk)
+        space = os.statvfs(disk)
         with open(disk / "full", "wb") as full:
-            os.posix_fallocate(full.fileno(), 0, room.f_bavail * room.f_frsize - (4 << 20))
+            os.posix_fallocate(full.fileno(), 0, space.f_bavail * space.f_frsize - (4 << 20))
         names(c, "error", "the disk is full", *there)
         # The disk of the cluster's directory has room, and that of its metadata hasn't.
         (disk / "full").unlink()

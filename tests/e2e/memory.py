@@ -64,10 +64,10 @@ def test_lost_memory_takes_only_files_of_its_jobs_along():
     with cluster(nodes=1, memory_bytes=SIZE) as c:
         m = c.mount()
         fast, plain = begin(c, m, "--latency-sensitive"), begin(c, m)
-        room = wait_for("a memory node", lambda: in_memory(c).get("capacity_bytes"))
+        capacity = wait_for("a memory node", lambda: in_memory(c).get("capacity_bytes"))
         write(m / "checkpoint", b"dirty")
         write_all(plain, [NOT_INLINE_BYTES] * 20)
-        write(fast / "large", bytes(room * 6 // 10))
+        write(fast / "large", bytes(capacity * 6 // 10))
         c.settle()
         check(in_memory(c)["pressure_permille"] >= 500, "the memory is half full")
         late = c.mount("late") / fast.relative_to(m) / "late"

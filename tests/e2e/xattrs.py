@@ -11,7 +11,7 @@ from harness import check, cluster, same, wait_for
 
 BINARY = bytes(range(256))
 # The most bytes of a file's attributes, as text in its object's metadata.
-ROOM = 1500
+XATTRS_BYTES_MAX = 1500
 
 
 def number(call, *args, **kw):
@@ -104,10 +104,10 @@ def test_calls_answer_as_linux_says():
             "a path without attributes",
         )
         check(all_of(f) == {"user.a": b""}, "a refused call changes nothing")
-        room = ROOM - len("user.a=,user.b=")
-        os.setxattr(f, "user.b", b"b" * room)
+        free_bytes = XATTRS_BYTES_MAX - len("user.a=,user.b=")
+        os.setxattr(f, "user.b", b"b" * free_bytes)
         check(
-            number(os.setxattr, f, "user.b", b"b" * (room + 1)) == errno.ENOSPC,
+            number(os.setxattr, f, "user.b", b"b" * (free_bytes + 1)) == errno.ENOSPC,
             "all available bytes can be used",
         )
         # A request for the size, and a buffer that is too short.
@@ -118,7 +118,7 @@ def test_calls_answer_as_linux_says():
         said = subprocess.run(
             ["python3", "-c", probe, f], text=True, stdout=subprocess.PIPE, check=True
         ).stdout.split()
-        check(said == [str(room), "-1", str(errno.ERANGE)], f"sizes: {said}")
+        check(said == [str(free_bytes), "-1", str(errno.ERANGE)], f"sizes: {said}")
         os.removexattr(f, "user.b")
         # While the file is open and written, and after it was unlinked.
         with f.open("r+b") as open_file:

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_of_figures_of_one_run_and_two_copies_are_judged() {
+    fn a_ratio_is_of_results_of_one_run_and_two_copies_are_judged() {
         let this = vec![outcome(&[50.0, 9.0]), outcome(&[10.0, 9.0]), outcome(&[44.0, 9.0])];
         let other = vec![outcome(&[100.0, 3.0]), outcome(&[20.0, 3.0]), outcome(&[110.0, 3.0])];
         let both = [this, other];

@@ -87,7 +87,7 @@ impl Ours {
             answered_below: Sequence(1),
             op: Op::Open { inode, open },
             dropped: Vec::new(),
-            kept: Vec::new(),
+            recall_exempt: Vec::new(),
         };
         let mut tries = 0;
         let opened = loop {

@@ -22,9 +22,9 @@ use tokio_uring::net::{TcpListener, TcpStream};
 const SMALL: usize = 256;
 const LARGE: usize = 48;
 /// Bytes of a buffer in addition to its payload: a block for the head, and one for the alignment.
-const ROOM: usize = 2 * BLOCK;
-const SMALL_BYTES: usize = BLOCK + ROOM;
-const LARGE_BYTES: usize = READ_BYTES_MAX + ROOM;
+const HEADROOM: usize = 2 * BLOCK;
+const SMALL_BYTES: usize = BLOCK + HEADROOM;
+const LARGE_BYTES: usize = READ_BYTES_MAX + HEADROOM;
 
 fn failed(why: impl std::fmt::Display) -> BenchError {
     BenchError::Program { program: "tokio-uring", why: why.to_string() }

@@ -221,7 +221,7 @@ impl Client {
                 answered_below: sequence,
                 op: op.clone(),
                 dropped: Vec::new(),
-                kept: Vec::new(),
+                recall_exempt: Vec::new(),
             };
             match self.call(recorder, &request, timeout).await? {
                 Response::Op(Err(FsError::Elsewhere { .. })) => {}

@@ -5,7 +5,7 @@
 //!
 //! - [`library`]: the client library. Each client has a session of its own. This tests delegations
 //!   of names, and the library's retries.
-//! - [`hasty`]: the plain protocol, with hedged requests. After a short time a client sends the
+//! - [`hedging`]: the plain protocol, with hedged requests. After a short time a client sends the
 //!   same request, with the same sequence number, to the next voter. So several voters get the same
 //!   operation, and some operations are given up without an answer.
 //! - [`reader`]: reads at one voter, whether it leads or not. There is a new read every few

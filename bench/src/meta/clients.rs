@@ -82,7 +82,7 @@ impl Client {
             answered_below: sequence,
             op,
             dropped: Vec::new(),
-            kept: Vec::new(),
+            recall_exempt: Vec::new(),
         };
         let begun = Instant::now();
         loop {

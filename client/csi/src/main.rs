@@ -8,7 +8,7 @@
 //! 2. The provisioner sidecar calls [`controller`], which creates the volume through [`cluster`].
 //! 3. The kubelet calls [`node`], the plugin. [`rights`] checks that the pod may use the volume.
 //! 4. [`node`] makes a FUSE mount, or reuses one, and bind-mounts the volume into the pod.
-//! 5. [`keeper`] holds the mount's descriptors, and sends them to [`mounter`] with a token.
+//! 5. [`supervisor`] holds the mount's descriptors, and sends them to [`mounter`] with a token.
 //! 6. [`mounter`], which doesn't have the cluster's key, runs `ebb mount` for them ([`servers`]).
 
 mod cluster;

@@ -223,7 +223,7 @@ impl Client {
     /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `timeout`.
     ///
     /// The parent directory need not exist yet. Waiting costs few requests. While servers don't
-    /// reply, the call may take longer: see [`Config::patience`]. A file that is written through a
+    /// reply, the call may take longer: see [`Config::timeout`]. A file that is written through a
     /// mount exists before it is complete.
     pub async fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
         let (begun, mut pause) = (Instant::now(), WAIT_MIN);

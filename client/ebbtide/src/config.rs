@@ -167,8 +167,8 @@ impl Config {
     /// How long a call waits for servers before it fails. The default is 60 s, which covers a
     /// restart and the election of a leader.
     #[must_use]
-    pub fn timeout(mut self, patience: Duration) -> Self {
-        self.timeout = patience;
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 }

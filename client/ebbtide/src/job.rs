@@ -75,8 +75,8 @@ impl Job {
     /// may stay beside `to`, as `.ebb-copy-…`.
     pub async fn keep(&self, from: &str, to: &str) -> Result<u64> {
         self.client.place(to).await?;
-        let kept = self.client.fs()?.copy(from.as_bytes(), to.as_bytes()).await;
-        kept.map(|copied| copied.bytes).map_err(Error::on(&format!("{from} to {to}")))
+        let result = self.client.fs()?.copy(from.as_bytes(), to.as_bytes()).await;
+        result.map(|copied| copied.bytes).map_err(Error::on(&format!("{from} to {to}")))
     }
 
     /// Ends the job. When this returns, its path is gone; its files are removed in the background.

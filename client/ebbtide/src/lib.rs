@@ -31,7 +31,7 @@
 //! - **Call [`Client::close`] before the process exits**, or the last puts may be lost. To make
 //!   them durable earlier, use [`Put::sync`] or [`Client::sync`].
 //! - **Temporary data** belongs in a [`Job`]: a directory that is removed when the work is done.
-//! - **Calls wait** while servers restart or elect a leader. After [`Config::patience`] (60 s by
+//! - **Calls wait** while servers restart or elect a leader. After [`Config::timeout`] (60 s by
 //!   default) they fail with [`ErrorKind::Unavailable`].
 //! - A process needs one [`Client`]. Its clones share connections, caches and buffers, which take
 //!   less than 200 MiB. After a fork, the child must connect again.

@@ -143,23 +143,24 @@ impl Models {
                 stream: None,
             };
             let mut files = lock(&self.files);
-            let watched = files.entry(a.inode).or_insert_with(new);
-            watched.handles.push(file);
-            watched.size = a.size;
-            watched.is_tried &= is_same;
+            let large_file = files.entry(a.inode).or_insert_with(new);
+            large_file.handles.push(file);
+            large_file.size = a.size;
+            large_file.is_tried &= is_same;
         }
     }
 
     /// Must come before a file is released.
     pub(crate) async fn closing(&self, inode: InodeId, file: FileHandle) {
-        let is_last = lock(&self.files).get_mut(&inode).is_some_and(|watched| {
-            watched.handles.retain(|other| *other != file);
-            watched.handles.is_empty()
+        let is_last = lock(&self.files).get_mut(&inode).is_some_and(|large_file| {
+            large_file.handles.retain(|other| *other != file);
+            large_file.handles.is_empty()
         });
         if is_last {
             self.stop(inode).await;
-            lock(&self.files)
-                .retain(|_, watched| !watched.handles.is_empty() || watched.stream.is_some());
+            lock(&self.files).retain(|_, large_file| {
+                !large_file.handles.is_empty() || large_file.stream.is_some()
+            });
         }
     }
 
@@ -171,8 +172,8 @@ impl Models {
         };
         stream.is_stopped.store(true, SeqCst);
         self.stores.wait(inode).await;
-        if let Some(watched) = lock(&self.files).get_mut(&inode) {
-            watched.stream.take_if(|now| Arc::ptr_eq(now, &stream));
+        if let Some(large_file) = lock(&self.files).get_mut(&inode) {
+            large_file.stream.take_if(|now| Arc::ptr_eq(now, &stream));
         }
     }
 }
@@ -189,14 +190,14 @@ impl Shared {
         let range = io.offset..io.offset.saturating_add(io.size.into());
         // Direct reads bypass the kernel's pages, so a stream is of no use to them.
         let is_direct = io.flags & libc::O_DIRECT != 0;
-        let (mut stream, mut is_watched, mut leaps) = (None, false, false);
-        if let Some(watched) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {
+        let (mut stream, mut is_candidate, mut leaps) = (None, false, false);
+        if let Some(large_file) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {
             let is_leap =
-                io.size >= LEAP_BYTES_MIN && io.offset.abs_diff(watched.next) > 4 * BLOCK_BYTES;
-            (watched.next, watched.leaps) =
-                (range.end, watched.leaps.saturating_add(is_leap.into()));
-            (stream, is_watched) = (watched.stream.clone(), !watched.is_tried);
-            leaps = is_watched && is_leap && watched.leaps == LEAPS;
+                io.size >= LEAP_BYTES_MIN && io.offset.abs_diff(large_file.next) > 4 * BLOCK_BYTES;
+            (large_file.next, large_file.leaps) =
+                (range.end, large_file.leaps.saturating_add(is_leap.into()));
+            (stream, is_candidate) = (large_file.stream.clone(), !large_file.is_tried);
+            leaps = is_candidate && is_leap && large_file.leaps == LEAPS;
         }
         if let Some(stream) = stream.filter(|stream| stream.node == node)
             && let Some(bytes) = stream.read(range).await
@@ -212,7 +213,7 @@ impl Shared {
             });
         }
         let bytes = self.fs.read(io.file, io.offset, io.size.into()).await?;
-        if is_watched && io.offset == 0 && is_model(&bytes) {
+        if is_candidate && io.offset == 0 && is_model(&bytes) {
             self.begin_stream(node, io.file);
         }
         Ok(bytes)
@@ -220,16 +221,18 @@ impl Shared {
 
     fn begin_stream(self: &Arc<Self>, node: u64, file: FileHandle) {
         let inode = InodeId::of_number(node);
-        let (Ok(reader), room) = (self.fs.reader(file), available_bytes() / 5 * 4) else { return };
+        let (Ok(reader), bytes_max) = (self.fs.reader(file), available_bytes() / 5 * 4) else {
+            return;
+        };
         let mut files = lock(&self.models.files);
-        let Some(watched) = files.get_mut(&inode).filter(|w| !w.is_tried && w.stream.is_none())
+        let Some(large_file) = files.get_mut(&inode).filter(|w| !w.is_tried && w.stream.is_none())
         else {
             return;
         };
-        watched.is_tried = true;
+        large_file.is_tried = true;
         // A larger file would push its own first pages out of the memory.
-        let size = watched.size;
-        let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= room);
+        let size = large_file.size;
+        let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= bytes_max);
         // Under the lock: a later open for writing finds the stream, and stops it.
         if !reader.is_unchanged(size)
             || self.models.streamed_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
@@ -241,7 +244,7 @@ impl Shared {
         let stores = Arc::clone(&self.models.stores);
         let stream =
             Arc::new(Stream { node, size, reader, connection, blocks, is_stopped, stores });
-        watched.stream = Some(Arc::clone(&stream));
+        large_file.stream = Some(Arc::clone(&stream));
         let s = Arc::clone(self);
         self.runtime.spawn(async move {
             stream.run(&s.models.window).await;
@@ -274,7 +277,7 @@ impl Shared {
     /// Has the nodes fetch a file. The kernel can't take pages of a file that it doesn't know.
     async fn prefetch(&self, dir: InodeId, name: &[u8]) -> Result<()> {
         let inode = self.fs.lookup(dir, name).await?.inode;
-        if lock(&self.models.files).get(&inode).is_some_and(|watched| watched.is_tried) {
+        if lock(&self.models.files).get(&inode).is_some_and(|large_file| large_file.is_tried) {
             return Ok(());
         }
         let file = self.fs.open(inode, OpenFlags::default()).await?.handle;

@@ -5,7 +5,9 @@ use crate::lock;
 use crate::sums::ObjectChecksum;
 use crate::tree::Tree;
 use ebb_client::{Attr, FileKind, InodeId, Time};
-use ebb_metaplane_protocol::object::{CHECKSUM, Etag, HEADERS, Headers, KEPT, NewObject, PARTS};
+use ebb_metaplane_protocol::object::{
+    CHECKSUM, Etag, HEADERS, Headers, NewObject, PARTS, STORED_HTTP_HEADERS,
+};
 use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, text_bytes};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -59,10 +61,10 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
         if unsupported.iter().any(|begin| name.starts_with(begin)) {
             return Err(s3_error!(NotImplemented, "the gateway has no {name}: leave it out"));
         }
-        let kept = match name.strip_prefix(USER) {
+        let stored_name = match name.strip_prefix(USER) {
             Some(user) if user.is_empty() || user.starts_with("ebb-") => continue,
             Some(user) => user.to_owned(),
-            None if KEPT.contains(&name) => format!(":{name}"),
+            None if STORED_HTTP_HEADERS.contains(&name) => format!(":{name}"),
             None => continue,
         };
         let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
@@ -72,7 +74,7 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
             value = codings.collect::<Vec<_>>().join(",").trim().to_owned();
         }
         if !value.is_empty() || name.starts_with(USER) {
-            headers.0.insert(kept, value);
+            headers.0.insert(stored_name, value);
         }
     }
     if bytes_of(&headers, Etag::default()) + OWN_BYTES > XATTRS_TEXT_BYTES_MAX {
@@ -136,7 +138,7 @@ pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
     reply.insert(CONTENT_TYPE, HeaderValue::from_static(usual));
     for (name, value) in headers.0.iter().filter(|(name, _)| !name.starts_with("ebb-")) {
         let name = match name.strip_prefix(':') {
-            Some(header) if KEPT.contains(&header) => HeaderName::try_from(header),
+            Some(header) if STORED_HTTP_HEADERS.contains(&header) => HeaderName::try_from(header),
             _ => HeaderName::try_from(format!("{USER}{name}")),
         };
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.as_bytes())) {

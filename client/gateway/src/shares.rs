@@ -4,7 +4,7 @@
 use crate::access::OPERATOR;
 use crate::lock;
 use bytes::Bytes;
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
@@ -53,7 +53,7 @@ impl Share {
         let (max, mut taken) = (self.of.max, lock(&self.of.taken));
         let all = taken.all - self.amount + amount;
         let own = taken.by_user.get(&self.user).unwrap_or(&0) - self.amount + amount;
-        let is_fair = || has_room(max, all - 1, own - 1) || *self.user == *OPERATOR;
+        let is_fair = || has_capacity(max, all - 1, own - 1) || *self.user == *OPERATOR;
         if amount > self.amount && (all > max || !is_fair()) {
             return false;
         }

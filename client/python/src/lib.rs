@@ -1,6 +1,6 @@
 //! The module `ebbtide._native`: the crate `ebbtide` for the Python package (docs/adr/0018).
 //!
-//! The way of one `get`:
+//! The path of one `get`:
 //!
 //! 1. Python calls a method of `Connection` (`connection.rs`). The method takes this process's
 //!    runtime from `process.rs`, and returns a `Call` (`call.rs`), which has not begun yet.

@@ -8,7 +8,7 @@ const WRITE_BUFFER_BYTES_DEFAULT: usize = 64 << 20;
 const WRITE_WINDOW_DEFAULT: usize = 16;
 /// The default of [`Config::read_cache_bytes`].
 const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
-/// The default of [`Config::patience`].
+/// The default of [`Config::timeout`].
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How long a write waits for space while nothing is flushed, before it fails with ENOSPC.
 pub(crate) const SPACE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -118,7 +118,7 @@ impl Counter {
     }
 }
 
-/// The counters behind [`Figures`].
+/// The counters behind [`ClientStats`].
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) leader_queries: Counter,

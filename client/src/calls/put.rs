@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 impl FileSystem {
-    /// Creates a file of at most [`Body::BYTES_MAX`] bytes in one step, in the place of an existing
+    /// Creates a file of at most [`InlineData::BYTES_MAX`] bytes in one step, in the place of an existing
     /// one if `new_file.replace` allows it. Returns the file's attributes.
     ///
     /// With `wait`, the file is durable when this returns. Without `wait`, a put in a delegated

@@ -150,8 +150,9 @@ impl Shared {
         let mut made = None;
         for shard in 0..self.meta.shards() {
             let (answered_below, op) = (self.meta_sequences.answered_below(), Op::Cancel { shard });
-            let (dropped, kept) = Default::default();
-            let request = Request::Mutate { session, sequence, answered_below, op, dropped, kept };
+            let (dropped, recall_exempt) = Default::default();
+            let request =
+                Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt };
             let reply = loop {
                 match self.meta.shard(shard).call(&request, deadline.left()).await? {
                     Response::Op(Ok(reply)) | Response::Leased(reply, _) => break Some(reply),
@@ -217,7 +218,7 @@ impl Shared {
                 answered_below: self.meta_sequences.answered_below(),
                 op: op.clone(),
                 dropped: forgotten.dropped.clone(),
-                kept: forgotten.kept.clone(),
+                recall_exempt: forgotten.recall_exempt.clone(),
             };
             let id = RequestId(session, ticket.sequence());
             let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);

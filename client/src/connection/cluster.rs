@@ -97,7 +97,7 @@ impl std::fmt::Debug for Cluster {
 impl Cluster {
     /// Opens a session at one of the metadata servers `addresses` (host:port). `ebb status` shows
     /// `label`. A wrong key, token or wire version fails at once, other errors after
-    /// `config.patience`.
+    /// `config.timeout`.
     pub async fn connect(
         addresses: Vec<String>,
         credential: impl Into<Credential>,

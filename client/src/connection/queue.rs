@@ -208,7 +208,7 @@ pub(crate) struct PendingRequest<'a> {
 impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         self.shared.queue().core.end_request(self.number);
-        if !self.forgotten.kept.is_empty() {
+        if !self.forgotten.recall_exempt.is_empty() {
             if !self.is_decided {
                 // The change may still be made, and the leader would not recall its inodes in this
                 // epoch (R84). A reset begins a new epoch.

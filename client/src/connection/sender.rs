@@ -145,7 +145,7 @@ impl Shared {
     ) -> Result<Batched> {
         dropped.truncate(DROPPED_MAX);
         let (mut forgotten, purpose) =
-            (Forgotten { dropped, kept: Vec::new() }, Purpose::Repeatable);
+            (Forgotten { dropped, recall_exempt: Vec::new() }, Purpose::Repeatable);
         let (mut ticket, mut in_doubt) = (self.ticket(purpose), None);
         loop {
             let (same_session, deadline) = (None, self.deadline());

@@ -58,7 +58,7 @@ async fn open(
                     pass,
                 })
             }
-            SessionReply::Done | SessionReply::Watched(_) => {
+            SessionReply::Done | SessionReply::Watch(_) => {
                 Err(ClientError::Metadata("no session in the reply".into()))
             }
         },

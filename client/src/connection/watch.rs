@@ -2,7 +2,7 @@
 //! (docs/change/PROTOCOL.md, R52).
 
 use crate::connection::cluster::Shared;
-use ebb_metaplane_protocol::lease::{LEASE, Watched};
+use ebb_metaplane_protocol::lease::{LEASE, WatchReply};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::RpcError;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,14 +20,14 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) async fn watch(shared: Weak<Shared>) {
     // The tasks for the other metadata shards. They are aborted when this function ends.
     let mut others = JoinSet::new();
-    let (mut watched, mut saved, mut answered) = (1, Vec::new(), Instant::now());
+    let (mut watched_shards, mut saved, mut answered) = (1, Vec::new(), Instant::now());
     loop {
         let Some(strong) = shared.upgrade() else { return };
         let shards = strong.meta.shards();
-        for shard in watched..shards {
+        for shard in watched_shards..shards {
             others.spawn(watch_other(Weak::clone(&shared), shard));
         }
-        watched = watched.max(shards);
+        watched_shards = watched_shards.max(shards);
         let addresses = strong.meta.known_addresses();
         if addresses != saved {
             // The journal gets the new addresses, so that the next server finds the current voters.
@@ -76,7 +76,7 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
         _ => shared.leased.not_sent(&watch),
     }
     match answer {
-        Ok(Response::Session(Ok(SessionReply::Watched(answer)))) => {
+        Ok(Response::Session(Ok(SessionReply::Watch(answer)))) => {
             if shared.session.current().1 == epoch {
                 shared.leased.answered(shard, &watch, sent, &answer);
                 if !shared.leased.is_taking_over() {
@@ -90,7 +90,7 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
                     tokio::time::sleep(PAUSE).await;
                 }
             }
-            let Watched { epoch, lease_ms, .. } = answer;
+            let WatchReply { epoch, lease_ms, .. } = answer;
             epoch != 0 && lease_ms != 0
         }
         Ok(Response::Session(Err(FsError::SessionExpired))) => {

@@ -118,7 +118,7 @@ impl<O: Observer> Delegated<O> {
         now.day.max(at(received)).min(at(sent))
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.held.len() < HELD_MAX && self.names < NAMES_MAX
     }
 
@@ -149,14 +149,14 @@ impl<O: Observer> Delegated<O> {
         if let Some(obstacle) = self.obstacle(dir) {
             return obstacle;
         }
-        let (time, has_room) = (self.time(now), self.has_room());
+        let (time, has_capacity) = (self.time(now), self.has_capacity());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut DelegatedDir| {
             name.len() < held.key_headroom
                 && held.open.len() < OPEN_MAX
                 && !held.names.contains_key(name)
         };
-        let is_valid = has_room && is_name(name) && new.is_valid();
+        let is_valid = has_capacity && is_name(name) && new.is_valid();
         let Some(held) = self.held.get_mut(&dir).filter(|held| is_valid && fits(held)) else {
             return Decided::Ask;
         };

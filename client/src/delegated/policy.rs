@@ -136,7 +136,7 @@ impl<O: Observer> Delegated<O> {
     fn want(&mut self, wanted: Wanted) -> Option<u64> {
         let shard = of_inode(*wanted.dirs.first()?, self.shards);
         let is_busy = self.wanting.is_some() || self.shard_state.is_recalled || self.is_return_due;
-        if is_busy || !self.has_room() || !self.enter(shard) {
+        if is_busy || !self.has_capacity() || !self.enter(shard) {
             return None;
         }
         self.queue.want(self.session, shard, wanted);

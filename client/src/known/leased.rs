@@ -7,7 +7,7 @@ use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::batch::{Act, Change};
-use ebb_metaplane_protocol::lease::{Changed, Lease, Watch, Watched, shard_of};
+use ebb_metaplane_protocol::lease::{Changed, Lease, Watch, WatchReply, shard_of};
 use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::touches::{Place, Touches};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
@@ -74,7 +74,7 @@ pub(crate) struct Forgotten {
     pub(crate) dropped: Vec<(InodeId, u64)>,
     /// All inodes that the operation changes, each with an epoch. Nothing new is cached of them
     /// until [`MetadataCache::end_change`].
-    pub(crate) kept: Vec<(InodeId, u64)>,
+    pub(crate) recall_exempt: Vec<(InodeId, u64)>,
 }
 
 /// The inodes at the names of an operation, as far as this client knows them.
@@ -238,7 +238,7 @@ impl MetadataCache {
 
     /// Must be called once after each [`Self::begin_change`]. `store` caches the operation's reply.
     pub(crate) fn end_change(&self, forgotten: &mut Forgotten, store: impl FnOnce(&mut Cache)) {
-        let inodes = Vec::from_iter(forgotten.kept.drain(..).map(|(inode, _)| inode));
+        let inodes = Vec::from_iter(forgotten.recall_exempt.drain(..).map(|(inode, _)| inode));
         self.cache().end_change(&inodes, store);
     }
 
@@ -459,7 +459,7 @@ impl MetadataCache {
             // The root has leases of all shards.
             let lease = lease.filter(|_| *inode != InodeId::ROOT);
             let shard = lease.map_or(shard, |(number, _)| shard_of(number));
-            forgotten.kept.push(cache.begin_change(*inode, shard));
+            forgotten.recall_exempt.push(cache.begin_change(*inode, shard));
         }
         drop(cache);
         let inodes: Vec<InodeId> = leases.into_keys().collect();
@@ -507,7 +507,7 @@ impl MetadataCache {
     }
 
     /// Takes the reply to a watch call, and drops the recalled entries from all caches.
-    pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &Watched) {
+    pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
         self.cache().answered(shard, watch, sent, answer);
         let used = self.forgotten(&answer.recalled, Why::Others);
         let mut forgetting = self.forgetting();

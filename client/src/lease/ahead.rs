@@ -64,7 +64,7 @@ impl Cache {
             .unwrap_or(0)
     }
 
-    /// Counts an open for reading. Must come before [`Self::borrow`].
+    /// Counts an open for reading. Must come before [`Self::open_cached`].
     pub fn opens(&mut self, inode: InodeId, now: Instant) {
         let is_recent = |at: Instant| now.saturating_duration_since(at) < PAUSE_MAX;
         let opened = |file| self.open_leases.cached.get(file).map(|cached| cached.opened);
@@ -96,7 +96,7 @@ impl Cache {
     }
 
     /// What to prefetch with a file: the next files without a cached open lease, and the next
-    /// directories without a cached listing. `age_max` is as in [`Self::borrow`].
+    /// directories without a cached listing. `age_max` is as in [`Self::open_cached`].
     pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Ahead {
         if self.open_streak.length < OPEN_STREAK_MIN {
             return Ahead::default();

@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::SignedGrant;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::FileKind;
-use ebb_metaplane_protocol::lease::{Lease, OPEN_LEASES_PER_SESSION_MAX, Watched};
+use ebb_metaplane_protocol::lease::{Lease, OPEN_LEASES_PER_SESSION_MAX, WatchReply};
 use ebb_metaplane_protocol::query::{AHEAD_MAX, DirEntry, KnownPart, LeasedFile, LeasedPage};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -51,7 +51,7 @@ impl Program {
         tree.values_mut().for_each(|entries| entries.sort_by(|a, b| a.name.cmp(&b.name)));
         let (mut cache, now) = (Cache::default(), Instant::now());
         let (watch, answer) =
-            (cache.watch(0), Watched { epoch: 1, lease_ms: 60_000, ..Watched::default() });
+            (cache.watch(0), WatchReply { epoch: 1, lease_ms: 60_000, ..WatchReply::default() });
         cache.answered(0, &watch, now, &answer);
         Self { tree, cache, now, requests: 0, fetched: BTreeSet::new() }
     }

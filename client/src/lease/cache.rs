@@ -5,7 +5,7 @@ use super::open_leases::OpenLeases;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
-use ebb_metaplane_protocol::lease::{DRIFT, Lease, Watch, Watched, shard_of};
+use ebb_metaplane_protocol::lease::{DRIFT, Lease, Watch, WatchReply, shard_of};
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, LeasedPage};
 use std::collections::BTreeMap;
@@ -146,7 +146,7 @@ impl Cache {
 
     /// Takes the reply to a call that was sent at `sent`. Removes recalled inodes from the cache
     /// before it returns.
-    pub fn answered(&mut self, shard: u8, watch: &Watch, sent: Instant, answer: &Watched) {
+    pub fn answered(&mut self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
         let of = self.grantors.entry(shard).or_default();
         if watch.call < of.first_call {
             return;
@@ -509,7 +509,7 @@ impl Cache {
     }
 
     /// Caches nothing more of an inode until [`Self::end_change`]. Must follow the removal of what
-    /// an operation changes. Returns the entry for the operation's `kept` list: the promise
+    /// an operation changes. Returns the entry for the operation's `recall_exempt` list: the promise
     /// holds in the present epoch of `shard`.
     pub fn begin_change(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
         *self.changing.entry(inode).or_default() += 1;

@@ -8,7 +8,7 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{LEASE, Lease, Watch, Watched};
+use ebb_metaplane_protocol::lease::{LEASE, Lease, Watch, WatchReply};
 use ebb_voter::leases::{Leases, OpenLeaseTable};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -63,10 +63,10 @@ enum Message {
         watch: Watch,
         sent: Instant,
     },
-    Watched {
+    WatchReply {
         watch: Watch,
         sent: Instant,
-        answer: Watched,
+        answer: WatchReply,
     },
     Open {
         file: InodeId,
@@ -218,7 +218,9 @@ impl Sim {
         while let Some(i) = self.net.iter().position(|m| {
             let to_client = matches!(
                 m.2,
-                Message::OpenLeaseTable { .. } | Message::Watched { .. } | Message::Opened { .. }
+                Message::OpenLeaseTable { .. }
+                    | Message::WatchReply { .. }
+                    | Message::Opened { .. }
             );
             let paused = self.clients[m.1].paused.is_some_and(|until| until > self.now);
             m.0 <= self.now && !(to_client && paused)
@@ -409,9 +411,9 @@ impl Sim {
                     self.open_leases.settled(session(client), answer.epoch);
                 }
                 answer.wanted = self.open_leases.wanted(session(client));
-                self.send(client, Message::Watched { watch, sent, answer });
+                self.send(client, Message::WatchReply { watch, sent, answer });
             }
-            Message::Watched { watch, sent, answer } => {
+            Message::WatchReply { watch, sent, answer } => {
                 let c = &mut self.clients[client];
                 if c.calling.as_ref().is_none_or(|(w, _)| w.call != watch.call) {
                     return;

@@ -7,7 +7,7 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
-use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, Watched};
+use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, WatchReply};
 use ebb_voter::leases::{Leases, RecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -65,7 +65,7 @@ enum Break {
     /// A new leader serves at once.
     NoHold,
     /// A reply to a request from before a recall is cached.
-    KeptThoughRecalled,
+    CachedThoughRecalled,
     /// A recall is acknowledged but not carried out.
     NotForgotten,
     /// A late command ends leases that were given since.
@@ -80,9 +80,9 @@ enum Break {
     NumbersWithoutShard,
     /// A client that keeps the other names of a directory gets no recall for them when another
     /// client changes the directory.
-    KeptThoughOthersChange,
+    ExemptThoughOthersChange,
     /// A client caches an inode while its own command for it is in flight.
-    KeptWhileChanging,
+    CachedWhileChanging,
     /// A client that gives a command up goes on in the same epoch.
     DoubtNotReset,
     /// A reply shows a change that other clients don't know of yet.
@@ -91,12 +91,39 @@ enum Break {
 
 #[derive(Clone)]
 enum Message {
-    Query { id: usize, ticket: Ticket },
-    Told { id: usize, ticket: Ticket, saw: Vec<Version>, lease: Option<Lease> },
-    Op { id: usize, ticket: Ticket, dropped: Vec<(InodeId, u64)>, kept: Vec<(InodeId, u64)> },
-    Done { id: usize, ticket: Ticket, saw: Vec<Version>, lease: Option<Lease> },
-    Watch { shard: usize, watch: Watch, sent: Instant },
-    Watched { shard: usize, watch: Watch, sent: Instant, answer: Watched },
+    Query {
+        id: usize,
+        ticket: Ticket,
+    },
+    Told {
+        id: usize,
+        ticket: Ticket,
+        saw: Vec<Version>,
+        lease: Option<Lease>,
+    },
+    Op {
+        id: usize,
+        ticket: Ticket,
+        dropped: Vec<(InodeId, u64)>,
+        recall_exempt: Vec<(InodeId, u64)>,
+    },
+    Done {
+        id: usize,
+        ticket: Ticket,
+        saw: Vec<Version>,
+        lease: Option<Lease>,
+    },
+    Watch {
+        shard: usize,
+        watch: Watch,
+        sent: Instant,
+    },
+    WatchReply {
+        shard: usize,
+        watch: Watch,
+        sent: Instant,
+        answer: WatchReply,
+    },
 }
 
 /// An item and its version.
@@ -178,7 +205,8 @@ fn ids(items: &[usize]) -> Vec<InodeId> {
 }
 
 /// The inode that a name leads to: another one for each version, which never changes.
-fn target((item, version): Version) -> Attr {
+fn target(of: Version) -> Attr {
+    let (item, version) = of;
     attr(1_000_000 * (1 + item) + version as usize, version)
 }
 
@@ -301,10 +329,12 @@ impl Sim {
             }
         }
         let mut inodes = ids(&changes);
-        let kept = inodes.iter().map(|id| cache.begin_change(*id, shard as u8));
+        let recall_exempt = inodes.iter().map(|id| cache.begin_change(*id, shard as u8));
         // Without an epoch, this simulation's first inode would stand for all.
-        let kept = Vec::from_iter(kept.filter(|kept| *kept != RecallExemption::ALL));
-        if self.without == Break::KeptWhileChanging {
+        let recall_exempt = Vec::from_iter(
+            recall_exempt.filter(|recall_exempt| *recall_exempt != RecallExemption::ALL),
+        );
+        if self.without == Break::CachedWhileChanging {
             cache.end_change(&std::mem::take(&mut inodes), |_| {});
         }
         // A change of a name also changes the directory's times.
@@ -315,7 +345,7 @@ impl Sim {
         let ticket = cache.asks(self.now);
         let asked = self.begin(reads, changes);
         self.asked[asked].in_flight = Some((client, inodes));
-        let op = Message::Op { id: asked, ticket, dropped, kept };
+        let op = Message::Op { id: asked, ticket, dropped, recall_exempt };
         if self.rng.random_range(0..5) == 0 {
             self.send(client, op.clone());
         }
@@ -424,7 +454,7 @@ impl Sim {
                 let told = Message::Told { id: asked, ticket, saw: self.see(&reads), lease };
                 self.waiting.push((shard, waits, client, told));
             }
-            Message::Op { id: asked, ticket, mut dropped, mut kept } => {
+            Message::Op { id: asked, ticket, mut dropped, mut recall_exempt } => {
                 if self.without == Break::LateCommand {
                     dropped.iter_mut().for_each(|d| d.1 |= u64::MAX >> 8);
                 }
@@ -434,13 +464,13 @@ impl Sim {
                 }
                 self.leases[shard].dropped(session(client), &dropped);
                 let mut exempt = client;
-                if self.without == Break::KeptThoughOthersChange {
+                if self.without == Break::ExemptThoughOthersChange {
                     // For any session, and for any change.
                     exempt = self.rng.random_range(0..CLIENTS);
-                    kept = vec![RecallExemption::ALL];
+                    recall_exempt = vec![RecallExemption::ALL];
                 }
-                let kept = RecallExemption { session: session(exempt), dirs: &kept };
-                let mut waits = self.apply(shard, asked, kept);
+                let exemption = RecallExemption { session: session(exempt), dirs: &recall_exempt };
+                let mut waits = self.apply(shard, asked, exemption);
                 if self.without == Break::OpsDoNotWait {
                     waits.clear();
                 }
@@ -459,32 +489,32 @@ impl Sim {
                         self.leases[shard].recalls(session(client), answer.epoch);
                 }
                 self.recalls += answer.recalled.len() as u64;
-                self.send(client, Message::Watched { shard, watch, sent, answer });
+                self.send(client, Message::WatchReply { shard, watch, sent, answer });
             }
             _ => {}
         }
     }
 
     /// Carries out a command, once. Returns the changes that its reply has to wait for.
-    fn apply(&mut self, shard: usize, asked: usize, kept: RecallExemption<'_>) -> Vec<u64> {
+    fn apply(&mut self, shard: usize, asked: usize, exemption: RecallExemption<'_>) -> Vec<u64> {
         let Asked { reads, changes, applied, .. } = &self.asked[asked];
         let reply = reply_of(asked);
         if *applied {
-            let looked = match self.without {
+            let read_inodes = match self.without {
                 Break::RetriesDoNotWait => vec![],
                 _ => vec![reply],
             };
-            return self.leases[shard].applied(&looked, &[], None, self.now);
+            return self.leases[shard].applied(&read_inodes, &[], None, self.now);
         }
         let (reads, changes) = (reads.clone(), changes.clone());
         let saw = self.see(&reads);
-        let looked = match self.without {
+        let read_inodes = match self.without {
             Break::ReadsDoNotWait => vec![],
             _ => ids(&reads),
         };
         let mut changed = ids(&changes);
         changed.push(reply);
-        let waits = self.leases[shard].applied(&looked, &changed, Some(kept), self.now);
+        let waits = self.leases[shard].applied(&read_inodes, &changed, Some(exemption), self.now);
         changes.iter().for_each(|&i| self.versions[i] += 1);
         let made = self.see(&changes);
         let asked = &mut self.asked[asked];
@@ -514,7 +544,7 @@ impl Sim {
         let cache = &mut self.clients[client];
         match message {
             Message::Told { id: asked, mut ticket, saw, lease } => {
-                if self.without == Break::KeptThoughRecalled {
+                if self.without == Break::CachedThoughRecalled {
                     ticket = cache.asks(self.now);
                 }
                 keep(cache, ticket, lease, &saw);
@@ -528,7 +558,7 @@ impl Sim {
                 cache.end_change(&inodes, |cache| keep(cache, ticket, lease, &saw));
                 self.end(id);
             }
-            Message::Watched { shard, watch, sent, mut answer } => {
+            Message::WatchReply { shard, watch, sent, mut answer } => {
                 // The reply to a repetition belongs to the same call.
                 if self.calling[client][shard] != Some(watch.call)
                     && self.without != Break::LateCall
@@ -569,8 +599,8 @@ impl Sim {
                 for (_, _, client, message) in refused {
                     match message {
                         Message::Done { id, ticket, .. } => {
-                            let (dropped, kept) = (Vec::new(), Vec::new());
-                            self.send(client, Message::Op { id, ticket, dropped, kept });
+                            let (dropped, recall_exempt) = (Vec::new(), Vec::new());
+                            self.send(client, Message::Op { id, ticket, dropped, recall_exempt });
                         }
                         Message::Told { id, ticket, .. } => {
                             self.send(client, Message::Query { id, ticket });
@@ -742,15 +772,15 @@ fn every_part_of_the_rules_is_needed() {
         Break::RetriesDoNotWait,
         Break::FromArrival,
         Break::NoHold,
-        Break::KeptThoughRecalled,
+        Break::CachedThoughRecalled,
         Break::NotForgotten,
         Break::LateCommand,
         Break::LateCall,
         Break::EpochKept,
         Break::MovesDoNotWait,
         Break::NumbersWithoutShard,
-        Break::KeptThoughOthersChange,
-        Break::KeptWhileChanging,
+        Break::ExemptThoughOthersChange,
+        Break::CachedWhileChanging,
         Break::DoubtNotReset,
         Break::ToldTooSoon,
     ] {

@@ -351,8 +351,8 @@ impl TestCluster {
         let admin = self.connect("controller").await;
         let status = until("the groups have a replacement", || async {
             let s = self.status().await;
-            let cut = s.cut_off.iter().find(|c| c.node == lost)?;
-            let free = |pg: &PgId| !cut.waiting.contains(pg);
+            let outage = s.cut_off.iter().find(|c| c.node == lost)?;
+            let free = |pg: &PgId| !outage.waiting.contains(pg);
             let left: Vec<PgId> = s.map.groups_of(lost).map(|g| g.0).filter(free).collect();
             if left.is_empty() {
                 return Some(s);

@@ -49,7 +49,7 @@ pub struct Conditions {
     pub abort_denied: bool,
     /// The credentials lack s3:GetObjectTagging.
     pub tags_denied: bool,
-    /// Whether the requests of [`Bucket::brief`] work, and expire.
+    /// Whether the requests of [`Bucket::short_lived`] work, and expire.
     pub short_lived_requests: bool,
     /// The server has folders of its own, as SeaweedFS has. There a key that ends in '/' keeps no
     /// metadata, can't be copied, and exists for If-None-Match as soon as a key below it does.

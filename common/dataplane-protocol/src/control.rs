@@ -84,7 +84,7 @@ pub enum Control {
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
     /// Asks how much of a file the core has in the groups that it leads, from this chunk on. Clean
-    /// data of another content id doesn't count. Reply [`ControlReply::Held`].
+    /// data of another content id doesn't count. Reply [`ControlReply::FileUsage`].
     FileUsage(InodeId, ContentId, ChunkIndex),
     /// Makes the node fetch this version of the map if it lacks it. Reply `Done`, once the node has
     /// it.

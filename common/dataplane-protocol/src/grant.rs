@@ -140,7 +140,7 @@ pub struct Grant {
 /// grant if two have the same limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantTag {
-    /// Version of [`Grant::view`].
+    /// Version of [`Grant::layout`].
     pub layout: LayoutVersion,
     /// [`Grant::generation`].
     pub generation: Generation,
@@ -156,7 +156,7 @@ impl Grant {
     /// All bytes of the file, if it has inline data and was neither written nor truncated since.
     pub fn whole_inline_data(&self) -> Option<&[u8]> {
         Some(self.layout.inline_data.0.as_slice())
-            .filter(|body| !body.is_empty() && self.alloc_limit == 0)
+            .filter(|data| !data.is_empty() && self.alloc_limit == 0)
     }
 
     /// The part that requests are checked against.

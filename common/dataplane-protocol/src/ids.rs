@@ -201,8 +201,8 @@ impl InodeId {
 
     /// The counter of an incarnation stays below this, so that [`Self::number`] fits into 64 bits.
     pub const fn counter_end(incarnation: Incarnation) -> u64 {
-        let room = u64::BITS - Self::FIXED_BITS - significant(incarnation.0 as u64);
-        1 << if room < Self::COUNTER_BITS { room } else { Self::COUNTER_BITS }
+        let free_bits = u64::BITS - Self::FIXED_BITS - significant(incarnation.0 as u64);
+        1 << if free_bits < Self::COUNTER_BITS { free_bits } else { Self::COUNTER_BITS }
     }
 
     /// The inode number that programs see (`st_ino`). JavaScript and others store it in a double,
@@ -409,9 +409,9 @@ impl Copies {
 impl PgId {
     /// The placement group of a stripe: `pool * groups + hash(inode, stripe) mod groups`. This
     /// function is part of the format: after a change of it, stored data isn't found.
-    pub fn of(inode: InodeId, run: StripeIndex, count: impl Into<PgCount>) -> Self {
+    pub fn of(inode: InodeId, stripe: StripeIndex, count: impl Into<PgCount>) -> Self {
         let count = count.into();
-        let h = mix(mix(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ run.0 as u64);
+        let h = mix(mix(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ stripe.0 as u64);
         let within = (h % count.per_pool() as u64) as u16;
         Self(count.pool_of(inode) * count.per_pool() + within)
     }

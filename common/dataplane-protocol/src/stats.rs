@@ -5,7 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A disk is slow if its syncs take this long. A sync of an NVMe device takes about 1 ms.
 pub const SLOW_SYNC_MS: u64 = 100;
 /// The median is taken over this many recent syncs.
-const SYNCS_KEPT: usize = 9;
+const RECENT_SYNCS: usize = 9;
 /// Fewer syncs than this say nothing about a disk.
 const SYNCS_MIN: usize = 3;
 /// Older syncs don't count.
@@ -79,7 +79,7 @@ pub struct SyncTimes {
     /// When the sync in progress began.
     begun_ms: Option<u64>,
     /// The end and the duration of the last syncs.
-    last: [Option<(u64, u64)>; SYNCS_KEPT],
+    last: [Option<(u64, u64)>; RECENT_SYNCS],
 }
 
 impl SyncTimes {
@@ -92,7 +92,7 @@ impl SyncTimes {
     pub fn end(&mut self, now_ms: u64) {
         let Some(begun_ms) = self.begun_ms.take() else { return };
         let took_ms = now_ms.saturating_sub(begun_ms);
-        self.last[self.count as usize % SYNCS_KEPT] = Some((now_ms, took_ms));
+        self.last[self.count as usize % RECENT_SYNCS] = Some((now_ms, took_ms));
         self.count += 1;
         self.total_ms += took_ms;
     }

@@ -109,7 +109,7 @@ pub struct StorePlan {
 
 /// How a plan is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Way {
+pub enum UploadMethod {
     /// A PUT by the leader: of a marker, a link, an empty file, or a file with only inline data.
     LeaderPut,
     /// A server-side copy with new metadata.
@@ -127,22 +127,22 @@ impl StorePlan {
     }
 
     /// Chooses how to execute the plan.
-    pub fn way(&self) -> Way {
+    pub fn upload_method(&self) -> UploadMethod {
         let size = self.attr.size;
         if self.attr.kind == FileKind::Directory && self.foreign {
             // Another program's marker may have content, which a copy keeps.
-            Way::Copy
+            UploadMethod::Copy
         } else if self.in_parts {
-            Way::Multipart
+            UploadMethod::Multipart
         } else if !self.is_on_nodes() {
-            Way::LeaderPut
+            UploadMethod::LeaderPut
         } else if size > STRIPE_BYTES {
             // Larger objects always have parts. So it is known where their checksums are.
-            Way::Multipart
+            UploadMethod::Multipart
         } else if !self.has_data && self.layout.backing.is_some() {
-            Way::Copy
+            UploadMethod::Copy
         } else {
-            Way::Put
+            UploadMethod::Put
         }
     }
 }
@@ -511,7 +511,7 @@ pub enum KeyWorkKind {
         /// The length the object would have.
         length: u64,
         /// How the store was sent. `None`: the request was a delete.
-        way: Option<Way>,
+        method: Option<UploadMethod>,
         /// The last logged [`Doubt::valid_ms`]. `None`: the request is not in doubt yet.
         valid_ms: Option<u64>,
     },

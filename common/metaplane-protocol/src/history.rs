@@ -10,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Time between two samples.
 pub const SAMPLE_MS: u64 = 2_000;
 /// Samples and decisions are forgotten at this age.
-pub const KEPT_MS: u64 = 3_600_000;
+pub const RETENTION_MS: u64 = 3_600_000;
 /// Samples of this age are thinned out, to one in [`THIN_MS`].
 const FINE_MS: u64 = 300_000;
 const THIN_MS: u64 = 10_000;
@@ -66,8 +66,8 @@ impl History {
     /// Adds a sample, and forgets what is old.
     pub fn sample(&mut self, sample: Sample) {
         let age = |at_ms: u64| sample.at_ms.saturating_sub(at_ms);
-        self.decisions.retain(|decision| age(decision.at_ms) <= KEPT_MS);
-        self.samples.retain(|old| old.at_ms < sample.at_ms && age(old.at_ms) <= KEPT_MS);
+        self.decisions.retain(|decision| age(decision.at_ms) <= RETENTION_MS);
+        self.samples.retain(|old| old.at_ms < sample.at_ms && age(old.at_ms) <= RETENTION_MS);
         self.samples.dedup_by(|later, earlier| {
             let is_merged =
                 age(later.at_ms) > FINE_MS && later.at_ms / THIN_MS == earlier.at_ms / THIN_MS;
@@ -112,7 +112,7 @@ mod tests {
     fn an_hour_is_kept_with_all_its_bytes_and_its_peak() {
         let mut history = History::default();
         history.decide(decision(0, 2, false));
-        for step in 0..2 * KEPT_MS / SAMPLE_MS {
+        for step in 0..2 * RETENTION_MS / SAMPLE_MS {
             let totals = Totals { read_bytes: step * SAMPLE_MS, ..Totals::default() };
             let dirty_bytes = u64::from(step == 2_002);
             history.sample(Sample {
@@ -125,7 +125,7 @@ mod tests {
         let samples = &history.samples;
         assert!(samples.len() < SAMPLES_MAX, "{}", samples.len());
         let span_ms = samples[samples.len() - 1].at_ms - samples[0].at_ms;
-        assert!((KEPT_MS - THIN_MS..=KEPT_MS).contains(&span_ms), "{span_ms}");
+        assert!((RETENTION_MS - THIN_MS..=RETENTION_MS).contains(&span_ms), "{span_ms}");
         assert_eq!(history.growth(|totals| totals.read_bytes), span_ms);
         assert_eq!(samples.iter().map(|sample| sample.dirty_bytes).sum::<u64>(), 1);
         assert_eq!(history.decisions, []);

@@ -3,7 +3,7 @@
 
 use crate::check::Repair;
 use crate::dump::{LoadStep, Object, Record};
-use crate::lease::{Changed, Lease, Watch, Watched};
+use crate::lease::{Changed, Lease, Watch, WatchReply};
 use crate::lock::{Lock, LockMode};
 use crate::*;
 use ebb_dataplane_protocol::hostile::{Decoder, archive};
@@ -112,7 +112,7 @@ fn requests() -> Vec<Vec<u8>> {
         answered_below: Sequence(2),
         op,
         dropped: vec![(InodeId(3), 9)],
-        kept: vec![(InodeId(4), 8)],
+        recall_exempt: vec![(InodeId(4), 8)],
     };
     let open = SessionCall::Open { client: 7, label: "host".into() };
     let query = Request::Query { session: SessionId(1), query: Query::GetAttr(InodeId(2)) };
@@ -160,12 +160,12 @@ fn responses() -> Vec<Vec<u8>> {
     let recalled = vec![InodeId(4), InodeId(5)];
     let wanted = vec![(InodeId(8), 9)];
     let names = vec![InodeId(6)];
-    let watched = Watched { epoch: 1, lease_ms: 1_000, recalled, through: 7, wanted, names };
+    let watch_reply = WatchReply { epoch: 1, lease_ms: 1_000, recalled, through: 7, wanted, names };
     let link = QueryReply::Link(b"target".to_vec());
     let xattrs = QueryReply::Xattrs(vec![(b"user.a".to_vec(), b"value".to_vec())]);
     [
         Response::Session(Ok(opened)),
-        Response::Session(Ok(SessionReply::Watched(watched))),
+        Response::Session(Ok(SessionReply::Watch(watch_reply))),
         Response::Query(Ok(link)),
         Response::Query(Ok(xattrs)),
         Response::Op(Err(FsError::NotFound)),

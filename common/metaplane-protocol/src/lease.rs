@@ -41,7 +41,7 @@ pub fn shard_of(number: u64) -> u8 {
     number.to_be_bytes()[0]
 }
 
-/// Maximum number of inodes that one operation lists as dropped, or as kept.
+/// Maximum number of inodes that one operation lists as dropped, or as exempt from recall.
 pub const DROPPED_MAX: usize = crate::batch::CHANGES_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
@@ -84,7 +84,7 @@ pub struct Watch {
 
 /// The answer to [`Watch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Watched {
+pub struct WatchReply {
     /// Epoch of the client's cache. If it is new to the client, the whole cache is void.
     pub epoch: u64,
     /// How long the cache is valid, counted from when the client sent the call; ms.

@@ -72,9 +72,9 @@ pub enum Request {
         /// Inodes that the client removed from its cache before this operation, each with the
         /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
         dropped: Vec<(InodeId, u64)>,
-        /// Inodes that the operation needn't recall from this client (the leader's `Kept`), each
+        /// Inodes that the operation needn't recall from this client (the leader's `RecallExemption`), each
         /// with the client's epoch; at most [`lease::DROPPED_MAX`].
-        kept: Vec<(InodeId, u64)>,
+        recall_exempt: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.
     Query {
@@ -171,5 +171,5 @@ pub enum SessionReply {
     /// The session is closed.
     Done,
     /// Answers `Watch`.
-    Watched(lease::Watched),
+    Watch(lease::WatchReply),
 }

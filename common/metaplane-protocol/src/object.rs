@@ -22,7 +22,7 @@ pub const PARTS: &str = "ebb-parts";
 /// not valid for other bytes.
 pub const OF_BYTES: [&str; 5] = [CHECKSUM, PARTS, "md5chksum", "mtime", "s3cmd-attrs"];
 /// The headers of HTTP that an object keeps. In [`Headers`] a colon precedes their names.
-pub const KEPT: [&str; 6] = [
+pub const STORED_HTTP_HEADERS: [&str; 6] = [
     "cache-control",
     "content-disposition",
     "content-encoding",

@@ -368,7 +368,7 @@ pub struct Opened {
     pub lineage: Lineage,
     /// After [`Op::Append`]: other sessions have the file open for writing.
     pub has_other_writers: bool,
-    /// The file is new or open for writing, and write-through: see [`OpReply::Through`].
+    /// The file is new or open for writing, and write-through: see [`OpReply::WriteThrough`].
     pub is_write_through: bool,
 }
 

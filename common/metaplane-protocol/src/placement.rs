@@ -30,17 +30,19 @@ pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> 
     for pool in groups.chunks(per_pool) {
         let is_in_memory = !memory.is_empty() && map.is_for_memory(pool[0].0);
         let shares = shares(per_pool, if is_in_memory { &memory } else { &devices });
-        let (mut room, mut surplus) = (shares.clone(), Vec::new());
+        let (mut vacancies, mut surplus) = (shares.clone(), Vec::new());
         for &(pg, now) in pool {
-            match now.and_then(|core| Some((core, room.get_mut(&core)?))) {
-                Some((core, room)) if *room > 0 => {
-                    *room -= 1;
+            match now.and_then(|core| Some((core, vacancies.get_mut(&core)?))) {
+                Some((core, vacancies)) if *vacancies > 0 => {
+                    *vacancies -= 1;
                     placed.insert(pg, core);
                 }
                 _ => surplus.push((pg, now.filter(|core| shares.contains_key(core)))),
             }
         }
-        let free = room.into_iter().flat_map(|(core, room)| std::iter::repeat_n(core, room));
+        let free = vacancies
+            .into_iter()
+            .flat_map(|(core, vacancies)| std::iter::repeat_n(core, vacancies));
         for ((pg, now), to) in surplus.into_iter().zip(free) {
             // A move between two cores of one node would need a flush.
             placed.insert(pg, now.filter(|now| now.node == to.node).unwrap_or(to));

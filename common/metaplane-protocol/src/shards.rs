@@ -233,7 +233,7 @@ pub enum ShardCall {
     GiveUpJobFiles(NodeId, u64, MapVersion),
     /// Stores an inode whose old object blocks a key; with `true` under its temporary key. Reply
     /// `Number`: 0 if it was stored.
-    MakeWay(InodeId, bool),
+    UnblockKey(InodeId, bool),
     /// Whether these inodes are dirty in these groups. Reply `Dirty`.
     Dirty(Vec<(PgId, InodeId)>),
     /// The data that would be lost with a cut-off node; with `yes`, gives it up. Reply `Abandoned`.

@@ -140,11 +140,11 @@ pub fn check_name(name: &[u8]) -> FsResult<()> {
     if name.len() > XATTR_NAME_BYTES_MAX {
         return Err(FsError::AttributeNameTooLong);
     }
-    let kept = [&b"user."[..], b"trusted.", b"security."];
-    if kept.contains(&name) {
+    let namespaces = [&b"user."[..], b"trusted.", b"security."];
+    if namespaces.contains(&name) {
         return Err(FsError::Invalid("an attribute needs a name after its prefix".into()));
     }
-    match kept.iter().any(|space| name.starts_with(space)) {
+    match namespaces.iter().any(|space| name.starts_with(space)) {
         true => Ok(()),
         // This refuses POSIX ACLs, too: nothing here would enforce them.
         false => Err(FsError::NotSupported(

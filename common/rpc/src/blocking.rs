@@ -80,13 +80,13 @@ impl Stream {
 impl Read for Stream {
     fn read(&mut self, mut plain: &mut [u8]) -> io::Result<usize> {
         let Some(tls) = &self.tls else { return self.socket.read(plain) };
-        let room = plain.len();
+        let capacity = plain.len();
         loop {
             let mut records = self.socket.buffer();
             lock(tls).decrypt(&mut records, &mut plain)?;
             self.socket.consume(self.socket.buffer().len() - records.len());
-            if plain.len() < room || room == 0 || self.socket.fill_buf()?.is_empty() {
-                return Ok(room - plain.len());
+            if plain.len() < capacity || capacity == 0 || self.socket.fill_buf()?.is_empty() {
+                return Ok(capacity - plain.len());
             }
         }
     }

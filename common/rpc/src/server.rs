@@ -263,8 +263,8 @@ impl<H: Handler> Serving<H> {
             };
             self.counters.requests.fetch_add(1, Ordering::Relaxed);
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
-            let room = match &user {
-                Some(user) => Some((user.room_for(frame.body.len()).await, ended.clone())),
+            let user_permits = match &user {
+                Some(user) => Some((user.acquire_permits(frame.body.len()).await, ended.clone())),
                 None => None,
             };
             let (handler, writer, peer) =
@@ -276,9 +276,9 @@ impl<H: Handler> Serving<H> {
                 // If the connection is gone, the caller repeats its request on another one.
                 let Some(writer) = writer.upgrade() else { return };
                 let sent = writer.send([reply], false);
-                match room {
+                match user_permits {
                     None => drop(sent.await),
-                    Some((_room, ended)) => {
+                    Some((_permits, ended)) => {
                         if crate::awake::timeout(USER_FRAME_TIMEOUT, sent).await.is_err() {
                             ended.cancel();
                         }

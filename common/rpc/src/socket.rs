@@ -120,9 +120,9 @@ impl AsyncRead for ReadHalf {
         cx: &mut Context<'_>,
         plain: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (half, room) = (self.get_mut(), plain.remaining());
+        let (half, capacity) = (self.get_mut(), plain.remaining());
         ready!(half.poll_plain(cx, plain))?;
-        half.received.fetch_add((room - plain.remaining()) as u64, Ordering::Relaxed);
+        half.received.fetch_add((capacity - plain.remaining()) as u64, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
@@ -135,13 +135,13 @@ impl ReadHalf {
     ) -> Poll<io::Result<()>> {
         let Self { read, tls, .. } = self;
         let Some(tls) = tls else { return Pin::new(read).poll_read(cx, plain) };
-        let room = plain.remaining();
+        let capacity = plain.remaining();
         loop {
             let mut records = read.buffer();
             lock(tls).decrypt(&mut records, plain)?;
             let used = read.buffer().len() - records.len();
             Pin::new(&mut *read).consume(used);
-            let is_served = plain.remaining() < room || room == 0;
+            let is_served = plain.remaining() < capacity || capacity == 0;
             if is_served || ready!(Pin::new(&mut *read).poll_fill_buf(cx))?.is_empty() {
                 return Poll::Ready(Ok(()));
             }

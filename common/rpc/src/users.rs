@@ -1,6 +1,6 @@
 //! Limits each user's share of a tokio port: connections, memory for requests, and CPU time (R122).
 
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,7 +16,7 @@ const SLICE_US: u64 = 2_000;
 /// One user's share of a port. Requests hold a reference too, because they can outlast their
 /// connections.
 pub(crate) struct UserShare {
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     worked_us: AtomicU64,
     /// Locked while the user yields to other tasks.
     pause: tokio::sync::Mutex<()>,
@@ -39,7 +39,7 @@ impl Users {
     pub(crate) fn admit(&self, name: &str, size: usize, used: usize) -> Option<User> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (connections, part) = all.get(name).cloned().unwrap_or_default();
-        if !has_room(size, used, connections.strong_count()) {
+        if !has_capacity(size, used, connections.strong_count()) {
             return None;
         }
         connections.upgrade().or_else(|| {
@@ -53,15 +53,19 @@ impl Users {
 
 impl UserShare {
     fn new() -> Arc<Self> {
-        let room = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
-        Arc::new(Self { room, worked_us: AtomicU64::new(0), pause: tokio::sync::Mutex::default() })
+        let permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
+        Arc::new(Self {
+            permits,
+            worked_us: AtomicU64::new(0),
+            pause: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Waits until the user may begin a request, and yields first if the user's time slice is used
     /// up. Tokio is fair to tasks, not to users, and a user can have thousands of tasks: one for
     /// each connection. Most requests never wait, so a limit on their number alone would not slow
     /// that user.
-    pub(crate) async fn room_for(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn acquire_permits(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
         if self.worked_us.load(Relaxed) >= SLICE_US {
             let _alone = self.pause.lock().await;
             if self.worked_us.load(Relaxed) >= SLICE_US {
@@ -69,7 +73,7 @@ impl UserShare {
                 self.worked_us.store(0, Relaxed);
             }
         }
-        Arc::clone(&self.room).acquire_many_owned(1 + (body_bytes >> 12) as u32).await.ok()
+        Arc::clone(&self.permits).acquire_many_owned(1 + (body_bytes >> 12) as u32).await.ok()
     }
 
     /// Does a step of a request, and counts its time.
@@ -89,9 +93,9 @@ mod tests {
         let users = Users::default();
         let connect = || users.admit("bob", 4, 0).expect("there is room");
         let part = Arc::clone(&*connect());
-        let request = part.room_for(0).await;
-        assert_eq!(connect().room.available_permits(), REQUESTS_PER_USER_MAX - 1);
+        let request = part.acquire_permits(0).await;
+        assert_eq!(connect().permits.available_permits(), REQUESTS_PER_USER_MAX - 1);
         drop(request);
-        assert_eq!(connect().room.available_permits(), REQUESTS_PER_USER_MAX);
+        assert_eq!(connect().permits.available_permits(), REQUESTS_PER_USER_MAX);
     }
 }

@@ -97,11 +97,11 @@ impl Faults {
     /// Sets a switch. `false`: too many are set.
     pub fn add(&self, fault: Fault) -> bool {
         let mut state = self.state();
-        let room = state.faults.len() < FAULTS_MAX;
-        if room {
+        let has_capacity = state.faults.len() < FAULTS_MAX;
+        if has_capacity {
             state.faults.push(fault);
         }
-        room
+        has_capacity
     }
 
     pub fn clear(&self) {

@@ -81,7 +81,10 @@ pub(super) fn encode(head: &Head, body_offset: u32) -> io::Result<Vec<u8>> {
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes.extend_from_slice(&json);
     if bytes.len() > body_offset as usize {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "header larger than its room"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "header larger than its reserved space",
+        ));
     }
     bytes.resize(body_offset as usize, 0);
     Ok(bytes)
@@ -109,7 +112,9 @@ pub(super) fn read(file: &File) -> Result<(Head, u64), FormatError> {
     };
     let (offset, end) = (offset as usize, FIXED_BYTES + json_length as usize);
     if offset > HEADER_BYTES_MAX || end > offset || offset as u64 > length {
-        return Err(FormatError::Damaged(format!("header {end}, room {offset}, file {length}")));
+        return Err(FormatError::Damaged(format!(
+            "header {end}, body offset {offset}, file {length}"
+        )));
     }
     if end > bytes.len() {
         bytes.resize(end, 0);

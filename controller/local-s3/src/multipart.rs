@@ -18,7 +18,7 @@ use super::{
     bucket::Opened,
     format::Head,
     now_ns,
-    objects::{body_length, kept_headers, signed, strong, timestamp, user_metadata},
+    objects::{body_length, signed, stored_headers, strong, timestamp, user_metadata},
     service::{PAGE_MAX, Service, page_size},
     stage::{BODY_BYTES_MAX, Claims, Source},
 };
@@ -49,7 +49,7 @@ impl Service {
         &self,
         req: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
-        let headers = kept_headers(&req.headers);
+        let headers = stored_headers(&req.headers);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let head =

@@ -70,7 +70,7 @@ const OF_REQUEST: [&str; 2] = ["x-amz-website-redirect-location", "x-amz-storage
 const TAGGING: &str = "x-amz-tagging";
 
 /// Returns the headers of a request that are stored with the object.
-pub(super) fn kept_headers(given: &HeaderMap) -> BTreeMap<String, String> {
+pub(super) fn stored_headers(given: &HeaderMap) -> BTreeMap<String, String> {
     let names = OF_CONTENT.into_iter().chain(OF_REQUEST).chain([TAGGING]);
     let kept = names.filter_map(|name| {
         let values = given.get_all(name).iter().filter_map(|value| value.to_str().ok());
@@ -89,7 +89,7 @@ fn copied_headers(
     request: &HeaderMap,
     replaces_metadata: bool,
 ) -> BTreeMap<String, String> {
-    let mut given = kept_headers(request);
+    let mut given = stored_headers(request);
     let replaces_tags =
         request.get("x-amz-tagging-directive").is_some_and(|value| value == "REPLACE");
     let kept = OF_CONTENT.into_iter().filter(|_| !replaces_metadata);
@@ -158,7 +158,7 @@ impl Service {
     ) -> S3Result<S3Response<PutObjectOutput>> {
         let length = body_length(&req, req.input.content_length);
         let trailers = req.trailing_headers.take();
-        let headers = kept_headers(&req.headers);
+        let headers = stored_headers(&req.headers);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let (if_match, if_none_match) = (input.if_match, input.if_none_match);

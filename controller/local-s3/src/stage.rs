@@ -145,7 +145,7 @@ impl Writer {
     }
 
     fn write(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.check_room(piece.len() as u64)?;
+        self.check_free_space(piece.len() as u64)?;
         self.file.write_all(piece)?;
         self.md5.update(piece);
         self.checks.update(piece);
@@ -155,7 +155,7 @@ impl Writer {
 
     /// Refuses bytes that would take the last half of the disk's reserve: the metadata may be on
     /// this disk. The first half is for flushes while the leader refuses new names.
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
+    fn check_free_space(&self, bytes: u64) -> io::Result<()> {
         if self.size + bytes <= SMALL_BYTES {
             return Ok(());
         }
@@ -335,7 +335,7 @@ impl Staging {
                 let copied = if hash {
                     copy_hashed(&mut part, &mut writer)?
                 } else {
-                    writer.check_room(length)?;
+                    writer.check_free_space(length)?;
                     // Uses copy_file_range if the file system supports it.
                     let n = io::copy(&mut part, &mut writer.file)?;
                     writer.size += n;

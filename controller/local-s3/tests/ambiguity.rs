@@ -108,22 +108,22 @@ async fn lost_reply_of_delete_is_ambiguous_and_a_lookup_resolves_it() {
 #[tokio::test]
 async fn a_late_reply_to_a_mutation_is_ambiguous() {
     let w = world().await;
-    let hasty = client_with(&w.server, |c| c.timeouts.request_ms = 3_000).await;
+    let short_timeouts = client_with(&w.server, |c| c.timeouts.request_ms = 3_000).await;
     let (_, metadata) = tag(5);
     strike(&w, Operation::Put, FaultKind::DelayReply { ms: 30_000 });
-    is(hasty.put("k", b"data", &metadata, &ALWAYS).await, ErrorKind::Ambiguous);
+    is(short_timeouts.put("k", b"data", &metadata, &ALWAYS).await, ErrorKind::Ambiguous);
     assert_eq!(nonce_there(&w.bucket, "k").await, Some(5));
     let slow = Fault::next(Operation::Head, 1, FaultKind::DelayReply { ms: 30_000 });
     assert!(w.server.faults().add(slow));
-    hasty.head("k").await.expect("a read with a late reply is retried");
+    short_timeouts.head("k").await.expect("a read with a late reply is retried");
 }
 
 #[tokio::test]
 async fn slow_down_is_certain_and_waited_out_for_a_while() {
     let w = world().await;
-    let hasty = client_with(&w.server, |c| c.timeouts.throttled_ms = 0).await;
+    let short_timeouts = client_with(&w.server, |c| c.timeouts.throttled_ms = 0).await;
     strike(&w, Operation::Put, FaultKind::SlowDown);
-    is(hasty.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await, ErrorKind::Throttled);
+    is(short_timeouts.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await, ErrorKind::Throttled);
     is(w.bucket.head("k").await, ErrorKind::NotFound);
     assert!(w.server.faults().add(Fault::next(Operation::Put, 3, FaultKind::SlowDown)));
     w.bucket.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await.expect("the fourth try");

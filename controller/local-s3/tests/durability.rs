@@ -93,17 +93,17 @@ async fn a_damaged_object_is_an_error_and_never_absent() {
     let mut byte = [0];
     handle.read_exact_at(&mut byte, 40).expect("read");
     handle.write_all_at(&[byte[0] ^ 1], 40).expect("flip");
-    let hasty = |server: &EmbeddedServer| {
+    let short_timeouts = |server: &EmbeddedServer| {
         let config = BucketConfig { read_attempts: 1, ..server.bucket_config(BUCKET) };
         Bucket::connect(config)
     };
     // While the server runs.
-    let error = hasty(&server).await.get("k", None, None).await.expect_err("refused");
+    let error = short_timeouts(&server).await.get("k", None, None).await.expect_err("refused");
     assert_eq!(error.kind, ErrorKind::Server, "{error}");
     server.shutdown().await;
     // After a restart, which knows only the hash of the damaged key.
     let server = start(dir.path()).await;
-    let bucket = hasty(&server).await;
+    let bucket = short_timeouts(&server).await;
     assert_eq!(server.damaged(), 1);
     let error = bucket.get("k", None, None).await.expect_err("refused");
     assert_eq!(error.kind, ErrorKind::Server, "{error}");

@@ -85,11 +85,11 @@ pub(crate) fn serve(
             waits[t] = trace.think * ((load / nodes).min(10.0) - 1.0) * luck.noise[t][1];
         }
         let (reread, set) = (trace.reread[t], trace.set[t]);
-        let room = (nodes * kind.space - trace.keep(t)).max(0.0);
+        let free_space = (nodes * kind.space - trace.keep(t)).max(0.0);
         let hits = hit(cache, set);
-        evicted |= active > 0 && 0.95 * room <= cache && cache < set;
+        evicted |= active > 0 && 0.95 * free_space <= cache && cache < set;
         let ghost = if evicted { reread * (hit(cache + kind.space, set) - hits) } else { 0.0 };
-        cache = (cache + reread * got * (1.0 - hits)).min(room).min(set);
+        cache = (cache + reread * got * (1.0 - hits)).min(free_space).min(set);
 
         // The controller knows speeds a second late, as a mean over 3 s.
         let mean = |all: &[f64]| {

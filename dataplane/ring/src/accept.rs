@@ -59,7 +59,7 @@ impl Reactor {
         let listener = Listener { _socket: socket, in_flight: 0, closing: false, resume: None };
         let key = match self.listeners.insert(listener) {
             Ok(key) => key,
-            Err(l) => return Err(Rejected { why: Refusal::NoRoom, back: l._socket }),
+            Err(l) => return Err(Rejected { why: Refusal::NoCapacity, back: l._socket }),
         };
         if let Err(errno) = self.ring.set_file(self.table.listener(key), fd) {
             return match self.listeners.remove(key) {

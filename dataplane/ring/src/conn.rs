@@ -54,7 +54,7 @@ impl Reactor {
             return Err(Rejected { why: Refusal::ShuttingDown, back: stream });
         }
         if self.conns.is_full() {
-            return Err(Rejected { why: Refusal::NoRoom, back: stream });
+            return Err(Rejected { why: Refusal::NoCapacity, back: stream });
         }
         // On a non-blocking socket, io_uring would return EAGAIN instead of waiting.
         let prepared = stream
@@ -81,7 +81,7 @@ impl Reactor {
         };
         let key = match self.conns.insert(conn) {
             Ok(key) => key,
-            Err(conn) => return Err(Rejected { why: Refusal::NoRoom, back: conn.stream }),
+            Err(conn) => return Err(Rejected { why: Refusal::NoCapacity, back: conn.stream }),
         };
         match self.ring.set_file(self.table.conn(key), fd) {
             Ok(()) => Ok(ConnId(key)),
@@ -93,8 +93,8 @@ impl Reactor {
     }
 
     /// How many more connections fit.
-    pub fn room_for_conns(&self) -> usize {
-        self.conns.room()
+    pub fn free_conn_slots(&self) -> usize {
+        self.conns.free_slots()
     }
 
     /// The peer's address, as long as the connection exists.

@@ -51,7 +51,7 @@ impl Reactor {
             return Err(Refusal::ShuttingDown);
         }
         if self.conns.is_full() {
-            return Err(Refusal::NoRoom);
+            return Err(Refusal::NoCapacity);
         }
         let stream = TcpStream::from(crate::sys::tcp_socket(&addr).map_err(Refusal::Os)?);
         if let Err(e) = stream.set_nodelay(true) {
@@ -68,7 +68,7 @@ impl Reactor {
             close_when_sent: false,
             sending: Sending::default(),
         };
-        let Ok(key) = self.conns.insert(conn) else { return Err(Refusal::NoRoom) };
+        let Ok(key) = self.conns.insert(conn) else { return Err(Refusal::NoCapacity) };
         if let Err(errno) = self.ring.set_file(self.table.conn(key), fd) {
             self.conns.remove(key);
             return Err(Refusal::Os(errno));

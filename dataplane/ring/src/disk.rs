@@ -63,7 +63,7 @@ impl Reactor {
         let slot = FileSlot { file, in_flight: 0 };
         let key = match self.files.insert(slot) {
             Ok(key) => key,
-            Err(slot) => return Err(Rejected { why: Refusal::NoRoom, back: slot.file }),
+            Err(slot) => return Err(Rejected { why: Refusal::NoCapacity, back: slot.file }),
         };
         match self.ring.set_file(self.table.file(key), fd) {
             Ok(()) => Ok(FileId(key)),

@@ -205,7 +205,7 @@ pub enum Refusal {
     BadRange,
     /// The table of files, listeners or connections is full.
     #[error("no room for another file, listener or connection")]
-    NoRoom,
+    NoCapacity,
     /// An operation is in flight on the file.
     #[error("an operation is in flight on the file")]
     FileBusy,

@@ -188,10 +188,10 @@ mod tests {
         let mut iov = Vec::new();
         let step = if cfg!(miri) { 5 } else { 1 };
         for skip in 0..=want.len() {
-            for room in (0..=want.len()).step_by(step) {
+            for bytes_max in (0..=want.len()).step_by(step) {
                 iov.clear();
-                let covered = gather(&segments, skip, 16, room, &mut iov);
-                assert_eq!(covered, room.min(want.len() - skip));
+                let covered = gather(&segments, skip, 16, bytes_max, &mut iov);
+                assert_eq!(covered, bytes_max.min(want.len() - skip));
                 assert_eq!(copied(&iov), want[skip..skip + covered]);
             }
             iov.clear();

@@ -215,8 +215,8 @@ pub(crate) fn send_entry(key: Key, conn: &mut Conn, t: FixedTable) -> squeue::En
         if scratch.iov.len() >= IOV_MAX || covered >= BYTES_MAX {
             break;
         }
-        let room = BYTES_MAX - covered;
-        let got = gather(m.segments.as_slice(), skip, IOV_MAX, room, &mut scratch.iov);
+        let bytes_max = BYTES_MAX - covered;
+        let got = gather(m.segments.as_slice(), skip, IOV_MAX, bytes_max, &mut scratch.iov);
         covered += got;
         if got < m.total - skip {
             break;

@@ -93,7 +93,7 @@ fn a_refused_attempt_says_so_and_leaves_nothing() {
     let addr = ([127, 0, 0, 1], 1).into();
     for _ in 0..20 {
         let conn = reactor.connect(addr, Token(7), LONG).unwrap();
-        assert_eq!(reactor.connect(addr, Token(7), LONG), Err(Refusal::NoRoom));
+        assert_eq!(reactor.connect(addr, Token(7), LONG), Err(Refusal::NoCapacity));
         let mut events = Vec::new();
         until(&mut reactor, |_, e| {
             events.push(e);

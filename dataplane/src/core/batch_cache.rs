@@ -84,39 +84,39 @@ mod tests {
 
     #[test]
     fn overwritten_batches_are_not_given_out() {
-        let mut kept = BatchCache::default();
+        let mut cache = BatchCache::default();
         for i in 0..10u64 {
-            kept.keep(i * 8192, batch(i as u8, 2));
+            cache.keep(i * 8192, batch(i as u8, 2));
         }
-        kept.relocation_began();
-        kept.keep(80 * 1024, batch(77, 1));
-        assert_eq!(kept.get(3 * 8192 + 4096, 4096).map(|b| b[0]), Some(3));
-        assert_eq!(kept.get(3 * 8192 + 4096, 8192), None, "the batch is shorter");
+        cache.relocation_began();
+        cache.keep(80 * 1024, batch(77, 1));
+        assert_eq!(cache.get(3 * 8192 + 4096, 4096).map(|b| b[0]), Some(3));
+        assert_eq!(cache.get(3 * 8192 + 4096, 8192), None, "the batch is shorter");
         // Overwrites the second half of one batch, a whole one, and the first half of a third.
-        kept.keep(4096, batch(99, 4));
-        assert_eq!(kept.get(0, 4096), None);
-        assert_eq!(kept.get(8192, 8192).map(|b| b[0]), Some(99));
-        assert_eq!(kept.get(16384 + 4096, 4096), None);
-        assert_eq!(kept.get(3 * 8192, 4096).map(|b| b[0]), Some(3));
-        kept.relocation_ended();
-        assert_eq!(kept.get(3 * 8192, 4096), None, "the pass moved it");
-        assert_eq!(kept.get(80 * 1024, 4096).map(|b| b[0]), Some(77), "it came later");
-        assert_eq!(kept.bytes, 5 * 4096);
+        cache.keep(4096, batch(99, 4));
+        assert_eq!(cache.get(0, 4096), None);
+        assert_eq!(cache.get(8192, 8192).map(|b| b[0]), Some(99));
+        assert_eq!(cache.get(16384 + 4096, 4096), None);
+        assert_eq!(cache.get(3 * 8192, 4096).map(|b| b[0]), Some(3));
+        cache.relocation_ended();
+        assert_eq!(cache.get(3 * 8192, 4096), None, "the pass moved it");
+        assert_eq!(cache.get(80 * 1024, 4096).map(|b| b[0]), Some(77), "it came later");
+        assert_eq!(cache.bytes, 5 * 4096);
     }
 
     #[test]
     fn the_oldest_are_kept_up_to_the_limit() {
-        let mut kept = BatchCache::default();
+        let mut cache = BatchCache::default();
         let size = 1 << 20;
         for i in 0..64u64 {
-            kept.keep(i * size, batch(i as u8, size as usize / 4096));
-            assert!(kept.bytes <= BATCH_CACHE_BYTES_MAX);
-            assert_eq!(kept.needs_relocation(), kept.bytes >= MOVE_AT_BYTES);
+            cache.keep(i * size, batch(i as u8, size as usize / 4096));
+            assert!(cache.bytes <= BATCH_CACHE_BYTES_MAX);
+            assert_eq!(cache.needs_relocation(), cache.bytes >= MOVE_AT_BYTES);
         }
-        assert!(kept.get(0, 4096).is_some() && kept.get(63 * size, 4096).is_none());
-        kept.relocation_began();
-        assert!(!kept.needs_relocation(), "a pass runs");
-        kept.relocation_ended();
-        assert_eq!(kept.bytes, 0);
+        assert!(cache.get(0, 4096).is_some() && cache.get(63 * size, 4096).is_none());
+        cache.relocation_began();
+        assert!(!cache.needs_relocation(), "a pass runs");
+        cache.relocation_ended();
+        assert_eq!(cache.bytes, 0);
     }
 }

@@ -139,7 +139,7 @@ impl<B: Buffer> Dram<B> {
                 self.entries.push(Entry { block: 0, crc: 0, uses: 0, data: None });
                 (self.entries.len() - 1) as u32
             }
-            None => self.make_room(),
+            None => self.evict_one(),
         };
         // An evicted copy's buffer is still used if a reply is being sent from it.
         let Some(mut buf) = from.take(BLOCK, Purpose::Dram) else {
@@ -153,7 +153,7 @@ impl<B: Buffer> Dram<B> {
 
     /// Evicts the entry that was used least, and returns its place. Call this only when no entry is
     /// free.
-    fn make_room(&mut self) -> u32 {
+    fn evict_one(&mut self) -> u32 {
         loop {
             let at = self.hand;
             self.hand = (self.hand + 1) % self.entries.len();

@@ -124,7 +124,7 @@ pub(super) struct Journal<'a, B> {
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
     /// Set when the store may have space for waiting writes.
-    pub(super) has_room: &'a mut bool,
+    pub(super) retry_waiting: &'a mut bool,
 }
 
 impl<B: Buffer> Journal<'_, B> {
@@ -169,7 +169,7 @@ impl<B: Buffer> Journal<'_, B> {
         {
             self.driver.in_flight = true;
             // Taking a batch makes room in the backlog.
-            *self.has_room = true;
+            *self.retry_waiting = true;
             if batch.sync_data_first {
                 self.driver.syncing = Some(batch);
                 let token = self.expect(Step::Synced);
@@ -306,7 +306,7 @@ impl<B: Buffer> Journal<'_, B> {
                     self.next_batch(id)?;
                 }
                 self.driver.written = None;
-                *self.has_room = true;
+                *self.retry_waiting = true;
                 return self.store.batch_durable(id).map_err(out_of_order);
             }
             Step::Checkpoint(token) => self.checkpoint_step_done(token)?,
@@ -329,7 +329,7 @@ impl<B: Buffer> Journal<'_, B> {
 
     fn checkpoint_step_done(&mut self, token: CheckpointToken) -> Result<()> {
         self.driver.step = None;
-        *self.has_room = true;
+        *self.retry_waiting = true;
         self.store.checkpoint_done(token).map_err(out_of_order)
     }
 }

@@ -85,7 +85,7 @@ impl<B: Buffer> Core<B> {
             store: &mut self.store,
             buffers: &mut *self.buffers,
             io: &mut self.io,
-            has_room: &mut self.retry_waiting,
+            retry_waiting: &mut self.retry_waiting,
         });
         result.inspect_err(|why| self.fail_store(why)).unwrap_or_default()
     }

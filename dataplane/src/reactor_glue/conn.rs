@@ -145,7 +145,7 @@ impl Glue {
         };
         self.conns.insert(Self::conn_ref(id), conn);
         self.net.answer(id, &self.port);
-        if self.net.ring.room_for_conns() < FREE_CONNS_MIN {
+        if self.net.ring.free_conn_slots() < FREE_CONNS_MIN {
             self.close_oldest_unauthenticated();
         }
     }

@@ -200,11 +200,11 @@ impl Link {
         let Some(sent) = self.sent.get(&header.request_id) else {
             return Err("a reply without its call");
         };
-        let room = sent.want.as_ref().map_or(0, |w| w.range.len());
+        let capacity = sent.want.as_ref().map_or(0, |w| w.range.len());
         if sent.opcode != header.opcode {
             return Err("a reply with another opcode than its call");
         }
-        if header.payload_bytes as usize > room {
+        if header.payload_bytes as usize > capacity {
             return Err("a payload longer than the call's buffer");
         }
         Ok(())

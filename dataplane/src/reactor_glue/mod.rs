@@ -144,7 +144,7 @@ pub(crate) struct Glue {
     lanes: HashMap<Lane, ConnRef>,
     users: HashMap<UserId, users::User>,
     /// Users whose paused connections may continue.
-    with_room: Vec<UserId>,
+    resumable_users: Vec<UserId>,
     /// Connections that wait for a payload buffer, oldest first.
     slotless: VecDeque<ConnRef>,
     /// Commands for which the ring or the mover had no room.
@@ -223,7 +223,7 @@ impl Glue {
             conns: HashMap::default(),
             lanes: HashMap::default(),
             users: HashMap::default(),
-            with_room: Vec::new(),
+            resumable_users: Vec::new(),
             slotless: VecDeque::new(),
             deferred: VecDeque::new(),
             mail,

@@ -4,7 +4,7 @@
 //! one of its replies is sent.
 
 use super::{ConnRef, Glue};
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{Header, Opcode, UserId};
 use ebb_ring::{Class, Pool};
 use ebb_store::BLOCK;
@@ -35,7 +35,7 @@ impl Glue {
     /// Counts a new connection of a user, unless the user has too many.
     pub(super) fn admit_user(&mut self, key: ConnRef, id: UserId) -> Result<(), String> {
         let (used, own) = (self.conns.len(), self.users.get(&id).map_or(0, |user| user.conns));
-        if !has_room(used + self.net.ring.room_for_conns(), used, own) {
+        if !has_capacity(used + self.net.ring.free_conn_slots(), used, own) {
             return Err("this user has too many connections to this data node".into());
         }
         if let Some(conn) = self.conns.get_mut(&key) {
@@ -55,9 +55,9 @@ impl Glue {
             let size = arena.capacity(Class::ALL[class], Pool::Clients);
             let used = size - arena.available(Class::ALL[class], Pool::Clients);
             // A read that waits for S3 has no slot yet.
-            has_room(size, used.max(own), own)
+            has_capacity(size, used.max(own), own)
         });
-        if !has_slot || !has_room(crate::core::REQUESTS_MAX, all, all) {
+        if !has_slot || !has_capacity(crate::core::REQUESTS_MAX, all, all) {
             if !user.waiting.contains(&key) {
                 user.waiting.push(key);
             }
@@ -88,14 +88,14 @@ impl Glue {
         user.requests.0.iter_mut().zip(requests.0).for_each(|(own, ended)| *own -= ended);
         if user.conns == 0 {
             self.users.remove(&id);
-        } else if !user.waiting.is_empty() && !self.with_room.contains(&id) {
-            self.with_room.push(id);
+        } else if !user.waiting.is_empty() && !self.resumable_users.contains(&id) {
+            self.resumable_users.push(id);
         }
     }
 
     /// Resumes the paused connections of users who may be below their limits again.
     pub(super) fn resume_users(&mut self) {
-        for id in std::mem::take(&mut self.with_room) {
+        for id in std::mem::take(&mut self.resumable_users) {
             let waiting = self.users.get_mut(&id).map(|user| std::mem::take(&mut user.waiting));
             waiting.into_iter().flatten().for_each(|key| self.parse(key));
         }

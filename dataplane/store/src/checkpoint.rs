@@ -148,7 +148,7 @@ impl Store {
             Relocation::Copying { .. } => return wait(self, step),
             Relocation::Next | Relocation::Recorded(_) => {}
         }
-        if !self.journal.has_room(Share::Internal, 2) {
+        if !self.journal.has_capacity(Share::Internal, 2) {
             return wait(self, Relocation::Next);
         }
         let Some(moves) = self.plan_moves(until) else {

@@ -255,7 +255,7 @@ pub enum ControlError {
     },
     /// The index is too full to take over windows.
     #[error("no room in the index")]
-    NoRoom,
+    NoCapacity,
     /// The group number is past the store's count, or the layout has too many pending truncates.
     #[error("malformed request: {0}")]
     Malformed(&'static str),

@@ -154,7 +154,7 @@ impl ExtentList {
         if self.0.get(i).is_some_and(|e| e.first() < block) {
             let (left, right) = self.0[i].clone().split(block);
             self.0[i] = left;
-            self.make_room();
+            self.reserve_one();
             self.0.insert(i + 1, right);
         }
     }
@@ -173,7 +173,7 @@ impl ExtentList {
     pub(crate) fn insert(&mut self, e: Extent) {
         let i = self.position(e.first());
         assert!(self.0.get(i).is_none_or(|n| n.first() >= e.end()), "extents never overlap");
-        self.make_room();
+        self.reserve_one();
         self.0.insert(i, e);
     }
     /// Keeps the extents for which `f` returns true; the runs of the others go to `released`.
@@ -222,7 +222,7 @@ impl ExtentList {
     }
     /// Makes room for one more extent. Most chunks are small files with one extent; the usual
     /// growth would reserve three more for each.
-    fn make_room(&mut self) {
+    fn reserve_one(&mut self) {
         if self.0.len() == self.0.capacity() {
             self.0.reserve_exact((self.0.len() / 4).max(1));
         }

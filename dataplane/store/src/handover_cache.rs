@@ -145,7 +145,7 @@ impl Store {
 
     /// Evicts from the handover cache, oldest first, until `blocks` are free or about to be, or the
     /// cache is empty.
-    pub(crate) fn make_room(&mut self, blocks: u32) {
+    pub(crate) fn evict_handover_cache(&mut self, blocks: u32) {
         while u64::from(self.available()) + self.deferred_blocks < u64::from(blocks) {
             let Some(oldest) = self.handover_cache.take_oldest() else { return };
             self.index.released.extend(oldest);

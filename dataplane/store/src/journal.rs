@@ -207,7 +207,7 @@ impl Journal {
     }
 
     /// Whether a record may be appended now.
-    pub(crate) fn has_room(&self, share: Share, data_pages: u32) -> bool {
+    pub(crate) fn has_capacity(&self, share: Share, data_pages: u32) -> bool {
         let limit = match share {
             Share::Data => self.pages / 4 * 3,
             Share::Control => self.pages / 8 * 7,

@@ -173,10 +173,10 @@ impl Store {
         if blocks == 0 || blocks > CHUNK_BLOCKS {
             return Err(WriteError::Malformed("blocks to stage"));
         }
-        self.data_room(RECORD_PAGES)?;
+        self.check_journal_capacity(RECORD_PAGES)?;
         let index_bytes = u64::from(blocks) * 24;
-        self.index_room(index_bytes, u64::from(blocks), blocks)?;
-        self.block_room(blocks)?;
+        self.check_index_capacity(index_bytes, u64::from(blocks), blocks)?;
+        self.ensure_free_blocks(blocks)?;
         let runs = self.alloc.alloc(blocks).ok_or_else(|| self.no_space(blocks))?;
         self.reserved_index += index_bytes;
         Ok(Staged { writes: planned(&runs), runs, index_bytes })
@@ -245,13 +245,13 @@ impl Store {
             windows: pins_left.is_some().then_some(entries),
             pins_left,
         });
-        let room = entries_of(&record) <= ENTRIES_MAX;
-        let Some(pages) = self.journal.pages_of(&record).filter(|_| room) else {
+        let fits = entries_of(&record) <= ENTRIES_MAX;
+        let Some(pages) = self.journal.pages_of(&record).filter(|_| fits) else {
             return Err(ControlError::Malformed(
                 "more writes of a chunk than a record has room for",
             ));
         };
-        if !self.journal.has_room(crate::journal::Share::Data, self.reserved_pages + pages) {
+        if !self.journal.has_capacity(crate::journal::Share::Data, self.reserved_pages + pages) {
             return Err(ControlError::Wait(WaitFor::Journal));
         }
         if self.failed {

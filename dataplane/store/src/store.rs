@@ -425,7 +425,7 @@ impl Store {
         if self.failed {
             return Err(ControlError::Failed);
         }
-        if !self.journal.has_room(Share::Control, 0) {
+        if !self.journal.has_capacity(Share::Control, 0) {
             return Err(ControlError::Wait(WaitFor::Journal));
         }
         if self.journal.backlogged() {
@@ -452,11 +452,11 @@ impl Store {
         Ok(ticket)
     }
 
-    pub(crate) fn data_room(&self, data_pages: u32) -> Result<(), WriteError> {
+    pub(crate) fn check_journal_capacity(&self, data_pages: u32) -> Result<(), WriteError> {
         if self.failed {
             return Err(WriteError::Failed);
         }
-        if !self.journal.has_room(Share::Data, self.reserved_pages + data_pages) {
+        if !self.journal.has_capacity(Share::Data, self.reserved_pages + data_pages) {
             return Err(WriteError::Wait(WaitFor::Journal));
         }
         if self.journal.backlogged() {

@@ -201,7 +201,7 @@ impl Store {
         if self.index.counters.encoded + self.reserved_index + bytes
             > self.index_bytes_max() / 4 * 3
         {
-            return Err(ControlError::NoRoom);
+            return Err(ControlError::NoCapacity);
         }
         let record = Record::Windows { pg, epoch, entries: entries.to_vec() };
         self.control(record, true, |_| {}).map(Some)

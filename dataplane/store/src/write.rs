@@ -45,7 +45,7 @@ impl Store {
             return Err(WriteError::Wait(WaitFor::Overlap));
         }
         self.may_write(scope, op.generation)?;
-        self.window_has_room(op)?;
+        self.check_window_capacity(op)?;
         if self.pending_controls.contains_key(&scope) {
             return Err(WriteError::Wait(WaitFor::Control));
         }
@@ -119,10 +119,10 @@ impl Store {
     fn reserve(&mut self, len: u32, n: u32) -> Result<Reserved, WriteError> {
         let in_journal = len <= IN_JOURNAL_BYTES_MAX;
         let journal_pages = if in_journal { n + 1 } else { RECORD_PAGES };
-        self.data_room(journal_pages)?;
+        self.check_journal_capacity(journal_pages)?;
         let index_bytes = 160 + u64::from(n) * 4 + 20 * 2;
-        self.index_room(index_bytes, 2, n)?;
-        self.block_room(n)?;
+        self.check_index_capacity(index_bytes, 2, n)?;
+        self.ensure_free_blocks(n)?;
         let runs = if in_journal {
             self.reserved_for_relocation += n;
             Vec::new()
@@ -136,8 +136,8 @@ impl Store {
     }
 
     /// Checks that `n` blocks are free. Evicts from the handover cache if that is needed.
-    pub(crate) fn block_room(&mut self, n: u32) -> Result<(), WriteError> {
-        self.make_room(n);
+    pub(crate) fn ensure_free_blocks(&mut self, n: u32) -> Result<(), WriteError> {
+        self.evict_handover_cache(n);
         if self.available() < n { Err(self.no_space(n)) } else { Ok(()) }
     }
 
@@ -153,7 +153,7 @@ impl Store {
         Ok(())
     }
 
-    fn window_has_room(&self, op: &WriteOp) -> Result<(), WriteError> {
+    fn check_window_capacity(&self, op: &WriteOp) -> Result<(), WriteError> {
         let applied = self.index.sessions.get(&op.session).map_or(0, |w| {
             w.applied.len() - w.applied.partition_point(|a| a.sequence < op.answered_below.0)
         });
@@ -175,7 +175,7 @@ impl Store {
     }
 
     /// Whether index and RAM may grow. Half of the checkpoint area is reserved for pins.
-    pub(crate) fn index_room(
+    pub(crate) fn check_index_capacity(
         &self,
         bytes: u64,
         extents: u64,
@@ -355,11 +355,11 @@ impl Store {
         if let Some(epoch) = self.frozen[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
         }
-        self.data_room(RECORD_PAGES)?;
+        self.check_journal_capacity(RECORD_PAGES)?;
         let index_bytes = 160 + u64::from(op.blocks) * 4;
         let spare = self.alloc.capacity() / 64;
-        self.index_room(index_bytes, 2, op.blocks)?;
-        self.make_room(op.blocks + spare);
+        self.check_index_capacity(index_bytes, 2, op.blocks)?;
+        self.evict_handover_cache(op.blocks + spare);
         if self.available() < op.blocks + spare {
             return Err(self.no_space(op.blocks + spare));
         }

@@ -38,9 +38,9 @@ fn handover_cache_is_read_by_content_and_only_whole() {
     assert_eq!(left(&mut r, 0..64, base(7, VALID)), Some(want.clone()));
     assert_eq!(left(&mut r, 10..20, base(7, VALID)), Some(want[10 * 4096..20 * 4096].to_vec()));
     // The caller's layout has fewer valid bytes: the rest is zeros.
-    let mut cut = want[..4096].to_vec();
-    cut[50..].fill(0);
-    assert_eq!(left(&mut r, 0..1, base(7, 50)), Some(cut));
+    let mut truncated = want[..4096].to_vec();
+    truncated[50..].fill(0);
+    assert_eq!(left(&mut r, 0..1, base(7, 50)), Some(truncated));
     for none in [
         left(&mut r, 0..64, base(8, VALID)),
         left(&mut r, 0..64, base(6, VALID)),

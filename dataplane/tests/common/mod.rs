@@ -56,11 +56,11 @@ pub struct MetaState {
     pub behind: std::collections::BTreeSet<NodeId>,
 }
 
-pub struct MetaStandIn {
+pub struct FakeMeta {
     state: Arc<Mutex<MetaState>>,
 }
 
-impl Handler for MetaStandIn {
+impl Handler for FakeMeta {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
         if frame.header.opcode == Opcode::Ping {
             return Frame::new(
@@ -203,7 +203,7 @@ impl World {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address").to_string();
         let stop = CancellationToken::new();
-        let handler = Arc::new(MetaStandIn { state: Arc::clone(&meta) });
+        let handler = Arc::new(FakeMeta { state: Arc::clone(&meta) });
         tokio::spawn(serve(
             listener,
             key(),

@@ -36,9 +36,9 @@ const CELLS: [(u32, u64, usize); 8] = [
     (4, 44_096, 3000),
     (5, 77, 70_000),
 ];
-const RUNS: usize = 2;
+const STRIPES: usize = 2;
 /// The length of each stripe.
-const LENGTHS: [u64; RUNS] = [STRIPE_BYTES, CHUNK_BYTES as u64 + 70_077];
+const LENGTHS: [u64; STRIPES] = [STRIPE_BYTES, CHUNK_BYTES as u64 + 70_077];
 /// The size and number of the writes that fill a device.
 const PIECE_BYTES: u64 = 1 << 19;
 const PIECES: u32 = 24;
@@ -65,7 +65,7 @@ pub enum Request {
     Part(usize, Generation, usize),
     Notice(usize, usize),
     /// A truncate, and the version of the layout that has it.
-    Cut(usize, usize, LayoutVersion),
+    Truncate(usize, usize, LayoutVersion),
     /// The removal of an inode.
     Drop(InodeId, usize),
     /// A step of a primary's hand-over.
@@ -118,10 +118,10 @@ struct Session {
 enum Flush {
     None,
     /// With the stripes whose primaries have sealed it.
-    Sealing(Generation, [bool; RUNS]),
+    Sealing(Generation, [bool; STRIPES]),
     Sealed(Generation),
     /// With the etags of the stored parts.
-    Putting(Generation, [Option<String>; RUNS]),
+    Putting(Generation, [Option<String>; STRIPES]),
 }
 
 /// The end of a flush, which primaries must learn.
@@ -142,12 +142,12 @@ struct File {
     since: MapVersion,
     cells: Vec<Cell>,
     flush: Flush,
-    /// Whether the leader has a request in flight, by run.
-    asked: [bool; RUNS],
+    /// Whether the leader has a request in flight, by stripe.
+    asked: [bool; STRIPES],
     /// The end of a flush, sent until all primaries have answered, and those that have.
-    notice: Option<(Told, [bool; RUNS])>,
+    notice: Option<(Told, [bool; STRIPES])>,
     /// The stripes whose primaries have the truncates of the newest layout.
-    heard_truncates: [bool; RUNS],
+    heard_truncates: [bool; STRIPES],
 }
 
 pub struct Files {
@@ -160,7 +160,7 @@ pub struct Files {
     etags: u64,
     /// Removed inodes, with the stripes whose primaries know it, and those with a request in
     /// flight.
-    gone: BTreeMap<InodeId, ([bool; RUNS], [bool; RUNS])>,
+    gone: BTreeMap<InodeId, ([bool; STRIPES], [bool; STRIPES])>,
     last_inode: InodeId,
     /// By node: the file that fills its device, its next piece, and whether to remove it.
     ballast: BTreeMap<u32, (InodeId, u32, bool)>,
@@ -179,9 +179,9 @@ impl Files {
             since: MapVersion(1),
             cells: vec![Cell::default(); CELLS.len()],
             flush: Flush::None,
-            asked: [false; RUNS],
+            asked: [false; STRIPES],
             notice: None,
-            heard_truncates: [false; RUNS],
+            heard_truncates: [false; STRIPES],
         });
         let all = all.collect();
         let session = |_| Session { next: 1, open: Vec::new(), map: map.clone() };
@@ -200,13 +200,13 @@ impl Files {
     }
 
     pub fn quiet(&self) -> bool {
-        self.gone.values().all(|g| g.0 == [true; RUNS])
+        self.gone.values().all(|g| g.0 == [true; STRIPES])
             && self.ballast.is_empty()
             && self.all.iter().all(|f| {
                 f.flush == Flush::None
                     && f.notice.is_none()
                     && f.layout.truncates.is_empty()
-                    && f.asked == [false; RUNS]
+                    && f.asked == [false; STRIPES]
                     && f.cells.iter().all(|c| c.pending.is_empty())
             })
     }
@@ -229,12 +229,12 @@ fn is_done(reply: &Reply<AlignedBuf>) -> bool {
     matches!(codec::decode(&reply.body), Ok(ControlReply::Done))
 }
 
-/// The next inode whose runs are all in these groups.
+/// The next inode whose stripes are all in these groups.
 fn next_inode(last: &mut InodeId, groups: std::ops::Range<u16>) -> InodeId {
     loop {
         last.0 += 1;
-        let of = |run| PgId::of(*last, StripeIndex(run), PGS).0;
-        if (0..RUNS as u32).all(|run| groups.contains(&of(run))) {
+        let of = |stripe| PgId::of(*last, StripeIndex(stripe), PGS).0;
+        if (0..STRIPES as u32).all(|stripe| groups.contains(&of(stripe))) {
             return *last;
         }
     }
@@ -256,8 +256,8 @@ fn bytes_of(value: u64, len: usize) -> Vec<u8> {
 }
 
 impl World {
-    fn pg(&self, file: usize, run: usize) -> PgId {
-        PgId::of(self.files.all[file].inode, StripeIndex(run as u32), PGS)
+    fn pg(&self, file: usize, stripe: usize) -> PgId {
+        PgId::of(self.files.all[file].inode, StripeIndex(stripe as u32), PGS)
     }
 
     fn pg_of(&self, file: usize, cell: usize) -> PgId {
@@ -560,10 +560,10 @@ impl World {
                     self.files.ballast.remove(&n);
                 }
             }
-            Request::Seal(file, g, run) => {
+            Request::Seal(file, g, stripe) => {
                 let version = self.map.version;
                 let f = &mut self.files.all[file];
-                f.asked[run] = false;
+                f.asked[stripe] = false;
                 let done = matches!(
                     codec::decode::<ControlReply>(&reply.body),
                     Ok(ControlReply::Sealed(_))
@@ -573,16 +573,16 @@ impl World {
                     && done
                     && status == Status::Ok
                 {
-                    sealed[run] = true;
-                    if *sealed == [true; RUNS] {
+                    sealed[stripe] = true;
+                    if *sealed == [true; STRIPES] {
                         (f.generation, f.since) = (g.next(), version);
                         f.flush = Flush::Sealed(g);
                     }
                 }
             }
-            Request::Part(file, g, run) => {
+            Request::Part(file, g, stripe) => {
                 let f = &mut self.files.all[file];
-                f.asked[run] = false;
+                f.asked[stripe] = false;
                 let Flush::Putting(now, parts) = &mut f.flush else { return };
                 if *now != g {
                     return;
@@ -591,7 +591,7 @@ impl World {
                     Ok(ControlReply::Part(StoreOutcome::Stored { etag, .. }))
                         if status == Status::Ok =>
                     {
-                        parts[run] = Some(etag);
+                        parts[stripe] = Some(etag);
                         if let [Some(a), Some(b)] = parts {
                             let parts = [a.clone(), b.clone()];
                             self.commit_flush(file, g, &parts);
@@ -600,38 +600,38 @@ impl World {
                     _ => self.abort(file, g),
                 }
             }
-            Request::Notice(file, run) => {
+            Request::Notice(file, stripe) => {
                 let f = &mut self.files.all[file];
-                f.asked[run] = false;
+                f.asked[stripe] = false;
                 let done =
                     matches!(codec::decode::<ControlReply>(&reply.body), Ok(ControlReply::Done));
                 if let Some((_, heard)) = &mut f.notice
                     && status == Status::Ok
                     && done
                 {
-                    heard[run] = true;
-                    if *heard == [true; RUNS] {
+                    heard[stripe] = true;
+                    if *heard == [true; STRIPES] {
                         f.notice = None;
                     }
                 }
             }
-            Request::Cut(file, run, version) => {
+            Request::Truncate(file, stripe, version) => {
                 let f = &mut self.files.all[file];
-                f.asked[run] = false;
+                f.asked[stripe] = false;
                 let done = is_done(&reply);
                 if f.layout.version == version && status == Status::Ok && done {
-                    f.heard_truncates[run] = true;
+                    f.heard_truncates[stripe] = true;
                     // All primaries have the truncates, so they leave the layout.
-                    if f.heard_truncates == [true; RUNS] {
+                    if f.heard_truncates == [true; STRIPES] {
                         f.layout.truncates.clear();
                     }
                 }
             }
-            Request::Drop(inode, run) => {
+            Request::Drop(inode, stripe) => {
                 let (told, asked) = self.files.gone.get_mut(&inode).expect("known");
-                asked[run] = false;
+                asked[stripe] = false;
                 let done = is_done(&reply);
-                told[run] |= status == Status::Ok && done;
+                told[stripe] |= status == Status::Ok && done;
             }
             Request::Hand(at, epoch, stage) => {
                 let done = is_done(&reply);
@@ -686,7 +686,7 @@ impl World {
             valid_bytes: FILE_BYTES,
             old_valid_bytes,
         };
-        f.notice = Some((Told::Done(done), [false; RUNS]));
+        f.notice = Some((Told::Done(done), [false; STRIPES]));
     }
 
     /// The request will never be answered.
@@ -694,8 +694,8 @@ impl World {
         match asked {
             Request::Present | Request::Read { .. } | Request::Holding(_) => {}
             Request::Ballast | Request::Unload(..) | Request::Discard => {}
-            Request::Drop(inode, run) => {
-                self.files.gone.get_mut(&inode).expect("known").1[run] = false;
+            Request::Drop(inode, stripe) => {
+                self.files.gone.get_mut(&inode).expect("known").1[stripe] = false;
             }
             Request::Hand(at, epoch, stage) => self.handed(at, epoch, stage, false),
             Request::Write { file, cell, value, .. } => {
@@ -708,10 +708,10 @@ impl World {
                 self.files.again.retain(|a| (a.1, a.2, a.3) != (file, cell, value));
                 self.files.again.push((due, file, cell, value));
             }
-            Request::Seal(file, _, run)
-            | Request::Notice(file, run)
-            | Request::Cut(file, run, _)
-            | Request::Part(file, _, run) => self.files.all[file].asked[run] = false,
+            Request::Seal(file, _, stripe)
+            | Request::Notice(file, stripe)
+            | Request::Truncate(file, stripe, _)
+            | Request::Part(file, _, stripe) => self.files.all[file].asked[stripe] = false,
         }
     }
 
@@ -741,9 +741,9 @@ impl World {
 
     pub fn retry_all(&mut self) {
         self.files.still = true;
-        (0..RUNS * self.files.gone.len().min(4)).for_each(|_| self.tell_of_gone());
+        (0..STRIPES * self.files.gone.len().min(4)).for_each(|_| self.tell_of_gone());
         for file in 0..FILES as usize {
-            (0..RUNS).for_each(|run| self.leader_file(file, run));
+            (0..STRIPES).for_each(|stripe| self.leader_file(file, stripe));
             for cell in 0..CELLS.len() {
                 for which in 0..self.files.all[file].cells[cell].pending.len() {
                     self.write_cell(file, cell, which);

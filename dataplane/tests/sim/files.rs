@@ -55,7 +55,7 @@ pub enum What {
     FlushDone(usize),
     Abort(usize),
     /// A truncate, and the version of the layout that has it.
-    Cut(usize, LayoutVersion),
+    Truncate(usize, LayoutVersion),
     Evict,
     /// The test itself looks at the reply.
     Collected,
@@ -525,7 +525,7 @@ impl Sim {
         self.tally.truncates += 1;
         let grant = self.files.all[file].meta_grant();
         let version = self.files.all[file].layout.version;
-        self.control(&Control::ApplyLayouts(vec![grant]), What::Cut(file, version));
+        self.control(&Control::ApplyLayouts(vec![grant]), What::Truncate(file, version));
     }
 
     pub fn evict_step(&mut self) {
@@ -566,10 +566,10 @@ impl Sim {
                 let items = vec![(f.inode, f.sealed)];
                 self.control(&Control::FlushAborted(MapVersion(1), items), What::Abort(file));
             }
-            What::Cut(file, _) => {
+            What::Truncate(file, _) => {
                 let grant = self.files.all[file].meta_grant();
                 let version = self.files.all[file].layout.version;
-                self.control(&Control::ApplyLayouts(vec![grant]), What::Cut(file, version));
+                self.control(&Control::ApplyLayouts(vec![grant]), What::Truncate(file, version));
             }
         }
     }
@@ -725,7 +725,7 @@ impl Sim {
             }
             // All primaries have acked the truncate, so it leaves the layout. A seal waits for
             // that.
-            (What::Cut(file, version), ControlReply::Done) => {
+            (What::Truncate(file, version), ControlReply::Done) => {
                 let f = &mut self.files.all[file];
                 if f.layout.version == version {
                     f.layout.truncates.clear();

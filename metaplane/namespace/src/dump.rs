@@ -336,8 +336,8 @@ impl Loader<'_, '_> {
             }
         }
         let file = n.is_file();
-        let kept = object.is_some();
-        if file && (d.lost || (d.unstored && !kept) || (d.object.is_some() && !kept)) {
+        let has_object = object.is_some();
+        if file && (d.lost || (d.unstored && !has_object) || (d.object.is_some() && !has_object)) {
             n.lost = true;
             return Ok(());
         }
@@ -350,7 +350,7 @@ impl Loader<'_, '_> {
         }
         // A directory that is known only from the keys below it needs no object.
         let key = format!("{}{}", d.path, if n.is_dir() { "/" } else { "" });
-        let seen_only = n.is_dir() && !kept && n.meta_version == n.stored_meta;
+        let seen_only = n.is_dir() && !has_object && n.meta_version == n.stored_meta;
         if !seen_only && !n.is_settled_at(&key) {
             let now = self.ctx.now;
             n.mark_dirty(now);

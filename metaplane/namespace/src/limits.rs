@@ -18,7 +18,7 @@ pub const REPLIES_PER_SESSION_MAX: u64 = 65_536;
 pub const SESSION_TTL_MS: u64 = 30_000;
 /// Remembered writes of a group that has no member. A group with more keeps its last member, until
 /// its sessions confirm these writes or end.
-pub const WINDOWS_KEPT_MAX: usize = 65_536;
+pub const SAVED_WINDOWS_MAX: usize = 65_536;
 /// Bytes of a session's label.
 pub const LABEL_BYTES_MAX: usize = 256;
 /// Bytes of a symbolic link's target.

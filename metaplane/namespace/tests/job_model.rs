@@ -44,7 +44,8 @@ impl Model {
         !job.has_ended && (self.hour < job.until || self.sessions.contains(&job.holder))
     }
 
-    fn takes_names(&self, (_, job): Dir) -> bool {
+    fn takes_names(&self, dir: Dir) -> bool {
+        let (_, job) = dir;
         self.jobs.get(&job).is_none_or(|job| !job.has_ended)
     }
 

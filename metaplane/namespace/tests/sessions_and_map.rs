@@ -223,7 +223,7 @@ fn windows_of_a_group_without_a_node_are_kept_until_it_has_one() {
         chunk: ChunkIndex(n as u32),
     };
     let keep = |pg, from, entries| Command::KeepWindows { pg, from: PgEpoch(from), entries };
-    let kept = |w: &World, pg, after| w.read().kept_windows(pg, after, 3).expect("readable");
+    let kept = |w: &World, pg, after| w.read().saved_windows(pg, after, 3).expect("readable");
     let mine: Vec<WindowEntry> = (1..=5).map(|n| entry(live, n)).collect();
     w.done(keep(pg, 1, mine.iter().copied().chain([entry(SessionId(999), 1)]).collect()));
     // Repeated, as after a leader's death, and in pages. Entries of an old epoch are refused.
@@ -302,7 +302,7 @@ fn a_file_counts_in_every_group_that_a_grant_reaches() {
         (0..64).map(PgId).filter(holds).collect()
     };
     let expect = |limit: u64| {
-        let of = |run| PgId::of(h.inode, StripeIndex(run), 64);
+        let of = |stripe| PgId::of(h.inode, StripeIndex(stripe), 64);
         let mut all: Vec<PgId> = (0..StripeIndex::count_for(limit)).map(of).collect();
         all.sort_unstable();
         all.dedup();

@@ -85,10 +85,10 @@ fn a_refused_attribute_changes_nothing() {
     let f = w.put_file(s, ROOT, "f", b"data");
     set(&mut w, f, "user.kept", b"value").expect("set");
     w.settle_all();
-    // Fills the room to the last byte, then adds one more.
-    let room = XATTRS_TEXT_BYTES_MAX - "user.kept=value,user.full=".len();
-    set(&mut w, f, "user.full", &vec![b'x'; room]).expect("fits");
-    assert_eq!(set(&mut w, f, "user.full", &vec![b'x'; room + 1]), Err(FsError::NoSpace));
+    // Fills the space to the last byte, then adds one more.
+    let free_bytes = XATTRS_TEXT_BYTES_MAX - "user.kept=value,user.full=".len();
+    set(&mut w, f, "user.full", &vec![b'x'; free_bytes]).expect("fits");
+    assert_eq!(set(&mut w, f, "user.full", &vec![b'x'; free_bytes + 1]), Err(FsError::NoSpace));
     assert_eq!(set(&mut w, f, "user.x", b""), Err(FsError::NoSpace));
     change(&mut w, f, "user.full", None, XattrMode::Any).expect("removed");
     w.settle_all();

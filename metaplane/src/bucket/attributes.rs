@@ -229,8 +229,8 @@ mod tests {
     #[test]
     fn an_objects_metadata_is_never_too_long() {
         let mut xattrs = Xattrs::new();
-        let room = XATTRS_TEXT_BYTES_MAX - "user.a=".len();
-        xattr::change(&mut xattrs, b"user.a", Some(&vec![b'x'; room]), XattrMode::Any)
+        let free_bytes = XATTRS_TEXT_BYTES_MAX - "user.a=".len();
+        xattr::change(&mut xattrs, b"user.a", Some(&vec![b'x'; free_bytes]), XattrMode::Any)
             .expect("to the last byte");
         let attr = Attr {
             inode: InodeId(u64::MAX),

@@ -9,7 +9,7 @@
 
 use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -115,7 +115,7 @@ impl QueueState {
         account.is_none()
             || own < WAITING_PER_CONNECTION_MIN
             || self.waiting < WAITING_MAX
-                && has_room(WAITING_MAX, self.waiting, queue.map_or(0, |queue| queue.waiting))
+                && has_capacity(WAITING_MAX, self.waiting, queue.map_or(0, |queue| queue.waiting))
     }
 }
 
@@ -186,7 +186,7 @@ impl FairQueue {
         let mut chosen = Vec::new();
         while *running < self.size {
             let may_run =
-                |account: &Account| has_room(self.size, *running, queues[account].running);
+                |account: &Account| has_capacity(self.size, *running, queues[account].running);
             let next = order.iter().position(may_run).and_then(|at| order.remove(at));
             let Some(account) = next else { break };
             let queue = queues.entry(account).or_default();

@@ -3,7 +3,7 @@
 use ebb_bucket::attributes::{OURS, XATTRS};
 use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 use ebb_metaplane_protocol::flush::StorePlan;
-use ebb_metaplane_protocol::object::{Etag, HEADERS, Headers, KEPT};
+use ebb_metaplane_protocol::object::{Etag, HEADERS, Headers, STORED_HTTP_HEADERS};
 use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 
 /// Whether this header may be sent to S3. The client that writes a file chooses its headers, and
@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 fn may_be_sent(name: &str, value: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     let is_allowed = match name.strip_prefix(':') {
-        Some(header) => KEPT.contains(&header),
+        Some(header) => STORED_HTTP_HEADERS.contains(&header),
         None => name.bytes().all(is_plain) && !OURS.contains(&name) && !name.starts_with("ebb-"),
     };
     let is_text = value.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) && value == value.trim();

@@ -101,7 +101,7 @@ pub(crate) const BUCKET_LOST: &str = "another cluster took the bucket (`.ebb/own
 /// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RenewOutcome {
-    Kept,
+    StillOwner,
     /// A delayed swap of an earlier leader of this cluster changed the object. This leader takes
     /// the bucket again.
     ChangedByEarlierLeader,
@@ -379,7 +379,7 @@ impl Objects {
             let renewed =
                 self.health.wait_for_call("the renewal of .ebb/owner", self.renew(Swap::Keep));
             match renewed.await {
-                Ok(RenewOutcome::Kept) => {}
+                Ok(RenewOutcome::StillOwner) => {}
                 Ok(RenewOutcome::ChangedByEarlierLeader | RenewOutcome::NotReadYet) => {
                     attached = false
                 }
@@ -406,7 +406,7 @@ impl Objects {
             return Ok(RenewOutcome::NotReadYet);
         };
         if held.owner.asleep && what == Swap::Keep {
-            return Ok(RenewOutcome::Kept);
+            return Ok(RenewOutcome::StillOwner);
         }
         let asleep = what == Swap::Sleep;
         let owner = &held.owner;
@@ -417,7 +417,7 @@ impl Objects {
         let age_ms = u128::from(now_ms().abs_diff(held.owner.renewed_ms));
         if what == Swap::Keep && age_ms < RENEW_EVERY.as_millis() {
             match self.bucket.head(KEY).await {
-                Ok(info) if info.etag == held.etag => return Ok(RenewOutcome::Kept),
+                Ok(info) if info.etag == held.etag => return Ok(RenewOutcome::StillOwner),
                 Err(e) if e.is_transient() => return Err(e),
                 // The swap finds out what has happened.
                 _ => {}
@@ -430,7 +430,7 @@ impl Objects {
         let found = loop {
             if let Some((owner, etag)) = self.swap_owner(from.as_ref(), next.clone()).await? {
                 (held.owner, held.etag) = (owner, etag);
-                return Ok(RenewOutcome::Kept);
+                return Ok(RenewOutcome::StillOwner);
             }
             match self.read_owner().await? {
                 Some(found) => break found,
@@ -459,7 +459,7 @@ impl Objects {
             // The swap was this process's own, with a lost reply.
             (found, etag) if found.writer == held.owner.writer => {
                 (held.owner, held.etag) = (found, etag);
-                Ok(RenewOutcome::Kept)
+                Ok(RenewOutcome::StillOwner)
             }
             (found, _)
                 if found.cluster == held.owner.cluster
@@ -478,7 +478,7 @@ impl Objects {
     /// Like `renew`, but each outcome except success is an error.
     async fn renew_now(&self, what: Swap) -> FsResult<()> {
         match self.renew(what).await {
-            Ok(RenewOutcome::Kept) => Ok(()),
+            Ok(RenewOutcome::StillOwner) => Ok(()),
             Ok(RenewOutcome::NotReadYet | RenewOutcome::ChangedByEarlierLeader) => {
                 self.wakes.owner.notify_one();
                 Err(ebb_namespace::again("the new leader doesn't own the bucket yet"))

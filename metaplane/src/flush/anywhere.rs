@@ -51,7 +51,7 @@ impl Flusher {
         inode: InodeId,
         via_temporary: bool,
     ) -> Flushed {
-        match self.ask_shard(shard, ShardCall::MakeWay(inode, via_temporary)).await {
+        match self.ask_shard(shard, ShardCall::UnblockKey(inode, via_temporary)).await {
             Ok(ShardReply::Number(0)) => Flushed::Done(0),
             _ => Flushed::Skipped,
         }

@@ -15,7 +15,7 @@ use super::store::length_of;
 use super::uploads::RunningUploads;
 use crate::base::Stop;
 use crate::nodes::seal::{Sealed, ToSeal};
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::admin::Conflict;
 use ebb_metaplane_protocol::flush::*;
@@ -139,7 +139,7 @@ impl Flushes {
         for (inode, flush) in inodes {
             let (size, all) = (flush.lane.files_max(), in_lane.entry(flush.lane).or_default());
             let own = of_tree.entry((flush.lane, flush.tree)).or_default();
-            let fits = *all < size && has_room(size, *all, *own);
+            let fits = *all < size && has_capacity(size, *all, *own);
             if !active.contains_key(&inode) && (fits || !is_limited) {
                 (*all, *own) = (*all + 1, *own + 1);
                 active.insert(inode, flush);

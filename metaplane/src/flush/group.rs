@@ -160,24 +160,24 @@ impl Flusher {
             if !may_be_short_lived && length_of(&plan) > SHORT_LIVED_PUT_BYTES_MAX {
                 plan.expires_s = None;
             }
-            match plan.way() {
+            match plan.upload_method() {
                 _ if self.is_marker_without_metadata(&plan) => work.push(Box::pin(async move {
                     let outcome = self.store_marker_without_metadata(&plan).await;
                     vec![(plan, outcome)]
                 })),
-                Way::LeaderPut => work.push(Box::pin(async move {
+                UploadMethod::LeaderPut => work.push(Box::pin(async move {
                     let outcome = self.store_from_leader(&plan).await;
                     vec![(plan, outcome)]
                 })),
-                Way::Copy => work.push(Box::pin(async move {
+                UploadMethod::Copy => work.push(Box::pin(async move {
                     let outcome = self.store_copy(&plan).await;
                     vec![(plan, outcome)]
                 })),
-                Way::Multipart => work.push(Box::pin(async move {
+                UploadMethod::Multipart => work.push(Box::pin(async move {
                     let outcome = self.store_multipart(&plan, &sealed, map).await;
                     vec![(plan, outcome)]
                 })),
-                Way::Put => puts.push(plan),
+                UploadMethod::Put => puts.push(plan),
             }
         }
         let mut by_core: BTreeMap<_, Vec<(StorePlan, PutObject)>> = BTreeMap::new();

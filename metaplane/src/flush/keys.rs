@@ -15,7 +15,7 @@ use crate::base::{Stop, count, fs_error};
 use crate::bucket::attributes;
 use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_TTL};
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{AttemptResult, Doubt, KeyWork, KeyWorkKind, Way};
+use ebb_metaplane_protocol::flush::{AttemptResult, Doubt, KeyWork, KeyWorkKind, UploadMethod};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
 use ebb_voter::random;
@@ -400,14 +400,14 @@ impl Flusher {
     async fn log_time_left(&self, work: &[KeyWork], doubts: &mut Doubts) -> FsResult<()> {
         let mut shorter = Vec::new();
         for w in work {
-            let KeyWorkKind::Resolve { nonces, way, valid_ms: Some(logged_ms), .. } = &w.kind
+            let KeyWorkKind::Resolve { nonces, method, valid_ms: Some(logged_ms), .. } = &w.kind
             else {
                 continue;
             };
             let Some(&nonce) = nonces.last() else { continue };
             let wait = doubts.entry(nonce).or_insert_with(|| Wait::begin(*logged_ms));
-            if self.waits_for_expiry(*way, &w.condition) {
-                wait.valid = wait.valid.min(self.lands_within(*way));
+            if self.waits_for_expiry(*method, &w.condition) {
+                wait.valid = wait.valid.min(self.lands_within(*method));
                 let left = wait.time_left();
                 if left + LOG_TIME_LEFT_EVERY <= Duration::from_millis(*logged_ms) {
                     let valid_ms = left.as_micros().div_ceil(1_000) as u64;
@@ -419,29 +419,29 @@ impl Flusher {
     }
 
     /// Whether nothing but the expiry of its signature keeps a lost request from landing.
-    fn waits_for_expiry(&self, way: Option<Way>, condition: &PutCondition) -> bool {
-        !self.ends_by_abort(way) && !is_fenced(&self.objects.conditions(), way, condition)
+    fn waits_for_expiry(&self, method: Option<UploadMethod>, condition: &PutCondition) -> bool {
+        !self.ends_by_abort(method) && !is_fenced(&self.objects.conditions(), method, condition)
     }
 
     /// Whether a request completes an upload that the sweep can abort (R97).
-    fn ends_by_abort(&self, way: Option<Way>) -> bool {
-        way == Some(Way::Multipart) && !self.objects.conditions().abort_denied
+    fn ends_by_abort(&self, method: Option<UploadMethod>) -> bool {
+        method == Some(UploadMethod::Multipart) && !self.objects.conditions().abort_denied
     }
 
     /// Looks up the requests in doubt of one page, and settles those whose outcome is known.
     async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &Doubts) -> FsResult<()> {
         let mut due = Vec::new();
         for w in work {
-            let KeyWorkKind::Resolve { nonces, way, .. } = &w.kind else { continue };
+            let KeyWorkKind::Resolve { nonces, method, .. } = &w.kind else { continue };
             let Some((&nonce, wait)) = nonces.last().and_then(|n| doubts.get_key_value(n)) else {
                 continue;
             };
             // Computed before the lookup, because only a lookup that begins after the expiry shows
             // the request's outcome.
-            let lands_for = if self.ends_by_abort(*way) {
+            let lands_for = if self.ends_by_abort(*method) {
                 Some(if self.has_upload(&w.key)? { ABORTED_WITHIN } else { Duration::ZERO })
             } else {
-                self.waits_for_expiry(*way, &w.condition).then(|| wait.time_left())
+                self.waits_for_expiry(*method, &w.condition).then(|| wait.time_left())
             };
             due.push(self.resolve_key(w, nonce, wait.since.elapsed(), lands_for));
         }
@@ -499,10 +499,10 @@ impl Flusher {
     }
 
     /// How long after it was sent a request without a fence may take effect.
-    fn lands_within(&self, way: Option<Way>) -> Duration {
+    fn lands_within(&self, method: Option<UploadMethod>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
-        let is_short_lived =
-            self.objects.conditions().short_lived_requests && matches!(way, None | Some(Way::Copy));
+        let is_short_lived = self.objects.conditions().short_lived_requests
+            && matches!(method, None | Some(UploadMethod::Copy));
         if is_short_lived { usual.min(SHORT_LIVED_TTL + LANDING) } else { usual }
     }
 
@@ -517,13 +517,13 @@ impl Flusher {
             };
             return self.look_up_delete(&w.key, expected.as_ref()).await;
         }
-        let look = UnresolvedUpload {
+        let upload = UnresolvedUpload {
             key: &w.key,
             nonces,
             length: *length,
             condition: &w.condition,
             definite: false,
         };
-        self.look_up_outcome(&look).await
+        self.look_up_outcome(&upload).await
     }
 }

@@ -8,7 +8,7 @@
 use super::store::length_of;
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
-use ebb_metaplane_protocol::flush::{StorePlan, Way};
+use ebb_metaplane_protocol::flush::{StorePlan, UploadMethod};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 use ebb_namespace::Reader;
 use std::sync::{Mutex, PoisonError};
@@ -34,11 +34,11 @@ pub(super) enum Lane {
 
 impl Lane {
     pub(super) fn of_plan(plan: &StorePlan) -> Self {
-        match plan.way() {
-            Way::Put if length_of(plan) > SMALL_PUT_BYTES_MAX => Self::LargePut,
-            Way::LeaderPut | Way::Copy | Way::Put => Self::Small,
-            Way::Multipart if plan.has_data => Self::PartUpload,
-            Way::Multipart => Self::PartCopy,
+        match plan.upload_method() {
+            UploadMethod::Put if length_of(plan) > SMALL_PUT_BYTES_MAX => Self::LargePut,
+            UploadMethod::LeaderPut | UploadMethod::Copy | UploadMethod::Put => Self::Small,
+            UploadMethod::Multipart if plan.has_data => Self::PartUpload,
+            UploadMethod::Multipart => Self::PartCopy,
         }
     }
 

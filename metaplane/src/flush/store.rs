@@ -20,7 +20,7 @@ use ebb_dataplane_protocol::{
     SignedGrant, StripeIndex,
 };
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, Way,
+    AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, UploadMethod,
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use futures::StreamExt;
@@ -36,12 +36,16 @@ const CACHE_WAIT_MAX: Duration = Duration::from_millis(500);
 const CACHES_MAX: usize = 64;
 
 /// Whether a request is *fenced*: it has a condition that the server enforces, so it does no harm
-/// if it arrives late. `way` is `None` for a delete.
-pub(super) fn is_fenced(c: &Conditions, way: Option<Way>, condition: &PutCondition) -> bool {
-    let (if_absent, if_match) = match way {
-        Some(Way::LeaderPut | Way::Put) => (c.put_if_absent, c.put_if_match),
-        Some(Way::Copy) => (c.copy_if_absent, c.copy_if_match),
-        Some(Way::Multipart) => (c.complete_if_absent, c.complete_if_match),
+/// if it arrives late. `method` is `None` for a delete.
+pub(super) fn is_fenced(
+    c: &Conditions,
+    method: Option<UploadMethod>,
+    condition: &PutCondition,
+) -> bool {
+    let (if_absent, if_match) = match method {
+        Some(UploadMethod::LeaderPut | UploadMethod::Put) => (c.put_if_absent, c.put_if_match),
+        Some(UploadMethod::Copy) => (c.copy_if_absent, c.copy_if_match),
+        Some(UploadMethod::Multipart) => (c.complete_if_absent, c.complete_if_match),
         None => (false, c.delete_if_match),
     };
     match condition {
@@ -99,7 +103,7 @@ impl Flusher {
     }
 
     fn is_plan_fenced(&self, plan: &StorePlan) -> bool {
-        is_fenced(&self.objects.conditions(), Some(plan.way()), &plan.condition)
+        is_fenced(&self.objects.conditions(), Some(plan.upload_method()), &plan.condition)
     }
 
     /// Returns the client for a COPY or a DELETE without a condition. Its signatures are valid only

@@ -30,7 +30,7 @@ impl Service {
                     node.state == NodeState::Active
                         || node.state.drains()
                             && !status.map.is_in_memory(node.id)
-                            && status.cut_off.iter().all(|cut| cut.node != node.id)
+                            && status.cut_off.iter().all(|outage| outage.node != node.id)
                 };
                 self.history().sample(Sample {
                     at_ms: now_ms(),

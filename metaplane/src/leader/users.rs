@@ -6,7 +6,7 @@
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::lock::{END_OWNER, LockMode};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Op, Request, SessionCall};
@@ -183,7 +183,7 @@ impl Service {
         let read = self.voter.peek(|_, r| -> FsResult<bool> {
             let (size, used) = (SESSIONS_MAX as usize, r.session_count()? as usize);
             let own = || r.holders().map(|all| all.iter().filter(|s| s.1.user == user).count());
-            Ok(has_room(size, used, used) || has_room(size, used, own()?))
+            Ok(has_capacity(size, used, used) || has_capacity(size, used, own()?))
         });
         match read.map_err(fs_error)?? {
             true => Ok(()),

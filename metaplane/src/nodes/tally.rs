@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A process is forgotten after it has reported nothing for this time.
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const COUNTER_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// A process that reports counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -54,7 +54,7 @@ impl Tally {
     pub(crate) fn report(&self, source: Source, now: Totals) {
         let TallyState { sum, counted, .. } = &mut *self.state();
         if !counted.contains_key(&source) {
-            counted.retain(|_, (_, at)| at.elapsed() < KEPT_FOR);
+            counted.retain(|_, (_, at)| at.elapsed() < COUNTER_RETENTION);
         }
         let (counted, at) = counted.entry(source).or_insert((now, Instant::now()));
         *at = Instant::now();

@@ -35,7 +35,7 @@ impl Nodes {
                 Some(donor) => self.fetch_windows(map, donor, pg, group, after).await?,
                 None => self
                     .voter
-                    .peek(|_, r| r.kept_windows(pg, after, WINDOW_PAGE))
+                    .peek(|_, r| r.saved_windows(pg, after, WINDOW_PAGE))
                     .map_err(fs_error)??,
             };
             let Some(last) = page.last() else { return Ok(()) };

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Most tokens whose rights are cached. When there are more, the cache is cleared.
-const RIGHTS_KEPT_MAX: usize = 4_096;
+const CACHED_RIGHTS_MAX: usize = 4_096;
 /// Any metadata shard but the first serves tokens only for this long after it last got the user
 /// table from the first. So a revoked token stops working there even if the shards can't reach each
 /// other.
@@ -189,7 +189,7 @@ impl Service {
                 Some(rights) => Arc::clone(rights),
                 None => {
                     let rights = Arc::new(table.rights(claims)?);
-                    if known.rights.len() >= RIGHTS_KEPT_MAX {
+                    if known.rights.len() >= CACHED_RIGHTS_MAX {
                         known.rights.clear();
                     }
                     known.rights.insert(principal, Arc::clone(&rights));

@@ -2,7 +2,7 @@
 //! (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The leader keeps
 //! this in memory only, not in the log: waiting clients repeat their request every second.
 
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::lock::Lock;
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -72,7 +72,7 @@ impl LockWaits {
             *swept = Some(now);
         }
         let own = closing_by_user.entry(user).or_default();
-        if closing.len() < CLOSING_MAX && has_room(CLOSING_MAX, closing.len(), *own) {
+        if closing.len() < CLOSING_MAX && has_capacity(CLOSING_MAX, closing.len(), *own) {
             let close = Close { user, until: now + CLOSE_MAX };
             *own += usize::from(closing.insert((inode, session), close).is_none());
         }

@@ -320,16 +320,20 @@ impl Service {
             Request::Query { session, query } => {
                 Response::Query(self.counted_query(session, query).await)
             }
-            Request::Mutate { session, sequence, answered_below, op, dropped, kept } => {
+            Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt } => {
                 count(&self.counts.mutations);
-                if dropped.len().max(kept.len()) > DROPPED_MAX {
+                if dropped.len().max(recall_exempt.len()) > DROPPED_MAX {
                     let why = format!("more than {DROPPED_MAX} forgotten inodes in one request");
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
                 self.voter.leases().dropped(session, &dropped);
-                let kept =
-                    if matches!(op, Op::Batch(_)) { vec![RecallExemption::ALL] } else { kept };
-                let _exemption = self.voter.leases().exempt_from_recall(session, sequence, kept);
+                let recall_exempt = if matches!(op, Op::Batch(_)) {
+                    vec![RecallExemption::ALL]
+                } else {
+                    recall_exempt
+                };
+                let _exemption =
+                    self.voter.leases().exempt_from_recall(session, sequence, recall_exempt);
                 let call = Call { session, sequence, answered_below };
                 let id = RequestId(session, sequence);
                 let span = tracing::info_span!("mutate", request = %id);
@@ -403,15 +407,15 @@ impl Service {
                     return Err(FsError::SessionExpired);
                 }
                 if watch.call == 0 {
-                    return Ok(SessionReply::Watched(Default::default()));
+                    return Ok(SessionReply::Watch(Default::default()));
                 }
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);
                 if answer.epoch != watch.epoch {
                     // The client can't use its cache before it knows the epoch.
-                    return Ok(SessionReply::Watched(answer));
+                    return Ok(SessionReply::Watch(answer));
                 }
-                Ok(SessionReply::Watched(leases.finish_watch(session, answer).await))
+                Ok(SessionReply::Watch(leases.finish_watch(session, answer).await))
             }
         }
     }

@@ -112,7 +112,7 @@ impl Service {
                 self.nodes.give_up_job_files(node, cut_off).await?;
                 ShardReply::Done
             }
-            ShardCall::MakeWay(inode, via) => {
+            ShardCall::UnblockKey(inode, via) => {
                 ShardReply::Number(self.flusher.free_key(inode, via).await)
             }
             ShardCall::Dirty(voter_addresses) => {

@@ -183,8 +183,10 @@ async fn a_new_leader_changes_nothing_while_a_lease_of_the_old_one_lasts() {
     let watch = SessionCall::Watch(c.session, lease::Watch { call: 1, ..Default::default() });
     let sent = Instant::now();
     let reply = c.meta.call(&Request::Session(watch), TIMEOUT).await.expect("a reply");
-    let Response::Session(Ok(SessionReply::Watched(watched))) = reply else { panic!("{reply:?}") };
-    assert_eq!(Duration::from_millis(watched.lease_ms.into()), lease::LEASE);
+    let Response::Session(Ok(SessionReply::Watch(watch_reply))) = reply else {
+        panic!("{reply:?}")
+    };
+    assert_eq!(Duration::from_millis(watch_reply.lease_ms.into()), lease::LEASE);
     old.stop().await;
     c.mkdir(ROOT, "d").await.expect("made");
     assert!(sent.elapsed() >= lease::LEASE, "changed after {:?}", sent.elapsed());

@@ -84,7 +84,7 @@ const PAIR: u8 = 0b011;
 const TRIO: u8 = 0b111;
 const ONE_WRITE: u8 = 0b001;
 const WRITES: u8 = 0b011;
-const WRITE_AND_CUT: u8 = 0b101;
+const WRITE_AND_TRUNCATE: u8 = 0b101;
 
 impl Config {
     pub const ALL: [Config; 21] = [
@@ -193,7 +193,7 @@ impl Config {
                 Bounded::Replica(Replica { ops: ONE_WRITE, restarts: 1, ..lone })
             }
             Config::Rejoin => Bounded::Replica(Replica {
-                ops: WRITE_AND_CUT,
+                ops: WRITE_AND_TRUNCATE,
                 takeovers: 0,
                 drops: 1,
                 adds: 1,

@@ -7,10 +7,10 @@
 use super::{Source, code_only, none, page, sources, words};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The top-level folders with crates, from the top floor down. `tests` is above the product: the
+/// The top-level folders with crates, from the top layer down. `tests` is above the product: the
 /// fuzz targets import all planes, and the product imports nothing from `tests`. Only `bench` does,
 /// because it records histories for `tests/history`.
-const FLOORS: [&str; 7] =
+const LAYERS: [&str; 7] =
     ["bench", "tests", "client", "controller", "metaplane", "dataplane", "common"];
 
 /// Folders that are still in a circle with their neighbours. Entries may only leave this list.
@@ -79,19 +79,19 @@ fn crates(sources: &[Source]) -> BTreeMap<String, Crate> {
 #[test]
 fn no_import_runs_upward_between_top_level_folders() {
     let crates = crates(&sources());
-    let floor = |folder: &str| {
+    let layer = |folder: &str| {
         let top = folder.split('/').next();
-        FLOORS.iter().position(|f| Some(*f) == top).unwrap_or_else(|| panic!("{folder}: no floor"))
+        LAYERS.iter().position(|f| Some(*f) == top).unwrap_or_else(|| panic!("{folder}: no layer"))
     };
     let mut offenders = Vec::new();
     for from in crates.values() {
         for to in from.dependencies.iter().filter_map(|name| crates.get(name)) {
-            if floor(&to.folder) < floor(&from.folder) {
+            if layer(&to.folder) < layer(&from.folder) {
                 offenders.push(format!("{} imports {}", from.folder, to.folder));
             }
         }
     }
-    none(&format!("each folder imports only those after it in {FLOORS:?}"), &offenders);
+    none(&format!("each folder imports only those after it in {LAYERS:?}"), &offenders);
 }
 
 #[test]

@@ -63,7 +63,7 @@ const FUSE: u64 = makedev(10, 229);
 pub enum Role {
     /// The process that the user has started. It checks its arguments, and calls [`become_supervisor`].
     First,
-    /// The supervisor. It calls [`keep`] before anything else, because each page of code that it
+    /// The supervisor. It calls [`supervise`] before anything else, because each page of code that it
     /// runs adds to its memory.
     Supervisor,
     /// The server of the mount ([`SupervisorLink`]).

@@ -29,7 +29,7 @@ use super::Bucket;
 
 /// How long S3 accepts a signature.
 const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
-/// How long S3 accepts the requests of [`Bucket::brief`].
+/// How long S3 accepts the requests of [`Bucket::short_lived`].
 pub const SHORT_LIVED_TTL: Duration = Duration::from_secs(15);
 /// A short-lived upload isn't begun if it expires sooner than this.
 const UPLOAD_TIME_MIN: Duration = Duration::from_secs(25);

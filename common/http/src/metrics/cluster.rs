@@ -157,7 +157,7 @@ pub fn cores(metrics: &mut MetricSet, cores: &[CoreStats]) {
 type CoreMetric = (&'static str, &'static str, fn(&CoreStats) -> u64);
 
 const SIZES: [CoreMetric; 5] = [
-    ("capacity_bytes", "Room for data.", |c| c.capacity_bytes),
+    ("capacity_bytes", "Capacity for data.", |c| c.capacity_bytes),
     ("dirty_bytes", "Bytes that S3 doesn't have yet.", |c| c.dirty_bytes),
     ("clean_bytes", "Bytes that are cached.", |c| c.clean_bytes),
     ("connections", "Open connections.", |c| c.connections),
@@ -184,7 +184,9 @@ const TIMES_MS: [CoreMetric; 2] = [
 /// Gauges that report the maximum over the cores. The values are in thousandths.
 const WORST: [CoreMetric; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
-    ("pressure_ratio", "Used share of the room for dirty data.", |c| c.pressure_permille.into()),
+    ("pressure_ratio", "Used share of the capacity for dirty data.", |c| {
+        c.pressure_permille.into()
+    }),
 ];
 
 /// Writes one series for each part, which is a node or a single core. `label` is the label of the

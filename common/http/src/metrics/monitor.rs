@@ -73,7 +73,7 @@ async fn ask(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
     }
 }
 
-/// Asks the leader for the cluster's status. The error is for [`Watched::ready`].
+/// Asks the leader for the cluster's status. The error is for [`MetricsSource::ready`].
 pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
     match ask(leader, AdminCall::Status).await {
         Some(AdminReply::Status(status)) => Ok(*status),
@@ -81,7 +81,7 @@ pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
     }
 }
 
-/// Asks the leader of a metadata shard for its voters. The error is for [`Watched::ready`].
+/// Asks the leader of a metadata shard for its voters. The error is for [`MetricsSource::ready`].
 pub async fn voters(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
     match ask(leader, AdminCall::Voters).await {
         Some(AdminReply::Voters(voters)) => Ok(voters),
@@ -159,9 +159,9 @@ impl Monitor {
             ready: Cached(Mutex::default()),
             cluster_text: Cached(Mutex::default()),
         });
-        let answering = Arc::clone(&shared);
+        let for_handler = Arc::clone(&shared);
         let answer: port::Answer = Box::new(move |request| {
-            let (shared, (request, _)) = (Arc::clone(&answering), request.into_parts());
+            let (shared, (request, _)) = (Arc::clone(&for_handler), request.into_parts());
             Box::pin(async move { Ok(shared.answer(&request).await) })
         });
         let (stop, stopped) = watch::channel(false);

@@ -69,11 +69,11 @@ impl<B> Follow<B> {
             || self.queue.front().is_some_and(|i| i.outstanding == 0)
     }
 
-    /// Removes the oldest mutation, if it has lacked space for `kept_ms`.
-    pub(super) fn take_out_of_space(&mut self, now_ms: u64, kept_ms: u64) -> Option<ReplyTo> {
+    /// Removes the oldest mutation, if it has lacked space for `timeout_ms`.
+    pub(super) fn take_out_of_space(&mut self, now_ms: u64, timeout_ms: u64) -> Option<ReplyTo> {
         let since_ms = self.no_space_since_ms?;
         let first = |i: &Item<B>| matches!(i.state, MutationState::New);
-        if now_ms < since_ms.saturating_add(kept_ms) || !self.queue.front().is_some_and(first) {
+        if now_ms < since_ms.saturating_add(timeout_ms) || !self.queue.front().is_some_and(first) {
             return None;
         }
         self.queue.pop_front().map(|item| item.reply_to)

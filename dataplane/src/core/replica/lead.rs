@@ -553,10 +553,10 @@ impl<B: Buffer> Primary<'_, B> {
                 return;
             };
             // Only the first request is in flight until its answer names the link.
-            let room = stream.in_flight < IN_FLIGHT_MAX
+            let has_capacity = stream.in_flight < IN_FLIGHT_MAX
                 && to_peer < PEER_IN_FLIGHT_MAX
                 && (stream.link.is_some() || stream.position == 0);
-            if !room {
+            if !has_capacity {
                 return;
             }
             let Some((what, ship, payload)) = stream.queue.pop_front() else { return };

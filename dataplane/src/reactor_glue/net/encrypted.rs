@@ -79,21 +79,21 @@ impl Encrypted {
         if self.is_sending || self.queue.is_empty() {
             return;
         }
-        let (mut skip, mut room, mut plain) = (self.encrypted, BATCH_BYTES, Vec::new());
+        let (mut skip, mut bytes_left, mut plain) = (self.encrypted, BATCH_BYTES, Vec::new());
         for segment in self.queue.iter().flat_map(Segments::as_slice) {
             let rest = segment.bytes().get(skip..).unwrap_or_default();
             skip = skip.saturating_sub(segment.len());
-            let piece = &rest[..rest.len().min(room)];
+            let piece = &rest[..rest.len().min(bytes_left)];
             if !piece.is_empty() {
                 plain.push(IoSlice::new(piece));
             }
-            room -= piece.len();
-            if room == 0 {
+            bytes_left -= piece.len();
+            if bytes_left == 0 {
                 break;
             }
         }
         let mut records = Vec::new();
-        self.encrypted += BATCH_BYTES - room;
+        self.encrypted += BATCH_BYTES - bytes_left;
         self.is_sending = true;
         if self.tls.encrypt(&plain, &mut records).is_err()
             || ring.send(self.conn, RECORDS, records).is_err()
@@ -163,12 +163,12 @@ impl Encrypted {
     fn decrypt(&mut self, ring: &mut Reactor) -> Option<NetEvent> {
         let wanted = self.wanted.as_mut()?;
         let mut records = self.records.as_ref().map_or(&[][..], |buf| &buf[self.unread.clone()]);
-        let mut room = &mut wanted.buf[wanted.range.start + wanted.done..wanted.range.end];
-        if self.tls.decrypt(&mut records, &mut room).is_err() {
+        let mut unfilled = &mut wanted.buf[wanted.range.start + wanted.done..wanted.range.end];
+        if self.tls.decrypt(&mut records, &mut unfilled).is_err() {
             return self.end_receive(Some(ALTERED));
         }
         self.unread.start = self.unread.end - records.len();
-        let missing = room.len();
+        let missing = unfilled.len();
         wanted.done = wanted.range.len() - missing;
         if missing == 0 || !wanted.exact && wanted.done > 0 {
             return self.end_receive(None);

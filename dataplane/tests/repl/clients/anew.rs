@@ -6,8 +6,8 @@ use super::*;
 use crate::repl::{DRIFT_MS, LEASE_MS, core};
 
 const FILE: usize = 0;
-/// The groups of the file's runs, and the node that will lead both.
-const GROUPS: [u16; RUNS] = [0, 1];
+/// The groups of the file's stripes, and the node that will lead both.
+const GROUPS: [u16; STRIPES] = [0, 1];
 const NODE: u32 = 2;
 
 impl World {
@@ -20,7 +20,7 @@ impl World {
         f.layout.truncates.push(PendingTruncate { generation: f.generation, at: 0 });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
-        f.heard_truncates = [false; RUNS];
+        f.heard_truncates = [false; STRIPES];
     }
 
     /// The writes aren't sent, because there was no other member. The copy must find the new file
@@ -136,8 +136,8 @@ impl World {
         let last = &mut self.files.last_inode;
         self.files.all[FILE].inode = loop {
             let inode = next_inode(last, 0..SHARED);
-            let of = |run| PgId::of(inode, StripeIndex(run), PGS).0;
-            if (0..RUNS as u32).map(of).eq(GROUPS) {
+            let of = |stripe| PgId::of(inode, StripeIndex(stripe), PGS).0;
+            if (0..STRIPES as u32).map(of).eq(GROUPS) {
                 break inode;
             }
         };

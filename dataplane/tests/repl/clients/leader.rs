@@ -5,12 +5,12 @@ use super::*;
 impl World {
     pub fn leader_step(&mut self) {
         let file = self.rng.random_range(0..FILES as usize);
-        let run = self.rng.random_range(0..RUNS);
+        let stripe = self.rng.random_range(0..STRIPES);
         match self.rng.random_range(0..10) {
             0 | 1 => self.truncate(file),
             2 if self.rng.random_bool(0.5) => self.remove(file),
             3 => self.tell_of_gone(),
-            _ => self.leader_file(file, run),
+            _ => self.leader_file(file, stripe),
         }
     }
 
@@ -30,7 +30,7 @@ impl World {
         f.layout.truncates.push(PendingTruncate { generation: f.generation, at });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
-        f.heard_truncates = [false; RUNS];
+        f.heard_truncates = [false; STRIPES];
         if let Some(b) = f.layout.backing.as_mut() {
             b.limit = b.limit.min(at);
         }
@@ -38,8 +38,8 @@ impl World {
         self.trace(|| format!("file {file} is truncated at {at}"));
         // Several clients may present the new layout at once.
         for session in 1..=self.rng.random_range(0..=SESSIONS as u64) {
-            for run in 0..RUNS {
-                if let Some(n) = self.primary(self.pg(file, run)) {
+            for stripe in 0..STRIPES {
+                if let Some(n) = self.primary(self.pg(file, stripe)) {
                     self.present(n, file, SessionId(session), version);
                 }
             }
@@ -50,97 +50,99 @@ impl World {
     pub fn remove(&mut self, file: usize) {
         let (now, version) = (self.tick(), self.map.version);
         let f = &mut self.files.all[file];
-        let busy = f.asked != [false; RUNS] || f.cells.iter().any(|c| !c.pending.is_empty());
+        let busy = f.asked != [false; STRIPES] || f.cells.iter().any(|c| !c.pending.is_empty());
         if busy || f.flush != Flush::None || f.notice.is_some() {
             return;
         }
         let inode = next_inode(&mut self.files.last_inode, 0..SHARED);
-        self.files.gone.insert(f.inode, ([false; RUNS], [false; RUNS]));
+        self.files.gone.insert(f.inode, ([false; STRIPES], [false; STRIPES]));
         (f.inode, f.generation, f.since) = (inode, Generation(1), version);
-        (f.layout, f.written, f.heard_truncates) = (first_layout(), Generation(0), [false; RUNS]);
+        (f.layout, f.written, f.heard_truncates) =
+            (first_layout(), Generation(0), [false; STRIPES]);
         f.cells.iter_mut().for_each(|c| c.history.truncate(now));
         self.tally.removed += 1;
         self.trace(|| format!("file {file} is gone"));
     }
 
     pub fn tell_of_gone(&mut self) {
-        let owed = |g: &([bool; RUNS], [bool; RUNS])| (0..RUNS).find(|r| !g.0[*r] && !g.1[*r]);
+        let owed =
+            |g: &([bool; STRIPES], [bool; STRIPES])| (0..STRIPES).find(|r| !g.0[*r] && !g.1[*r]);
         let next = self.files.gone.iter().find_map(|(i, g)| Some((*i, owed(g)?)));
-        let Some((inode, run)) = next else { return };
-        let pg = PgId::of(inode, StripeIndex(run as u32), PGS);
+        let Some((inode, stripe)) = next else { return };
+        let pg = PgId::of(inode, StripeIndex(stripe as u32), PGS);
         let Some(n) = self.primary(pg) else { return };
-        self.files.gone.get_mut(&inode).expect("known").1[run] = true;
+        self.files.gone.get_mut(&inode).expect("known").1[stripe] = true;
         let drop = Control::DropInodes(self.map.version, vec![inode]);
-        self.meta_ask(n, &drop, Request::Drop(inode, run));
+        self.meta_ask(n, &drop, Request::Drop(inode, stripe));
     }
 
-    pub fn leader_file(&mut self, file: usize, run: usize) {
+    pub fn leader_file(&mut self, file: usize, stripe: usize) {
         let f = &self.files.all[file];
-        let Some(n) = self.primary(self.pg(file, run)) else { return };
-        if f.asked[run] {
+        let Some(n) = self.primary(self.pg(file, stripe)) else { return };
+        if f.asked[stripe] {
             return;
         }
         let (inode, g) = (f.inode, f.generation);
         let version = self.map.version;
         if let Some((told, heard)) = f.notice.clone() {
-            if !heard[run] {
+            if !heard[stripe] {
                 let notice = match told {
                     Told::Done(done) => Control::FlushDone(version, vec![done]),
                     Told::Aborted(g) => Control::FlushAborted(version, vec![(inode, g)]),
                 };
-                self.control(n, file, run, &notice, Request::Notice(file, run));
+                self.control(n, file, stripe, &notice, Request::Notice(file, stripe));
             }
             return;
         }
         if !f.layout.truncates.is_empty() {
-            if !f.heard_truncates[run] {
-                let asked = Request::Cut(file, run, f.layout.version);
+            if !f.heard_truncates[stripe] {
+                let asked = Request::Truncate(file, stripe, f.layout.version);
                 let layouts = Control::ApplyLayouts(vec![self.grant(
                     file,
                     GrantMode::Read,
                     SessionId(0),
                     version,
                 )]);
-                self.control(n, file, run, &layouts, asked);
+                self.control(n, file, stripe, &layouts, asked);
             }
             return;
         }
         match f.flush.clone() {
             Flush::None => {
                 if !self.files.still {
-                    self.files.all[file].flush = Flush::Sealing(g, [false; RUNS]);
+                    self.files.all[file].flush = Flush::Sealing(g, [false; STRIPES]);
                 }
             }
             Flush::Sealing(g, sealed) => {
-                if !sealed[run] {
+                if !sealed[stripe] {
                     let item = SealItem { inode, generation: g, alloc_limit: 2 * STRIPE_BYTES };
                     let seal = Control::Seal(version, vec![item]);
-                    self.control(n, file, run, &seal, Request::Seal(file, g, run));
+                    self.control(n, file, stripe, &seal, Request::Seal(file, g, stripe));
                 }
             }
             Flush::Sealed(g) => {
                 if self.rng.random_bool(0.2) {
                     return self.abort(file, g);
                 }
-                self.files.all[file].flush = Flush::Putting(g, [const { None }; RUNS]);
+                self.files.all[file].flush = Flush::Putting(g, [const { None }; STRIPES]);
             }
             Flush::Putting(g, parts) => {
                 if self.rng.random_bool(0.03) {
                     return self.abort(file, g);
                 }
-                if parts[run].is_none() {
+                if parts[stripe].is_none() {
                     let part = UploadPart {
                         inode,
                         generation: g,
                         grant: self.grant(file, GrantMode::Read, SessionId(0), version),
                         key: format!("file-{file}"),
                         upload_id: format!("{g}"),
-                        part_number: run as u32 + 1,
-                        stripe: StripeIndex(run as u32),
-                        length: LENGTHS[run] as u32,
+                        part_number: stripe as u32 + 1,
+                        stripe: StripeIndex(stripe as u32),
+                        length: LENGTHS[stripe] as u32,
                     };
                     let part = Control::UploadPart(part);
-                    self.control(n, file, run, &part, Request::Part(file, g, run));
+                    self.control(n, file, stripe, &part, Request::Part(file, g, stripe));
                 }
             }
         }
@@ -150,7 +152,7 @@ impl World {
     pub fn flush_all(&mut self) {
         for f in self.files.all.iter_mut().filter(|f| f.flush == Flush::None && f.notice.is_none())
         {
-            f.flush = Flush::Sealing(f.generation, [false; RUNS]);
+            f.flush = Flush::Sealing(f.generation, [false; STRIPES]);
         }
     }
 
@@ -158,11 +160,18 @@ impl World {
         self.tally.aborted += 1;
         let f = &mut self.files.all[file];
         f.flush = Flush::None;
-        f.notice = Some((Told::Aborted(g), [false; RUNS]));
+        f.notice = Some((Told::Aborted(g), [false; STRIPES]));
     }
 
-    pub fn control(&mut self, n: u32, file: usize, run: usize, control: &Control, asked: Request) {
-        self.files.all[file].asked[run] = true;
+    pub fn control(
+        &mut self,
+        n: u32,
+        file: usize,
+        stripe: usize,
+        control: &Control,
+        asked: Request,
+    ) {
+        self.files.all[file].asked[stripe] = true;
         self.meta_ask(n, control, asked);
     }
 

@@ -54,13 +54,13 @@ impl Ctx<'_> {
         id: InodeId,
     ) -> FsResult<Vec<u8>> {
         let before = self.read().prefix_of(dir)?.len() + RANGE_NAME_BYTES;
-        let room = KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
+        let name_bytes_max = KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
         for salt in 0u32.. {
             let suffix = match salt {
                 0 => format!(".conflict-{:x}", id.0),
                 s => format!(".conflict-{:x}-{s}", id.0),
             };
-            let mut keep = name.len().min(room.saturating_sub(suffix.len()));
+            let mut keep = name.len().min(name_bytes_max.saturating_sub(suffix.len()));
             while keep > 0 && name.get(keep).is_some_and(|b| (b & 0xc0) == 0x80) {
                 keep -= 1;
             }

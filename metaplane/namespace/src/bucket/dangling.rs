@@ -52,7 +52,7 @@ pub(crate) struct Intent<'a> {
 /// How an object is sent to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// The best way for its size.
+    /// The best upload method for its size.
     Usual,
     /// As a multipart upload, even if of one part.
     Parts,

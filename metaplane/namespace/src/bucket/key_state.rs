@@ -20,7 +20,7 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, KeyWork, KeyWorkKind, Notice, SHORT_LIVED_PUT_LANDS_MS, Way,
+    AttemptResult, KeyWork, KeyWorkKind, Notice, SHORT_LIVED_PUT_LANDS_MS, UploadMethod,
 };
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub(crate) struct Attempt {
     pub(crate) valid_ns: i64,
     /// How a store is sent. S3 servers differ in which conditions they support for each kind of
     /// request.
-    pub(crate) way: Option<Way>,
+    pub(crate) method: Option<UploadMethod>,
     /// A short-lived PUT: it lands within [`SHORT_LIVED_PUT_LANDS_MS`] or never, whatever its sender
     /// does.
     pub(crate) is_short_lived: bool,
@@ -60,7 +60,7 @@ pub(crate) struct Attempt {
 
 impl Attempt {
     pub(crate) fn begin(nonce: u128, what: Mutation) -> Self {
-        Self { nonce, what, ambiguous: false, valid_ns: 0, way: None, is_short_lived: false }
+        Self { nonce, what, ambiguous: false, valid_ns: 0, method: None, is_short_lived: false }
     }
 }
 
@@ -171,9 +171,9 @@ impl Reader<'_> {
                             }
                             Mutation::Delete | Mutation::FinalCheck => (None, Generation(0), 0),
                         };
-                        let (nonces, way) = (vec![a.nonce], a.way);
+                        let (nonces, method) = (vec![a.nonce], a.method);
                         let valid_ms = a.ambiguous.then(|| a.valid_ns.unsigned_abs() / 1_000_000);
-                        KeyWorkKind::Resolve { nonces, inode, generation, length, way, valid_ms }
+                        KeyWorkKind::Resolve { nonces, inode, generation, length, method, valid_ms }
                     }
                     None if state.has_lapsed(now) => KeyWorkKind::FinalCheck,
                     None if state.delete && !state.delete_waits() => KeyWorkKind::Delete,

@@ -128,11 +128,14 @@ impl Reader<'_> {
     /// Whether a session may get delegations in a volume: the names that it could create there are
     /// reserved in the quota, or can be.
     fn may_reserve(&self, delegation_state: &DelegationState, volume: VolumeId) -> FsResult<bool> {
-        let Some(room) = self.reservable_names(quota_account(volume))? else { return Ok(true) };
+        let Some(names_left) = self.reservable_names(quota_account(volume))? else {
+            return Ok(true);
+        };
         let has_place = delegation_state.volumes.contains(&volume)
             || delegation_state.volumes.len() < VOLUMES_MAX;
         Ok(has_place
-            && (delegation_state.reserves_in(volume) || delegation_state.numbers.count() <= room))
+            && (delegation_state.reserves_in(volume)
+                || delegation_state.numbers.count() <= names_left))
     }
 
     /// Whether a batch can make inodes in a directory as a request would.
@@ -189,12 +192,12 @@ impl Reader<'_> {
         is_free: impl Fn(InodeId) -> bool,
     ) -> FsResult<Vec<InodeId>> {
         let mut next: Vec<InodeId> = wanted.dirs.iter().take(WANTED_MAX).rev().copied().collect();
-        let (mut chosen, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
+        let (mut chosen, mut names_left) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
         while let Some(dir) = next.pop().filter(|dir| chosen.len() < WANTED_MAX && is_free(*dir))
-            && let Some((_, inodes)) = self.delegable(session, dir, room)?
+            && let Some((_, inodes)) = self.delegable(session, dir, names_left)?
         {
             chosen.push(dir);
-            room -= inodes.len() as u32;
+            names_left -= inodes.len() as u32;
             next.extend(inodes.iter().rev().filter(|n| wanted.is_deep && n.is_dir()).map(|n| n.id));
         }
         Ok(chosen)
@@ -230,13 +233,15 @@ impl Ctx<'_> {
         delegation_state: &mut DelegationState,
         wanted: &Wanted,
     ) -> FsResult<Vec<InodeId>> {
-        let (mut given, mut room) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
+        let (mut given, mut names_left) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
         for dir in wanted.dirs.iter().take(WANTED_MAX) {
-            let Some((mut n, inodes)) = self.read().delegable(session, *dir, room)? else { break };
+            let Some((mut n, inodes)) = self.read().delegable(session, *dir, names_left)? else {
+                break;
+            };
             if !self.read().may_reserve(delegation_state, n.volume)? {
                 break;
             }
-            room -= inodes.len() as u32;
+            names_left -= inodes.len() as u32;
             // The reply waits until other clients have dropped the covered inodes from their caches
             // (R53).
             inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));

@@ -85,7 +85,7 @@ impl Reader<'_> {
     /// Whether changes fit the directory's quota, and exceed the owner's share of inline data only
     /// a little. Without this check, a token could collect ended sessions, and use their batches to
     /// bypass both limits.
-    fn has_room_for(&self, of: SessionId, dir: &Inode, changes: &[Change]) -> bool {
+    fn has_capacity_for(&self, of: SessionId, dir: &Inode, changes: &[Change]) -> bool {
         let bytes = changes
             .iter()
             .filter_map(Change::inline_data)
@@ -213,8 +213,9 @@ impl Ctx<'_> {
         self.made_at = ended.late.ended;
         for changes in changes_of(batch) {
             let dir = self.read().late_dir(of, &ended, changes[0].dir)?;
-            let dir = dir
-                .filter(|dir| !ended.late.is_aborted && self.read().has_room_for(of, dir, changes));
+            let dir = dir.filter(|dir| {
+                !ended.late.is_aborted && self.read().has_capacity_for(of, dir, changes)
+            });
             if !self.apply_in_directory(
                 of,
                 &mut ended.delegation_state,

@@ -283,12 +283,15 @@ impl Ctx<'_> {
             expires_s: None,
         };
         // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
-        plan.expires_s = s.expires_s.filter(|_| matches!(plan.way(), Way::LeaderPut | Way::Put));
+        plan.expires_s = s.expires_s.filter(|_| {
+            matches!(plan.upload_method(), UploadMethod::LeaderPut | UploadMethod::Put)
+        });
         let is_short_lived =
             plan.expires_s.is_some() && content.length <= SHORT_LIVED_PUT_BYTES_MAX;
         state.delete = false;
         let attempt = Attempt::begin(s.nonce, store.in_form(form));
-        state.attempt = Some(Attempt { way: Some(plan.way()), is_short_lived, ..attempt });
+        state.attempt =
+            Some(Attempt { method: Some(plan.upload_method()), is_short_lived, ..attempt });
         self.put_key(&plan.key, &state)?;
         n.phase = Phase::Flushing(f);
         self.save(n)?;

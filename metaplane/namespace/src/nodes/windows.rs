@@ -3,7 +3,7 @@
 //! `SetPg`.
 
 use crate::Reader;
-use crate::limits::WINDOWS_KEPT_MAX;
+use crate::limits::SAVED_WINDOWS_MAX;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Sequence, SessionId};
@@ -15,8 +15,8 @@ fn place(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> {
 }
 
 impl Reader<'_> {
-    /// Kept entries of a group, after `after_entry`.
-    pub fn kept_windows(
+    /// Saved entries of a group, after `after_entry`.
+    pub fn saved_windows(
         &self,
         pg: PgId,
         after_entry: Option<(SessionId, Sequence)>,
@@ -52,8 +52,8 @@ impl Maps<'_> {
         if map.pgs.get(usize::from(pg.0)).is_none_or(|entry| entry.epoch != from) {
             return Err(FsError::Invalid(format!("group {pg} is not at epoch {from}")));
         }
-        let known = self.read().kept_windows(pg, None, WINDOWS_KEPT_MAX)?.len();
-        if known + entries.len() > WINDOWS_KEPT_MAX {
+        let known = self.read().saved_windows(pg, None, SAVED_WINDOWS_MAX)?.len();
+        if known + entries.len() > SAVED_WINDOWS_MAX {
             return Err(FsError::Invalid(format!("group {pg} has too many unanswered writes")));
         }
         let mut live = BTreeMap::new();

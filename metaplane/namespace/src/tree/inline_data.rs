@@ -13,7 +13,7 @@ use crate::state::inode::{Inode, Loaded};
 use crate::state::inode_parts::{InlineCharge, weight_of};
 use crate::state::tables::*;
 use crate::users::quota::Account;
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{
     ContentId, FileLayout, InlineData, InodeId, Lineage, UserId, VolumeId,
 };
@@ -53,7 +53,7 @@ impl Weight {
     /// of which `used` are used.
     fn has_share(self, more: u64, used: u64, size: u64) -> bool {
         let more = more + self.reserved;
-        has_room(size as usize, (used + more) as usize, (self.stored + more) as usize)
+        has_capacity(size as usize, (used + more) as usize, (self.stored + more) as usize)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::share::has_room;
+use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
@@ -220,7 +220,7 @@ impl Jobs<'_, '_> {
         let all = self.ctx.read().all_jobs()?;
         let is_own = |job: &Job| user != UserId::OPERATOR && job.volume.job_owner() == Some(user);
         let (jobs, own) = (all.len(), all.iter().filter(|(_, job)| is_own(job)).count());
-        if jobs >= JOBS_MAX || !has_room(JOBS_MAX, jobs, own) {
+        if jobs >= JOBS_MAX || !has_capacity(JOBS_MAX, jobs, own) {
             return Err(FsError::NotPermitted(format!(
                 "there are {jobs} jobs already: `ebb job end` ends one"
             )));

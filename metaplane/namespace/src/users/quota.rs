@@ -170,8 +170,9 @@ impl Reader<'_> {
     pub(crate) fn check_unreserved(&self, volume: VolumeId, names: u64) -> FsResult<()> {
         let id = quota_account(volume);
         let Some(Account { limits, used, reserved, .. }) = self.account(id)? else { return Ok(()) };
-        let room = limits.names.saturating_sub(used.names);
-        let is_in_the_way = (1..=room).contains(&names) && names + reserved.names > room;
+        let names_left = limits.names.saturating_sub(used.names);
+        let is_in_the_way =
+            (1..=names_left).contains(&names) && names + reserved.names > names_left;
         // A repair may have removed a session without its reservation.
         match is_in_the_way && !self.delegates(id)?.is_empty() {
             true => Err(crate::again(&format!("{}{}", crate::why::RESERVED, id.0))),

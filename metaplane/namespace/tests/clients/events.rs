@@ -55,8 +55,8 @@ impl Sim {
                 self.w.done(Command::SetShutdown(true));
             }
             n @ (21 | 22) => {
-                let (n, room) = (n % 2, self.rng.random_range(0..3));
-                self.limits[n] = [0, self.used()[1]][n] + room;
+                let (n, headroom) = (n % 2, self.rng.random_range(0..3));
+                self.limits[n] = [0, self.used()[1]][n] + headroom;
                 self.clients.iter_mut().for_each(|client| client.overruns[n] = 0);
                 self.set_quota(self.limits[1]);
             }

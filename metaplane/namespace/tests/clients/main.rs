@@ -4,7 +4,7 @@
 //! After each command the log must equal the model, which has a beginning of each client's changes.
 //! Each answer must equal the model with all queues on top of it. `EBB_SIM_TRACE` prints the steps.
 //!
-//! Not simulated: leases and caches, several metadata shards, and late batches (`late.rs`).
+//! Not simulated: leases and caches, several metadata shards, and late batches (`tests/late.rs`).
 
 mod checks;
 mod client;

@@ -91,7 +91,8 @@ impl Tree {
         self.0.get_mut(&inode).map(Rc::make_mut).map(edit);
     }
 
-    pub(super) fn find(&self, (dir, name): &Place) -> FsResult<InodeId> {
+    pub(super) fn find(&self, place: &Place) -> FsResult<InodeId> {
+        let (dir, name) = place;
         self.get(*dir)?.names.get(name).copied().ok_or(FsError::NotFound)
     }
 

@@ -215,7 +215,7 @@ impl Client {
             answered_below: Sequence(0),
             op,
             dropped: Vec::new(),
-            kept: Vec::new(),
+            recall_exempt: Vec::new(),
         }
     }
 

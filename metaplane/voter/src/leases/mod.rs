@@ -17,7 +17,7 @@ pub use table::{Leases, RecallExemption};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
-use ebb_metaplane_protocol::lease::{HOLD, Lease, Watch, Watched};
+use ebb_metaplane_protocol::lease::{HOLD, Lease, Watch, WatchReply};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -49,7 +49,7 @@ struct LeaseState {
     /// The recalled delegations, by their holder.
     names: HashMap<SessionId, HashSet<InodeId>>,
     /// For each command in flight, the directories whose entries its own client keeps cached.
-    kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
+    recall_exempt: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
 }
 
 impl LeaseState {
@@ -64,7 +64,7 @@ pub struct ExemptionGuard<'a>(&'a SharedLeases, (SessionId, Sequence));
 
 impl Drop for ExemptionGuard<'_> {
     fn drop(&mut self) {
-        self.0.state().kept.remove(&self.1);
+        self.0.state().recall_exempt.remove(&self.1);
     }
 }
 
@@ -133,7 +133,7 @@ impl SharedLeases {
         if dirs.is_empty() {
             return None;
         }
-        self.state().kept.insert((session, sequence), dirs);
+        self.state().recall_exempt.insert((session, sequence), dirs);
         Some(ExemptionGuard(self, (session, sequence)))
     }
 
@@ -151,9 +151,10 @@ impl SharedLeases {
         by: Option<(SessionId, Sequence)>,
     ) -> Waits {
         self.with(|s| {
-            let kept =
-                by.and_then(|by| Some(RecallExemption { session: by.0, dirs: s.kept.get(&by)? }));
-            let waits = s.leases.applied(read, written, kept, Instant::now());
+            let exemption = by.and_then(|by| {
+                Some(RecallExemption { session: by.0, dirs: s.recall_exempt.get(&by)? })
+            });
+            let waits = s.leases.applied(read, written, exemption, Instant::now());
             for session in s.leases.recalled() {
                 if let Some(call) = s.watch_calls.get(&session) {
                     call.notify_one();
@@ -232,7 +233,7 @@ impl SharedLeases {
 
     /// Whether a client has so few leases that it may get some on inodes that it didn't ask for.
     pub fn has_few_leases(&self, session: SessionId) -> bool {
-        self.state().leases.has_much_room(session)
+        self.state().leases.has_ample_capacity(session)
     }
 
     /// Records that a client has dropped these inodes from its cache without a recall.
@@ -259,7 +260,7 @@ impl SharedLeases {
 
     /// Begins a `Watch` call of a live session. The caller has confirmed, after the call arrived,
     /// that this voter leads.
-    pub fn watch(&self, session: SessionId, watch: &Watch) -> Watched {
+    pub fn watch(&self, session: SessionId, watch: &Watch) -> WatchReply {
         self.with(|s| {
             s.open_leases.returned(session, &watch.returned);
             let answer = s.leases.watch(session, watch, Instant::now());
@@ -277,7 +278,9 @@ impl SharedLeases {
         let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
         sessions.iter().for_each(|(session, user)| users.entry(user).or_default().push(*session));
         let mut s = self.state();
-        users.retain(|_, own| !s.leases.has_room_for(own) || !s.open_leases.has_room_for(own));
+        users.retain(|_, own| {
+            !s.leases.has_capacity_for(own) || !s.open_leases.has_capacity_for(own)
+        });
         s.withheld = users.into_values().flatten().collect();
     }
 
@@ -294,14 +297,14 @@ impl SharedLeases {
     }
 
     /// The second part of a `Watch` call: waits until there is something to report.
-    pub async fn finish_watch(&self, session: SessionId, answer: Watched) -> Watched {
+    pub async fn finish_watch(&self, session: SessionId, answer: WatchReply) -> WatchReply {
         let mut answer = self.wait_for_recalls(session, answer).await;
         let names = self.state().names.remove(&session);
         answer.names = names.into_iter().flatten().collect();
         answer
     }
 
-    async fn wait_for_recalls(&self, session: SessionId, mut answer: Watched) -> Watched {
+    async fn wait_for_recalls(&self, session: SessionId, mut answer: WatchReply) -> WatchReply {
         if answer.epoch == 0 || !answer.recalled.is_empty() || answer.lease_ms == 0 {
             return answer;
         }

@@ -77,9 +77,9 @@ impl OpenLeaseTable {
     }
 
     /// Whether the sessions of one user may get more open leases (R122).
-    pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
+    pub fn has_capacity_for(&self, sessions: &[SessionId]) -> bool {
         let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
-        ebb_dataplane_protocol::share::has_room(OPEN_LEASES_MAX, self.count, own)
+        ebb_dataplane_protocol::share::has_capacity(OPEN_LEASES_MAX, self.count, own)
     }
 
     /// Ends open leases up to the given numbers. `session` has closed the files, or has handles in

@@ -5,7 +5,7 @@
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
-    LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, Watched, shard_of,
+    LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, WatchReply, shard_of,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -66,7 +66,7 @@ impl RecallExemption<'_> {
 
     /// Whether an inode stays in the cache of a session that has this epoch.
     fn has(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
-        let keeps = |kept: &(InodeId, u64)| *kept == Self::ALL || *kept == (inode, epoch);
+        let keeps = |entry: &(InodeId, u64)| *entry == Self::ALL || *entry == (inode, epoch);
         self.session == session && self.dirs.iter().any(keeps)
     }
 }
@@ -134,9 +134,9 @@ impl Leases {
     }
 
     /// Whether sessions of one user may get more leases (R122).
-    pub fn has_room_for(&self, sessions: &[SessionId]) -> bool {
+    pub fn has_capacity_for(&self, sessions: &[SessionId]) -> bool {
         let own = sessions.iter().filter_map(|s| self.clients.get(s)).map(|c| c.held.len()).sum();
-        ebb_dataplane_protocol::share::has_room(HELD_MAX, self.held, own)
+        ebb_dataplane_protocol::share::has_capacity(HELD_MAX, self.held, own)
     }
 
     fn number(&mut self) -> u64 {
@@ -145,20 +145,20 @@ impl Leases {
     }
 
     /// Handles a call of a live session. This node must have led after the call arrived.
-    pub fn watch(&mut self, session: SessionId, watch: &Watch, now: Instant) -> Watched {
+    pub fn watch(&mut self, session: SessionId, watch: &Watch, now: Instant) -> WatchReply {
         self.expire(now);
         let known = self.clients.get(&session).map(|c| (c.epoch, c.call));
         match known {
             // A late call: the client has sent a newer one, and doesn't wait for this reply.
             Some((epoch, call)) if watch.call < call => {
-                return Watched { epoch, through: watch.forgotten, ..Watched::default() };
+                return WatchReply { epoch, through: watch.forgotten, ..WatchReply::default() };
             }
             // The second condition is a repetition of the call that began the epoch.
             Some((epoch, call)) if epoch == watch.epoch || call == watch.call => {}
             _ => {
                 self.forget(session);
                 if self.clients.len() >= CLIENTS_MAX {
-                    return Watched::default();
+                    return WatchReply::default();
                 }
                 let client = Client {
                     epoch: self.number(),
@@ -172,7 +172,7 @@ impl Leases {
                 self.clients.insert(session, client);
             }
         }
-        let Some(client) = self.clients.get_mut(&session) else { return Watched::default() };
+        let Some(client) = self.clients.get_mut(&session) else { return WatchReply::default() };
         client.call = watch.call;
         let forgotten = if client.epoch == watch.epoch { watch.forgotten } else { 0 };
         let mut done = Vec::new();
@@ -191,7 +191,7 @@ impl Leases {
         }
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
         let (recalled, through) = self.recalls(session, epoch);
-        Watched { epoch, lease_ms, recalled, through, ..Watched::default() }
+        WatchReply { epoch, lease_ms, recalled, through, ..WatchReply::default() }
     }
 
     /// The inodes that `session` still has to remove, and the number of the last recall.
@@ -209,7 +209,7 @@ impl Leases {
 
     /// Whether a client may get leases on inodes that it didn't ask for. That needs plenty of
     /// space, both in its cache and in this table.
-    pub fn has_much_room(&self, session: SessionId) -> bool {
+    pub fn has_ample_capacity(&self, session: SessionId) -> bool {
         let few = |c: &Client| c.held.len() < HELD_PER_CLIENT_MAX / 4;
         self.clients.get(&session).is_some_and(few) && self.held < HELD_MAX / 2
     }
@@ -271,12 +271,12 @@ impl Leases {
 
     /// Notes a command that changed `written` and read `read`. Returns the changes that its reply
     /// has to wait for: those whose result it has read, and those for which a reader of `written`
-    /// still waits. `kept`: what stays in the cache of the command's own session.
+    /// still waits. `exemption`: what stays in the cache of the command's own session.
     pub fn applied(
         &mut self,
         read: &[InodeId],
         written: &[InodeId],
-        kept: Option<RecallExemption<'_>>,
+        exemption: Option<RecallExemption<'_>>,
         now: Instant,
     ) -> Vec<u64> {
         let (mut waits, apart) = (Vec::new(), self.apart);
@@ -289,9 +289,10 @@ impl Leases {
                 waits.push(*id);
             }
         }
-        let recalls = self.recall(without(apart, written), kept, now);
+        let recalls = self.recall(without(apart, written), exemption, now);
         waits.extend(self.begin_change(recalls, read, written, apart));
-        let recalls = self.recall(apart.into_iter().filter(|dir| written.contains(dir)), kept, now);
+        let recalls =
+            self.recall(apart.into_iter().filter(|dir| written.contains(dir)), exemption, now);
         waits.extend(self.begin_change(recalls, read, written, None));
         waits
     }
@@ -301,7 +302,7 @@ impl Leases {
     fn recall(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
-        kept: Option<RecallExemption<'_>>,
+        exemption: Option<RecallExemption<'_>>,
         now: Instant,
     ) -> usize {
         let number = self.last + 1;
@@ -312,7 +313,7 @@ impl Leases {
             for session in holders {
                 let Some(client) = self.clients.get_mut(&session) else { continue };
                 let Some(told) = client.held.remove(&inode) else { continue };
-                if kept.is_some_and(|kept| kept.has(session, inode, client.epoch)) {
+                if exemption.is_some_and(|exemption| exemption.has(session, inode, client.epoch)) {
                     client.held.insert(inode, told);
                     self.holders.insert(inode, vec![session]);
                     self.held += 1;

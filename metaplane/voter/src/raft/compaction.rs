@@ -34,7 +34,7 @@ const LOG_ENTRIES_MAX: u64 = 1_000_000;
 pub(crate) const LAG_INTERVALS_MAX: u64 = 2;
 /// Every voter keeps this fraction of the least interval, so that a follower that lags a little
 /// needs no snapshot from a new leader.
-const KEPT_SHARE: u64 = 4;
+const RETAINED_LOG_DIVISOR: u64 = 4;
 /// Longest pause between two rounds. While the log grows, rounds are more frequent.
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// Measuring the state reads all of it. The pause afterwards is this multiple of its duration.
@@ -147,7 +147,7 @@ impl Compaction {
 
     /// The bytes of log that every voter keeps.
     fn retained_bytes(&self) -> u64 {
-        self.least / KEPT_SHARE
+        self.least / RETAINED_LOG_DIVISOR
     }
 
     /// The growth of the log that is worth a round, or a purge.
@@ -214,7 +214,7 @@ impl Compaction {
             |bytes| self.log.newest(Amount { bytes, entries: LAG_INTERVALS_MAX * LOG_ENTRIES_MAX });
         let wanted = newest(self.retained_bytes()).min(at.replicated);
         let until = wanted.max(newest(lag.max(self.retained_bytes()))).min(at.snapshot);
-        let freed = self.log.between(self.log.kept_from(), until);
+        let freed = self.log.between(self.log.retained_from(), until);
         if freed.entries == 0 || freed.bytes < self.step() && until < at.snapshot {
             return Ok(());
         }

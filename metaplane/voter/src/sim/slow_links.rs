@@ -154,7 +154,7 @@ fn a_leader_is_elected_over_slow_links_and_its_snapshot_arrives() {
         let away = follower_of(&first);
         world.crash(away);
         load(&first, 0..30, 5).await;
-        assert!(first.voter.log.kept_from() > 0, "the follower needs a snapshot");
+        assert!(first.voter.log.retained_from() > 0, "the follower needs a snapshot");
         world.net.faults().links.values_mut().for_each(|link| *link = SLOW);
         world.crash(first.id);
         world.start(away);

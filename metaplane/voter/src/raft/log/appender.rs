@@ -41,7 +41,7 @@ impl Aligned {
         Self { bytes, start }
     }
 
-    fn room(&self) -> usize {
+    fn capacity(&self) -> usize {
         self.bytes.len() - BLOCK
     }
 
@@ -53,10 +53,10 @@ impl Aligned {
 impl Appender {
     /// Opens a segment to append at `at`. All bytes from `at` on must be zeros.
     pub(super) fn open(disk: &dyn Disk, path: &Path, at: u64) -> io::Result<Self> {
-        let kept = (at % BLOCK as u64) as usize;
+        let tail_bytes = (at % BLOCK as u64) as usize;
         let mut buffer = Aligned::zeros(16 * BLOCK);
         let plain = disk.open(path, Open::Write)?;
-        plain.read_at(&mut buffer.get_mut(kept)[..], at - kept as u64)?;
+        plain.read_at(&mut buffer.get_mut(tail_bytes)[..], at - tail_bytes as u64)?;
         let (file, direct) = match disk.open(path, Open::Stable) {
             Ok(file) => (file, true),
             Err(e) if e.raw_os_error() == Some(nix::errno::Errno::EINVAL as i32) => (plain, false),
@@ -78,18 +78,18 @@ impl Appender {
             self.at += bytes.len() as u64;
             return Ok(());
         }
-        let kept = (self.at % BLOCK as u64) as usize;
-        let end = kept + bytes.len();
+        let tail_bytes = (self.at % BLOCK as u64) as usize;
+        let end = tail_bytes + bytes.len();
         let whole = end.next_multiple_of(BLOCK);
-        if whole > self.buffer.room() {
+        if whole > self.buffer.capacity() {
             let mut larger = Aligned::zeros(whole.next_power_of_two());
-            larger.get_mut(kept).copy_from_slice(self.buffer.get_mut(kept));
+            larger.get_mut(tail_bytes).copy_from_slice(self.buffer.get_mut(tail_bytes));
             self.buffer = larger;
         }
         let blocks = self.buffer.get_mut(whole);
-        blocks[kept..end].copy_from_slice(bytes);
+        blocks[tail_bytes..end].copy_from_slice(bytes);
         blocks[end..].fill(0);
-        self.file.write_at(blocks, self.at - kept as u64)?;
+        self.file.write_at(blocks, self.at - tail_bytes as u64)?;
         let last = end / BLOCK * BLOCK;
         blocks.copy_within(last..end, 0);
         self.at += bytes.len() as u64;

@@ -138,7 +138,7 @@ pub struct LogStore {
     gate: WriteGate,
     syncs: Arc<Syncs>,
     /// Entries before this index are purged, or will be as soon as Raft doesn't use them.
-    kept_from: watch::Sender<u64>,
+    retained_from: watch::Sender<u64>,
 }
 
 impl LogStore {
@@ -191,8 +191,20 @@ impl LogStore {
         let vote = Arc::new(Mutex::new(vote));
         let dir = dir.to_owned();
         let (disk, load) = (Arc::clone(disk), options.load);
-        let kept_from = watch::Sender::new(0);
-        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, gate, syncs, kept_from })
+        let retained_from = watch::Sender::new(0);
+        Ok(Self {
+            disk,
+            dir,
+            index,
+            vote,
+            jobs,
+            writer,
+            outstanding,
+            load,
+            gate,
+            syncs,
+            retained_from,
+        })
     }
 
     /// The number of the log's syncs, and their summed time in ms.
@@ -256,18 +268,18 @@ impl LogStore {
 
     /// Records that Raft was told to purge the entries before an index.
     pub(crate) fn keep_from(&self, index: u64) {
-        self.kept_from.send_replace(index);
+        self.retained_from.send_replace(index);
     }
 
     /// The first index that is still sent to followers. Earlier entries are about to be purged.
-    pub(crate) fn kept_from(&self) -> u64 {
-        *self.kept_from.borrow()
+    pub(crate) fn retained_from(&self) -> u64 {
+        *self.retained_from.borrow()
     }
 
     /// Returns when the entry at `index` is about to be purged.
     pub(crate) async fn until_dropped(&self, index: u64) {
         // The sender is part of `self`, so this doesn't fail.
-        let _ = self.kept_from.subscribe().wait_for(|from| index < *from).await;
+        let _ = self.retained_from.subscribe().wait_for(|from| index < *from).await;
     }
 
     /// Whether a vote is stable: this node has voted, or has followed a leader.
