@@ -1,5 +1,5 @@
-//! Files that are fetched ahead (docs/change/PROTOCOL.md, R169 and R170): few round trips, no old byte,
-//! and nothing of another user.
+//! Files that are fetched ahead (docs/change/PROTOCOL.md, R169 and R170): few round trips, no old
+//! byte, and nothing of another user.
 
 use crate::common::{TestCluster, until};
 use crate::tokens::Team;

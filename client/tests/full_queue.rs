@@ -1,5 +1,5 @@
-//! What may happen while a client has changes that the log lacks (docs/change/PROTOCOL.md, R143). A relay
-//! keeps them in the queue.
+//! What may happen while a client has changes that the log lacks (docs/change/PROTOCOL.md, R143). A
+//! relay keeps them in the queue.
 
 use crate::common::{TestCluster, new_file, queueing, until};
 use crate::inline_data::{bytes, check, flush, put};

@@ -1,5 +1,5 @@
-//! Small files whose bytes are sent with their names, as inline data (docs/change/PROTOCOL.md, R142 and
-//! R143).
+//! Small files whose bytes are sent with their names, as inline data (docs/change/PROTOCOL.md, R142
+//! and R143).
 
 use crate::common::{TestCluster, new_file};
 use crate::library::connect;

@@ -1,5 +1,5 @@
-//! Files that are open without a handle in the metadata plane's log (docs/change/PROTOCOL.md, R59): an
-//! open needs no log entry, and an open file is never removed.
+//! Files that are open without a handle in the metadata plane's log (docs/change/PROTOCOL.md, R59):
+//! an open needs no log entry, and an open file is never removed.
 
 use crate::common::{TestCluster, until};
 use ebb_client::{FileHandle, FileSystem, InodeId, OpenFlags, Owner, SetAttr};

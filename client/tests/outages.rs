@@ -134,8 +134,8 @@ async fn an_object_replaced_under_uncached_bytes_ends_the_handle_and_shows_at_on
     cluster.stop().await;
 }
 
-/// R40 (docs/change/PROTOCOL.md) with real servers: a name that another client has created is seen at
-/// once, also in a directory to which only this client had added names.
+/// R40 (docs/change/PROTOCOL.md) with real servers: a name that another client has created is seen
+/// at once, also in a directory to which only this client had added names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_name_that_another_client_adds_to_my_directory_is_seen_at_once() {
     let cluster = TestCluster::start(0).await;

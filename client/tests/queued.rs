@@ -1,5 +1,5 @@
-//! Files that a client creates without a request (docs/change/PROTOCOL.md, R49 and R143). Neither its own
-//! user nor other clients may notice that.
+//! Files that a client creates without a request (docs/change/PROTOCOL.md, R49 and R143). Neither
+//! its own user nor other clients may notice that.
 
 use crate::common::{TestCluster, new_file, queueing, until};
 use ebb_client::{

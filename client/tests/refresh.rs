@@ -1,5 +1,5 @@
-//! Open files show the changes of other clients (docs/change/PROTOCOL.md, R153), although their reader
-//! asks for no attributes.
+//! Open files show the changes of other clients (docs/change/PROTOCOL.md, R153), although their
+//! reader asks for no attributes.
 
 use crate::common::{TestCluster, new_file, until};
 use crate::queued::OWNER;

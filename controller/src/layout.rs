@@ -42,7 +42,8 @@ pub struct ClusterConfig {
     pub embedded_secret_key: String,
     /// Number of data nodes that a new cluster starts with.
     pub nodes: u32,
-    /// Automatic sizing: after the start, the load decides the number of nodes (docs/run/SIZING.md).
+    /// Automatic sizing: after the start, the load decides the number of nodes
+    /// (docs/run/SIZING.md).
     #[serde(default)]
     pub automatic: bool,
     /// Device space of each data node, in bytes.

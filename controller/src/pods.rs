@@ -1,5 +1,6 @@
-//! Data nodes that are the pods of a StatefulSet (docs/change/PROTOCOL.md, R138). This module decides, and
-//! does no I/O; the program `ebb-kubernetes` reads the StatefulSet and carries the steps out.
+//! Data nodes that are the pods of a StatefulSet (docs/change/PROTOCOL.md, R138). This module
+//! decides, and does no I/O; the program `ebb-kubernetes` reads the StatefulSet and carries the
+//! steps out.
 //!
 //! A StatefulSet has the pods `NAME-0` to `NAME-(replicas - 1)`, and each node has its pod's name.
 //! So the nodes of the lowest ordinals serve, and [`plan`](crate::plan::plan) drains the others.

@@ -6,8 +6,8 @@
 //!   window*.
 //! - **Which** node leaves, and when it may stop (I8), is decided by [`crate::plan`].
 //!
-//! docs/run/SIZING.md explains the rule to operators. The numbers in the comments below come from the
-//! simulations in `tests/sizing`. There, the *oracle* is a rule that knows the future load, and
+//! docs/run/SIZING.md explains the rule to operators. The numbers in the comments below come from
+//! the simulations in `tests/sizing`. There, the *oracle* is a rule that knows the future load, and
 //! *sort-video-sort* is a workload of three jobs in a row.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]

@@ -1,5 +1,5 @@
-//! The settings of a local cluster that `ebb up --config` reads from a file. docs/run/CONFIG.md says
-//! when to change each one.
+//! The settings of a local cluster that `ebb up --config` reads from a file. docs/run/CONFIG.md
+//! says when to change each one.
 
 use crate::error::ControllerError as Error;
 use serde::{Deserialize, Serialize};

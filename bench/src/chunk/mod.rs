@@ -28,8 +28,8 @@
 //! before, and the reads from memory are counted. Reads of 1 MiB are compared with `iperf3`.
 //! Smaller ones are compared with GETs of the same size from a Redis server, with 8 connections and
 //! as many requests in flight in total. A plain `read` should read the device. If the nodes keep
-//! copies in memory (`dram_bytes` in docs/run/CONFIG.md, on by default), it doesn't, and a note says
-//! so.
+//! copies in memory (`dram_bytes` in docs/run/CONFIG.md, on by default), it doesn't, and a note
+//! says so.
 //!
 //! Between two measurements the file is flushed to S3, so that no upload slows the next one. If a
 //! turn of writes is longer than the cluster's `flush_after_ms`, there are uploads in it.

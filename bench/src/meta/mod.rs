@@ -8,8 +8,8 @@
 //! of the creates' time.
 //!
 //! Rows named "library" use the client library. It answers creates before the file has a name
-//! (docs/change/PROTOCOL.md, R143), so their time ends with an fsync of the directory. Its stats are
-//! of names that it knows already, under leases (R52).
+//! (docs/change/PROTOCOL.md, R143), so their time ends with an fsync of the directory. Its stats
+//! are of names that it knows already, under leases (R52).
 //!
 //! There are two baselines in the same run. The first is the local file system: as many threads do
 //! the same phases with system calls, and then the creates again with an fsync of file and

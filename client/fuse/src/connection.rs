@@ -1,4 +1,5 @@
-//! The requests that have no reply yet, and the signals that end them (docs/change/PROTOCOL.md, R131).
+//! The requests that have no reply yet, and the signals that end them (docs/change/PROTOCOL.md,
+//! R131).
 //!
 //! The kernel's interrupt doesn't say which signal has come, and only the first signal is reported.
 //! Few programs expect EINTR from a call on a file, and many get SIGCHLD or SIGURG all the time. So

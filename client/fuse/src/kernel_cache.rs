@@ -1,5 +1,5 @@
-//! Decides how long the kernel may cache the attributes and names in replies (docs/change/PROTOCOL.md, R52
-//! to R54).
+//! Decides how long the kernel may cache the attributes and names in replies
+//! (docs/change/PROTOCOL.md, R52 to R54).
 //!
 //! The kernel may use attributes for a moment, or until the leader recalls them; then it is
 //! notified to drop them. Names can't be recalled like that: to drop a name, the kernel locks the

@@ -17,8 +17,8 @@
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
 //!
-//! [`mount`] serves a mount in this process. With a supervisor ([`supervise`], [`SupervisorLink`]) the mount
-//! outlives the process that serves it.
+//! [`mount`] serves a mount in this process. With a supervisor ([`supervise`], [`SupervisorLink`])
+//! the mount outlives the process that serves it.
 
 mod answer;
 mod connection;

@@ -68,8 +68,9 @@ impl Shared {
         self.fs.setattr(inode, set).await
     }
 
-    /// Refuses to write to a file without a name, because the data would be lost (docs/change/PROTOCOL.md,
-    /// R72). The kernel may have found the file by a name that another client has just removed.
+    /// Refuses to write to a file without a name, because the data would be lost
+    /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a name that another
+    /// client has just removed.
     async fn check_named(&self, inode: InodeId, thread: u32) -> Result<()> {
         match self.fs.getattr(inode).await?.nlink {
             0 => Err(self.refuse_once(inode, thread)),

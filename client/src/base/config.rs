@@ -44,8 +44,8 @@ pub struct Config {
     /// restart.
     pub timeout: Duration,
     /// Lets changes in a delegated directory return before they are durable: creates, closes of
-    /// small new files, removals and changes of attributes (docs/change/PROTOCOL.md, R143). A mount sets
-    /// this.
+    /// small new files, removals and changes of attributes (docs/change/PROTOCOL.md, R143). A mount
+    /// sets this.
     pub queues_changes: bool,
     /// An open compares a file with its S3 object, unless the file is leased and the last
     /// comparison is younger than this.

@@ -1,5 +1,5 @@
-//! Opens files for reading under a lease ([`crate::open::open_lease`]). Such an open needs no entry in
-//! the metadata plane's log, and mostly no request (docs/change/PROTOCOL.md, R59 and R169).
+//! Opens files for reading under a lease ([`crate::open::open_lease`]). Such an open needs no entry
+//! in the metadata plane's log, and mostly no request (docs/change/PROTOCOL.md, R59 and R169).
 
 use crate::Result;
 use crate::base::error::ClientError;

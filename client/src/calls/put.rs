@@ -1,5 +1,5 @@
-//! Puts of small whole files. The bytes are sent with the name, as inline data (docs/change/PROTOCOL.md,
-//! R142). In a delegated directory the put only joins the queue (R143).
+//! Puts of small whole files. The bytes are sent with the name, as inline data
+//! (docs/change/PROTOCOL.md, R142). In a delegated directory the put only joins the queue (R143).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 impl FileSystem {
-    /// Creates a file of at most [`InlineData::BYTES_MAX`] bytes in one step, in the place of an existing
-    /// one if `new_file.replace` allows it. Returns the file's attributes.
+    /// Creates a file of at most [`InlineData::BYTES_MAX`] bytes in one step, in the place of an
+    /// existing one if `new_file.replace` allows it. Returns the file's attributes.
     ///
     /// With `wait`, the file is durable when this returns. Without `wait`, a put in a delegated
     /// directory is queued, and becomes durable within 0.2 s. Other clients that look the name up

@@ -1,5 +1,6 @@
-//! Changes in delegated directories, which join the queue instead of being sent (docs/change/PROTOCOL.md,
-//! R143). Each function returns `None` or `false` if its change needs a request.
+//! Changes in delegated directories, which join the queue instead of being sent
+//! (docs/change/PROTOCOL.md, R143). Each function returns `None` or `false` if its change needs a
+//! request.
 
 use crate::Result;
 use crate::calls::fs::FileSystem;

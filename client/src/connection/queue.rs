@@ -1,6 +1,6 @@
-//! The queue of changes in delegated directories (docs/change/PROTOCOL.md, R49 and R143). [`Delegated`]
-//! makes the decisions, without I/O. This module adds the lock, the clocks, and the calls that wait
-//! for the queue. [`crate::connection::sender`] has the background tasks.
+//! The queue of changes in delegated directories (docs/change/PROTOCOL.md, R49 and R143).
+//! [`Delegated`] makes the decisions, without I/O. This module adds the lock, the clocks, and the
+//! calls that wait for the queue. [`crate::connection::sender`] has the background tasks.
 //!
 //! Lock order: the queue's lock is taken before the locks of open inodes and of the cache.
 

@@ -227,8 +227,8 @@ impl<O: Observer> Delegated<O> {
         self.nodes.get(&file).is_some_and(|node| node.awaits_inline_data)
     }
 
-    /// Gives a file that [`Self::awaits_inline_data`] its attributes, and its inline data of at most
-    /// [`InlineData::BYTES_MAX`]. If `inline_data` returns `None`, the file goes on waiting.
+    /// Gives a file that [`Self::awaits_inline_data`] its attributes, and its inline data of at
+    /// most [`InlineData::BYTES_MAX`]. If `inline_data` returns `None`, the file goes on waiting.
     pub fn fill(
         &mut self,
         file: InodeId,

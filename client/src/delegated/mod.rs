@@ -294,8 +294,8 @@ impl<O: Observer> Delegated<O> {
         Some((entries, rest.next().is_none()))
     }
 
-    /// Lets the kernel cache the attributes of an inode, and the names in it, for [`KERNEL_CACHE_TTL`]. Returns
-    /// `false` if the delegation that covers them may end sooner.
+    /// Lets the kernel cache the attributes of an inode, and the names in it, for
+    /// [`KERNEL_CACHE_TTL`]. Returns `false` if the delegation that covers them may end sooner.
     pub fn allow_kernel_cache(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self.nodes.get(&inode).map(|node| node.dir).filter(|_| !self.holds(inode));
         let held = self.held.get_mut(&parent.unwrap_or(inode)).filter(|held| !held.is_closing);

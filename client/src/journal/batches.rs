@@ -1,5 +1,5 @@
-//! The queue's copy in the journal (docs/change/PROTOCOL.md, R132). A batch has one record, and an extent
-//! to which its changes are appended. The next server sends the batch again.
+//! The queue's copy in the journal (docs/change/PROTOCOL.md, R132). A batch has one record, and an
+//! extent to which its changes are appended. The next server sends the batch again.
 
 use crate::journal::call::SystemCall;
 use crate::journal::file::{EXTENT_BYTES, Entry, Extent, Journal};

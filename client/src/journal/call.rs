@@ -1,5 +1,5 @@
-//! The system call that a task works for (docs/change/PROTOCOL.md, R131 and R133). A mount has one for
-//! each request of the kernel. Other users of the library have none.
+//! The system call that a task works for (docs/change/PROTOCOL.md, R131 and R133). A mount has one
+//! for each request of the kernel. Other users of the library have none.
 //!
 //! A [`SystemCall`] makes each effect happen at most once. No effect begins after an interrupt has
 //! ended the call. No effect is repeated when the kernel sends the call again to the next server.

@@ -1,4 +1,5 @@
-//! A cache for the bytes of small files that were opened under a lease (docs/change/PROTOCOL.md, R170).
+//! A cache for the bytes of small files that were opened under a lease (docs/change/PROTOCOL.md,
+//! R170).
 //!
 //! A [`Content`] belongs to one version of its file. Its bytes are read under the grant that came
 //! with that version. They are used only while the metadata cache has that version under a lease.

@@ -1,4 +1,5 @@
-//! The cache of names and attributes (docs/change/PROTOCOL.md, R52 to R55), and the open leases (R59).
+//! The cache of names and attributes (docs/change/PROTOCOL.md, R52 to R55), and the open leases
+//! (R59).
 
 use crate::Result;
 use crate::known::contents::{Content, Contents};

@@ -1,4 +1,5 @@
-//! Decides which other files are prefetched by the request for an open (docs/change/PROTOCOL.md, R59).
+//! Decides which other files are prefetched by the request for an open (docs/change/PROTOCOL.md,
+//! R59).
 //!
 //! A program that reads a tree opens files in the order of their listings. Such consecutive opens
 //! form a *streak*. An open that needs a request prefetches twice as many files as the streak has,

@@ -509,8 +509,8 @@ impl Cache {
     }
 
     /// Caches nothing more of an inode until [`Self::end_change`]. Must follow the removal of what
-    /// an operation changes. Returns the entry for the operation's `recall_exempt` list: the promise
-    /// holds in the present epoch of `shard`.
+    /// an operation changes. Returns the entry for the operation's `recall_exempt` list: the
+    /// promise holds in the present epoch of `shard`.
     pub fn begin_change(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
         *self.changing.entry(inode).or_default() += 1;
         (inode, self.epoch(shard))

@@ -1,5 +1,5 @@
-//! The client's cache of metadata, which it may use while it has a lease (docs/change/PROTOCOL.md, R52 to
-//! R55 and R59). No I/O and no clock. The messages are in [`ebb_metaplane_protocol::lease`].
+//! The client's cache of metadata, which it may use while it has a lease (docs/change/PROTOCOL.md,
+//! R52 to R55 and R59). No I/O and no clock. The messages are in [`ebb_metaplane_protocol::lease`].
 //!
 //! A lookup first asks the [`Cache`] (`cache`). On a miss the caller takes a [`Ticket`], sends the
 //! request, and stores the reply with the ticket; the cache refuses a reply that a recall may have

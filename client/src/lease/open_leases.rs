@@ -155,7 +155,8 @@ impl Cache {
         self.good_attr(inode, now)
     }
 
-    /// Opens a file right after [`Self::store_leased_file`] has cached it, however long the request took.
+    /// Opens a file right after [`Self::store_leased_file`] has cached it, however long the request
+    /// took.
     pub fn open_fetched(&mut self, file: LeasedFile, now: Instant) -> Option<LeasedOpen> {
         let cached = self.open_leases.cached.get_mut(file.attr.inode)?;
         cached.opened = Some(now);

@@ -39,8 +39,8 @@ pub(crate) struct SessionHandle {
     pub(crate) write: bool,
 }
 
-/// Limit of [`InodeState::writers`], so that the inode's record fits into a slot of the journal. The
-/// next server repeats the writes of calls that were dropped from the list. That does no harm,
+/// Limit of [`InodeState::writers`], so that the inode's record fits into a slot of the journal.
+/// The next server repeats the writes of calls that were dropped from the list. That does no harm,
 /// because those writes have fixed offsets. An append is never dropped: the kernel begins no other
 /// write to the file while an append waits for its reply.
 const WRITERS_MAX: usize = 32;

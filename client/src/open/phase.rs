@@ -1,5 +1,5 @@
-//! The phase of an open file: what keeps it open at the metadata plane (docs/change/PROTOCOL.md, R49, R59
-//! and R133).
+//! The phase of an open file: what keeps it open at the metadata plane (docs/change/PROTOCOL.md,
+//! R49, R59 and R133).
 //!
 //! ```text
 //! create in a delegated directory ──► Queued ────┐

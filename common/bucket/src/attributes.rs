@@ -219,8 +219,8 @@ fn parse_time(text: &str) -> Option<Timestamp> {
     i64::try_from(nanos).ok().map(Timestamp)
 }
 
-/// Marks an object as ours and names the attempt that wrote it (docs/change/PROTOCOL.md, section 8). If a
-/// HEAD after a lost reply returns a nonce that was logged, that attempt succeeded.
+/// Marks an object as ours and names the attempt that wrote it (docs/change/PROTOCOL.md, section
+/// 8). If a HEAD after a lost reply returns a nonce that was logged, that attempt succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EbbTag {
     pub cluster: u128,

@@ -54,8 +54,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const LEAVING_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
-/// The pause after a failed accept, for example without file descriptors, and between two checks for
-/// a free connection.
+/// The pause after a failed accept, for example without file descriptors, and between two checks
+/// for a free connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Answers a request.

@@ -1,5 +1,5 @@
-//! Changes that a client has made without a request, as they go to the leader (docs/change/PROTOCOL.md,
-//! R143). `client/src/delegated` makes them.
+//! Changes that a client has made without a request, as they go to the leader
+//! (docs/change/PROTOCOL.md, R143). `client/src/delegated` makes them.
 
 use crate::attr::{Attr, FileKind, Time};
 use crate::op::Name;

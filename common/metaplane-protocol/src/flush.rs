@@ -28,8 +28,8 @@ pub const SHORT_LIVED_PUT_S: u64 = 40;
 /// request's body. So a larger PUT may take effect long after it has expired, unless its sender is
 /// known to have stopped.
 pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
-/// A short-lived PUT takes effect within this many ms, or never: [`SHORT_LIVED_PUT_S`], plus 10 s for
-/// S3's work on a request that it has accepted.
+/// A short-lived PUT takes effect within this many ms, or never: [`SHORT_LIVED_PUT_S`], plus 10 s
+/// for S3's work on a request that it has accepted.
 pub const SHORT_LIVED_PUT_LANDS_MS: u64 = (SHORT_LIVED_PUT_S + 10) * 1_000;
 
 /// Result of the seals of an inode.
@@ -45,8 +45,8 @@ pub struct SealedInode {
     pub high_water: u64,
     /// 128 random bits for the attempt, made by the leader.
     pub nonce: u128,
-    /// When the PUT expires: [`SHORT_LIVED_PUT_S`] from now, in seconds since 1970 by S3's clock. `None`:
-    /// S3 doesn't support short-lived requests.
+    /// When the PUT expires: [`SHORT_LIVED_PUT_S`] from now, in seconds since 1970 by S3's clock.
+    /// `None`: S3 doesn't support short-lived requests.
     pub expires_s: Option<u64>,
 }
 

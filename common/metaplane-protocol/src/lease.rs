@@ -1,5 +1,5 @@
-//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and the
-//! times on which clients and the leader agree.
+//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and
+//! the times on which clients and the leader agree.
 //!
 //! A client answers from its cache (`client/src/lease`) without a request, and never with old data.
 //! The leader (`metaplane/voter/src/leases`) notes the data that each client got, and recalls it

@@ -7,8 +7,8 @@
 //!
 //! A create, for example, is an `Op::Create` (`op`) in a `Request::Mutate`. `shards` says which
 //! metadata shard gets it. There `rights` says what a token needs for it, according to the users
-//! and volumes of `user_table`, and `touches` lists the names that it concerns. The leader wraps it in
-//! a `command` for the log. The reply has the file's `attr`, or an `error`, and `lease` lets the
+//! and volumes of `user_table`, and `touches` lists the names that it concerns. The leader wraps it
+//! in a `command` for the log. The reply has the file's `attr`, or an `error`, and `lease` lets the
 //! client cache it. Later the leader stores the file in S3, with the plans and results of `flush`.
 //! In a delegated directory, the same create is one change of a `batch`.
 //!
@@ -72,8 +72,8 @@ pub enum Request {
         /// Inodes that the client removed from its cache before this operation, each with the
         /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
         dropped: Vec<(InodeId, u64)>,
-        /// Inodes that the operation needn't recall from this client (the leader's `RecallExemption`), each
-        /// with the client's epoch; at most [`lease::DROPPED_MAX`].
+        /// Inodes that the operation needn't recall from this client (the leader's
+        /// `RecallExemption`), each with the client's epoch; at most [`lease::DROPPED_MAX`].
         recall_exempt: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.

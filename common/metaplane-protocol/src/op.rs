@@ -195,9 +195,9 @@ pub enum Op {
         /// Group.
         gid: u32,
     },
-    /// Claims the end of a file, so that only this session appends (docs/change/PROTOCOL.md, R71). Until
-    /// the session returns the claim ([`crate::lock::end`]) or closes the file, no other session
-    /// opens it for writing or sets its size. Reply [`OpReply::Opened`].
+    /// Claims the end of a file, so that only this session appends (docs/change/PROTOCOL.md, R71).
+    /// Until the session returns the claim ([`crate::lock::end`]) or closes the file, no other
+    /// session opens it for writing or sets its size. Reply [`OpReply::Opened`].
     Append {
         /// The file.
         inode: InodeId,
@@ -235,7 +235,8 @@ pub enum Op {
         /// Its minimum size, in bytes.
         size: u64,
     },
-    /// Like [`Op::Mkdir`], for a directory that gets no marker (docs/change/PROTOCOL-GATEWAY.md, R127).
+    /// Like [`Op::Mkdir`], for a directory that gets no marker (docs/change/PROTOCOL-GATEWAY.md,
+    /// R127).
     Imply {
         /// Directory.
         parent: InodeId,
@@ -310,8 +311,8 @@ pub struct Publish {
 /// Where the bytes of a [`Publish`] are.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Source {
-    /// In the request, as inline data (R142). `TooLarge` above [`InlineData::BYTES_MAX`], and if the
-    /// table of inline data is full.
+    /// In the request, as inline data (R142). `TooLarge` above [`InlineData::BYTES_MAX`], and if
+    /// the table of inline data is full.
     InlineData(InlineData),
     /// On the nodes, in a file of [`Op::Reserve`].
     Reserved {

@@ -70,11 +70,12 @@ pub enum Query {
     Closing(InodeId),
     /// Extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
-    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply [`QueryReply::IsWriteThrough`].
+    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply
+    /// [`QueryReply::IsWriteThrough`].
     IsWriteThrough(InodeId),
     /// Opens a file for reading under an open lease, which needs no log entry: the leader notes it
-    /// in memory (docs/change/PROTOCOL.md, R59). Also grants open leases on files that may be opened next.
-    /// Only for sessions with a cache. Reply [`QueryReply::Fetched`].
+    /// in memory (docs/change/PROTOCOL.md, R59). Also grants open leases on files that may be
+    /// opened next. Only for sessions with a cache. Reply [`QueryReply::Fetched`].
     Fetch(InodeId, Ahead),
     /// A [`Query::Fetch`] of the file at a name; the lease also covers the entry. If the name has
     /// no file that can be opened under a lease, the reply is that of [`Query::Lookup`].
@@ -111,8 +112,8 @@ pub enum Query {
         after: Option<(InodeId, HandleId)>,
     },
     /// Like [`Query::GetAttr`] of a file, but recalls no delegation. In a reply without a lease
-    /// only the lineage and the etag are certain: no queued change alters those (docs/change/PROTOCOL.md,
-    /// R153).
+    /// only the lineage and the etag are certain: no queued change alters those
+    /// (docs/change/PROTOCOL.md, R153).
     Version(InodeId),
 }
 

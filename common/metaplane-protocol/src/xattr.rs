@@ -60,9 +60,9 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
 /// it.
 const QUOTA: &[u8] = b"trusted.ebb.quota";
 
-/// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md, R120).
-/// [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on nodes,
-/// and requests to S3.
+/// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
+/// R120). [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on
+/// nodes, and requests to S3.
 pub fn is_for_operators(name: &[u8]) -> bool {
     name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }

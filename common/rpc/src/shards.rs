@@ -92,8 +92,8 @@ impl MetaClient {
     ///
     /// A mutation can return `Elsewhere`. Then it was redirected from shard to shard, because its
     /// inode kept moving, until a redirect named a shard that it had already visited. No shard has
-    /// applied the mutation, or will under this sequence number (docs/change/PROTOCOL.md, R70). The caller
-    /// must retry with a new number.
+    /// applied the mutation, or will under this sequence number (docs/change/PROTOCOL.md, R70). The
+    /// caller must retry with a new number.
     #[boxed]
     pub async fn call_in_doubt(
         &self,

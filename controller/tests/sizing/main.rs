@@ -2,7 +2,8 @@
 //! cluster, and how often it has too few nodes. The constants were chosen with another program, the
 //! reference; here each trace must give nearly the same results as there.
 //!
-//! `cargo test -p ebb-controller --test sizing -- --nocapture` prints the table of docs/run/SIZING.md.
+//! `cargo test -p ebb-controller --test sizing -- --nocapture` prints the table of
+//! docs/run/SIZING.md.
 
 mod cluster;
 mod traces;

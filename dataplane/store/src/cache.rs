@@ -7,8 +7,8 @@
 //! each further read earns one more pass through the queue, three at most. So a scan, which reads
 //! everything once, takes only a tenth of the space from data that is read often.
 //!
-//! The cache remembers evicted chunks ([`crate::ghost`]). S3-FIFO admits those that return soon to the
-//! main queue. That is right for a skewed load. But in training epochs over a data set that is
+//! The cache remembers evicted chunks ([`crate::ghost`]). S3-FIFO admits those that return soon to
+//! the main queue. That is right for a skewed load. But in training epochs over a data set that is
 //! larger than the cache, all chunks return, and each would displace one that is needed sooner. So
 //! unless the reads show a skewed load ([`LoadClassifier`]), returning chunks enter a third queue,
 //! `back`. At its end a chunk is compared with the chunk that S3-FIFO would evict

@@ -1,6 +1,6 @@
-//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data blocks, save
-//! the index to the inactive area, sync, rewrite the four superblocks one after another, and only
-//! then free the journal space. The store continues to work between the steps.
+//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data
+//! blocks, save the index to the inactive area, sync, rewrite the four superblocks one after
+//! another, and only then free the journal space. The store continues to work between the steps.
 
 use crate::error::CompletionError;
 use crate::extent::{BlockRun, normalise, subtract};

@@ -1,4 +1,5 @@
-//! The journal ring: batches of records, chained by checksum, one write each (docs/change/FORMAT.md §4).
+//! The journal ring: batches of records, chained by checksum, one write each
+//! (docs/change/FORMAT.md §4).
 //!
 //! Positions are virtual page numbers that only grow. The ring page is the position modulo the
 //! ring's size. A batch never wraps: if it doesn't fit before the ring's end, it starts at the next

@@ -1,7 +1,8 @@
 //! Journal records. Each describes a mutation independently of the index's current state. The same
 //! records applied in the same order to the same state give the same state: recovery is a replay.
 //!
-//! Layout in docs/change/FORMAT.md §4.3: `u8 type, u8 0, u16 0, u32 body bytes, body`, padded to 8 bytes.
+//! Layout in docs/change/FORMAT.md §4.3: `u8 type, u8 0, u16 0, u32 body bytes, body`, padded to 8
+//! bytes.
 
 use crate::codec::{Put, Reader};
 use crate::extent::{BlockRun, Extent, ExtentList};

@@ -1,5 +1,5 @@
-//! Locks in the state machine (docs/change/PROTOCOL.md, R57). They are in the log, and end with the handle
-//! or session that they depend on.
+//! Locks in the state machine (docs/change/PROTOCOL.md, R57). They are in the log, and end with the
+//! handle or session that they depend on.
 
 use crate::common::{READ, WRITE, World, is_again};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};

@@ -396,7 +396,8 @@ impl Flusher {
         Ok(AttemptResult::Foreign(attributes::foreign(&self.objects.bucket, key, &info).await?))
     }
 
-    /// Begins the wait for each new request in doubt, and logs the time that is left for the others.
+    /// Begins the wait for each new request in doubt, and logs the time that is left for the
+    /// others.
     async fn log_time_left(&self, work: &[KeyWork], doubts: &mut Doubts) -> FsResult<()> {
         let mut shorter = Vec::new();
         for w in work {

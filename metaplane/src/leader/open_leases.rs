@@ -1,6 +1,6 @@
-//! Open leases (docs/change/PROTOCOL.md, R59): a client may have a file open for reading under a lease,
-//! without a handle in the log. When such a file loses its last name, the leader recalls the open
-//! leases, and then removes the file.
+//! Open leases (docs/change/PROTOCOL.md, R59): a client may have a file open for reading under a
+//! lease, without a handle in the log. When such a file loses its last name, the leader recalls the
+//! open leases, and then removes the file.
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;

@@ -1,6 +1,6 @@
-//! Opens a file for reading under a lease, without a log entry (docs/change/PROTOCOL.md, R59). The reply
-//! also has the files and listings that the client will probably need next. So has the reply to a
-//! lookup.
+//! Opens a file for reading under a lease, without a log entry (docs/change/PROTOCOL.md, R59). The
+//! reply also has the files and listings that the client will probably need next. So has the reply
+//! to a lookup.
 //!
 //! An open may wait only for its own file. So a walk first chooses further files that need no
 //! request to S3 and no recall. Then one read of the state returns all of them, under one lease.

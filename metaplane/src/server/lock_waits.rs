@@ -1,6 +1,7 @@
-//! The requests that wait for locks (docs/change/PROTOCOL.md, R57), and the locks that may be about to end
-//! (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The leader keeps
-//! this in memory only, not in the log: waiting clients repeat their request every second.
+//! The requests that wait for locks (docs/change/PROTOCOL.md, R57), and the locks that may be about
+//! to end (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The
+//! leader keeps this in memory only, not in the log: waiting clients repeat their request every
+//! second.
 
 use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};

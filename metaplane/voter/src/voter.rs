@@ -282,7 +282,8 @@ impl Voter {
         }
     }
 
-    /// Returns when no client uses outdated cached metadata any more (docs/change/PROTOCOL.md, R53).
+    /// Returns when no client uses outdated cached metadata any more (docs/change/PROTOCOL.md,
+    /// R53).
     async fn settle(
         &self,
         waits: &[u64],

@@ -1,6 +1,7 @@
 //! The specification of a small directory tree: the effect and the answer of each operation.
 //!
-//! The model checks what docs/use/SEMANTICS.md, docs/change/PROTOCOL.md and `Query` promise, and nothing more:
+//! The model checks what docs/use/SEMANTICS.md, docs/change/PROTOCOL.md and `Query` promise, and
+//! nothing more:
 //!
 //! - An operation on names takes effect at one moment, completely, and once, even if it was sent
 //!   several times. Every client sees a file as soon as its create has returned, even if it is

@@ -1,5 +1,5 @@
-//! The options of `ebb up` that say how the cluster uses its bucket (docs/run/BUCKETS.md). The cluster
-//! stores them, and a later `ebb up` changes only the options that it is given.
+//! The options of `ebb up` that say how the cluster uses its bucket (docs/run/BUCKETS.md). The
+//! cluster stores them, and a later `ebb up` changes only the options that it is given.
 
 use clap::Args;
 use ebb_cli::exit::CliError;

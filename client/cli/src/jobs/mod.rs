@@ -1,4 +1,5 @@
-//! Jobs: directories that are removed when no session and no time limit holds them (docs/use/JOBS.md).
+//! Jobs: directories that are removed when no session and no time limit holds them
+//! (docs/use/JOBS.md).
 //!
 //! The path of `ebb job run -- COMMAND`: `commands.rs` has the subcommands of `ebb job`, and passes
 //! this one to `run.rs`. That file opens a session, and begins a job that the session holds.

@@ -61,10 +61,11 @@ const FUSE: u64 = makedev(10, 229);
 /// What a process of `ebb mount --foreground` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The process that the user has started. It checks its arguments, and calls [`become_supervisor`].
+    /// The process that the user has started. It checks its arguments, and calls
+    /// [`become_supervisor`].
     First,
-    /// The supervisor. It calls [`supervise`] before anything else, because each page of code that it
-    /// runs adds to its memory.
+    /// The supervisor. It calls [`supervise`] before anything else, because each page of code that
+    /// it runs adds to its memory.
     Supervisor,
     /// The server of the mount ([`SupervisorLink`]).
     Server,

@@ -118,8 +118,8 @@ impl Bucket {
         Self { signed_at, ..self.clone() }
     }
 
-    /// Returns a handle whose requests expire [`SHORT_LIVED_TTL`] from now. `None`: the server's time is
-    /// unknown.
+    /// Returns a handle whose requests expire [`SHORT_LIVED_TTL`] from now. `None`: the server's
+    /// time is unknown.
     pub fn short_lived(&self) -> Option<Self> {
         Some(self.until(Some(self.server_time_s()? + SHORT_LIVED_TTL.as_secs())))
     }

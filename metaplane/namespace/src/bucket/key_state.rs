@@ -53,8 +53,8 @@ pub(crate) struct Attempt {
     /// How a store is sent. S3 servers differ in which conditions they support for each kind of
     /// request.
     pub(crate) method: Option<UploadMethod>,
-    /// A short-lived PUT: it lands within [`SHORT_LIVED_PUT_LANDS_MS`] or never, whatever its sender
-    /// does.
+    /// A short-lived PUT: it lands within [`SHORT_LIVED_PUT_LANDS_MS`] or never, whatever its
+    /// sender does.
     pub(crate) is_short_lived: bool,
 }
 

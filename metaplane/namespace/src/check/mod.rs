@@ -7,8 +7,8 @@
 //! changed since.
 //!
 //! [`Check::step`] reads a page of records, and passes each to the file for its table: `inodes`
-//! (also names and directories), `references` (sessions, handles, keys, the map), `volumes`, or `derived`
-//! for records that follow from others.
+//! (also names and directories), `references` (sessions, handles, keys, the map), `volumes`, or
+//! `derived` for records that follow from others.
 //!
 //! Doesn't compare with S3 (revalidation and listings do that), nor with data nodes.
 

@@ -1,7 +1,7 @@
-//! Open leases: files that a session may have open without a handle in the log (docs/change/PROTOCOL.md,
-//! R59). Only the leader knows the files; the log knows the sessions that may have any. While there
-//! is such a session, an unlinked file *lingers*: it stays until the leader reports that no session
-//! has an open lease on it.
+//! Open leases: files that a session may have open without a handle in the log
+//! (docs/change/PROTOCOL.md, R59). Only the leader knows the files; the log knows the sessions that
+//! may have any. While there is such a session, an unlinked file *lingers*: it stays until the
+//! leader reports that no session has an open lease on it.
 
 use crate::Reader;
 use crate::state::dirtiness::Phase;
