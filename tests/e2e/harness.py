@@ -3,7 +3,7 @@
 Nothing is simulated: `ebb up` starts the servers, the mount is a kernel mount, and s5cmd and moto
 are programs of other projects.
 
-How a test runs: run.py starts it in a process of its own, in a `Sandbox`. The test gets a `cluster`,
+run.py starts each test in a process of its own, in a `Sandbox`. The test gets a `cluster`,
 whose S3 server may be one of buckets.py, behind the faults of front.py. It mounts (`Cluster.mount`)
 and works with plain system calls. Before it reads a counter or a warning it calls `Cluster.settle`.
 For an effect of background work it calls `wait_for`. `check` states the property. At the end

@@ -10,7 +10,7 @@
 take URLs such as `ebb://results/table.parquet`.
 """
 
-# The path of one `get`: `_client.py` has the public call. `_session.py` resolves its path, and gives
+# One `get`, in steps: `_client.py` has the public call. `_session.py` resolves its path, and gives
 # it the connection. `_steps.py` has the call's steps as a generator, which yields calls of the
 # native module (`_native.pyi`, and ../src). `_steps.run` waits for each of these in the caller's
 # thread, and `_aio.py` does the same in an event loop. `_io.py` has open files on the same steps,

@@ -91,39 +91,12 @@ enum Break {
 
 #[derive(Clone)]
 enum Message {
-    Query {
-        id: usize,
-        ticket: Ticket,
-    },
-    Told {
-        id: usize,
-        ticket: Ticket,
-        saw: Vec<Version>,
-        lease: Option<Lease>,
-    },
-    Op {
-        id: usize,
-        ticket: Ticket,
-        dropped: Vec<(InodeId, u64)>,
-        recall_exempt: Vec<(InodeId, u64)>,
-    },
-    Done {
-        id: usize,
-        ticket: Ticket,
-        saw: Vec<Version>,
-        lease: Option<Lease>,
-    },
-    Watch {
-        shard: usize,
-        watch: Watch,
-        sent: Instant,
-    },
-    WatchReply {
-        shard: usize,
-        watch: Watch,
-        sent: Instant,
-        answer: WatchReply,
-    },
+    Query { id: usize, ticket: Ticket },
+    Told { id: usize, ticket: Ticket, saw: Vec<Version>, lease: Option<Lease> },
+    Op { id: usize, ticket: Ticket, dropped: Vec<(InodeId, u64)>, exempted: Vec<(InodeId, u64)> },
+    Done { id: usize, ticket: Ticket, saw: Vec<Version>, lease: Option<Lease> },
+    Watch { shard: usize, watch: Watch, sent: Instant },
+    WatchReply { shard: usize, watch: Watch, sent: Instant, answer: WatchReply },
 }
 
 /// An item and its version.
@@ -329,11 +302,10 @@ impl Sim {
             }
         }
         let mut inodes = ids(&changes);
-        let recall_exempt = inodes.iter().map(|id| cache.begin_change(*id, shard as u8));
+        let exempted = inodes.iter().map(|id| cache.begin_change(*id, shard as u8));
         // Without an epoch, this simulation's first inode would stand for all.
-        let recall_exempt = Vec::from_iter(
-            recall_exempt.filter(|recall_exempt| *recall_exempt != RecallExemption::ALL),
-        );
+        let exempted =
+            Vec::from_iter(exempted.filter(|exempted| *exempted != RecallExemption::ALL));
         if self.without == Break::CachedWhileChanging {
             cache.end_change(&std::mem::take(&mut inodes), |_| {});
         }
@@ -345,7 +317,7 @@ impl Sim {
         let ticket = cache.asks(self.now);
         let asked = self.begin(reads, changes);
         self.asked[asked].in_flight = Some((client, inodes));
-        let op = Message::Op { id: asked, ticket, dropped, recall_exempt };
+        let op = Message::Op { id: asked, ticket, dropped, exempted };
         if self.rng.random_range(0..5) == 0 {
             self.send(client, op.clone());
         }
@@ -454,7 +426,7 @@ impl Sim {
                 let told = Message::Told { id: asked, ticket, saw: self.see(&reads), lease };
                 self.waiting.push((shard, waits, client, told));
             }
-            Message::Op { id: asked, ticket, mut dropped, mut recall_exempt } => {
+            Message::Op { id: asked, ticket, mut dropped, mut exempted } => {
                 if self.without == Break::LateCommand {
                     dropped.iter_mut().for_each(|d| d.1 |= u64::MAX >> 8);
                 }
@@ -467,9 +439,9 @@ impl Sim {
                 if self.without == Break::ExemptThoughOthersChange {
                     // For any session, and for any change.
                     exempt = self.rng.random_range(0..CLIENTS);
-                    recall_exempt = vec![RecallExemption::ALL];
+                    exempted = vec![RecallExemption::ALL];
                 }
-                let exemption = RecallExemption { session: session(exempt), dirs: &recall_exempt };
+                let exemption = RecallExemption { session: session(exempt), dirs: &exempted };
                 let mut waits = self.apply(shard, asked, exemption);
                 if self.without == Break::OpsDoNotWait {
                     waits.clear();
@@ -599,8 +571,8 @@ impl Sim {
                 for (_, _, client, message) in refused {
                     match message {
                         Message::Done { id, ticket, .. } => {
-                            let (dropped, recall_exempt) = (Vec::new(), Vec::new());
-                            self.send(client, Message::Op { id, ticket, dropped, recall_exempt });
+                            let (dropped, exempted) = (Vec::new(), Vec::new());
+                            self.send(client, Message::Op { id, ticket, dropped, exempted });
                         }
                         Message::Told { id, ticket, .. } => {
                             self.send(client, Message::Query { id, ticket });

@@ -396,7 +396,7 @@ fn a_failed_device_takes_nothing_more() {
 fn a_seal_in_one_group_does_not_affect_another() {
     let mut r = rig();
     let far = (1..)
-        .map(|run| ChunkIndex(run * 4))
+        .map(|stripe| ChunkIndex(stripe * 4))
         .find(|chunk| Scope::of(INODE, *chunk, 8) != SCOPE)
         .expect("another group");
     let other = Scope::of(INODE, far, 8);

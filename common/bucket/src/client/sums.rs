@@ -197,7 +197,7 @@ mod tests {
     fn each_section_of_a_large_object_is_read_alone() {
         let (etag, parts) = (Etag::new("abc-6667"), 2 * SECTION_LINES as u32 + 1);
         let crcs: Vec<Vec<u32>> =
-            (0..parts).map(|run| (run * 64..run * 64 + 64).collect()).collect();
+            (0..parts).map(|part| (part * 64..part * 64 + 64).collect()).collect();
         let size = u64::from(parts) * SUMMED_PART_BYTES;
         let text = encode(&etag, size, &crcs);
         for (section, text) in text.as_bytes().chunks(SECTION_BYTES as usize).enumerate() {
