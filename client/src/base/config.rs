@@ -8,7 +8,7 @@ const WRITE_BUFFER_BYTES_DEFAULT: usize = 64 << 20;
 const WRITE_WINDOW_DEFAULT: usize = 16;
 /// The default of [`Config::read_cache_bytes`].
 const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
-/// The default of [`Config::patience`].
+/// The default of [`Config::timeout`].
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How long a write waits for space while nothing is flushed, before it fails with ENOSPC.
 pub(crate) const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,8 +44,8 @@ pub struct Config {
     /// restart.
     pub timeout: Duration,
     /// Lets changes in a delegated directory return before they are durable: creates, closes of
-    /// small new files, removals and changes of attributes (docs/change/PROTOCOL.md, R143). A mount sets
-    /// this.
+    /// small new files, removals and changes of attributes (docs/change/PROTOCOL.md, R143). A mount
+    /// sets this.
     pub queues_changes: bool,
     /// An open compares a file with its S3 object, unless the file is leased and the last
     /// comparison is younger than this.

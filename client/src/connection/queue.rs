@@ -1,6 +1,6 @@
-//! The queue of changes in delegated directories (docs/change/PROTOCOL.md, R49 and R143). [`Delegated`]
-//! makes the decisions, without I/O. This module adds the lock, the clocks, and the calls that wait
-//! for the queue. [`crate::connection::sender`] has the background tasks.
+//! The queue of changes in delegated directories (docs/change/PROTOCOL.md, R49 and R143).
+//! [`Delegated`] makes the decisions, without I/O. This module adds the lock, the clocks, and the
+//! calls that wait for the queue. [`crate::connection::sender`] has the background tasks.
 //!
 //! Lock order: the queue's lock is taken before the locks of open inodes and of the cache.
 
@@ -208,7 +208,7 @@ pub(crate) struct PendingRequest<'a> {
 impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         self.shared.queue().core.end_request(self.number);
-        if !self.forgotten.kept.is_empty() {
+        if !self.forgotten.recall_exempt.is_empty() {
             if !self.is_decided {
                 // The change may still be made, and the leader would not recall its inodes in this
                 // epoch (R84). A reset begins a new epoch.

@@ -1,5 +1,5 @@
-//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and the
-//! times on which clients and the leader agree.
+//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and
+//! the times on which clients and the leader agree.
 //!
 //! A client answers from its cache (`client/src/lease`) without a request, and never with old data.
 //! The leader (`metaplane/voter/src/leases`) notes the data that each client got, and recalls it
@@ -41,7 +41,7 @@ pub fn shard_of(number: u64) -> u8 {
     number.to_be_bytes()[0]
 }
 
-/// Maximum number of inodes that one operation lists as dropped, or as kept.
+/// Maximum number of inodes that one operation lists as dropped, or as exempt from recall.
 pub const DROPPED_MAX: usize = crate::batch::CHANGES_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
@@ -84,7 +84,7 @@ pub struct Watch {
 
 /// The answer to [`Watch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Watched {
+pub struct WatchReply {
     /// Epoch of the client's cache. If it is new to the client, the whole cache is void.
     pub epoch: u64,
     /// How long the cache is valid, counted from when the client sent the call; ms.

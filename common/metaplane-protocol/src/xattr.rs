@@ -60,9 +60,9 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
 /// it.
 const QUOTA: &[u8] = b"trusted.ebb.quota";
 
-/// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md, R120).
-/// [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on nodes,
-/// and requests to S3.
+/// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
+/// R120). [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on
+/// nodes, and requests to S3.
 pub fn is_for_operators(name: &[u8]) -> bool {
     name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }
@@ -140,11 +140,11 @@ pub fn check_name(name: &[u8]) -> FsResult<()> {
     if name.len() > XATTR_NAME_BYTES_MAX {
         return Err(FsError::AttributeNameTooLong);
     }
-    let kept = [&b"user."[..], b"trusted.", b"security."];
-    if kept.contains(&name) {
+    let namespaces = [&b"user."[..], b"trusted.", b"security."];
+    if namespaces.contains(&name) {
         return Err(FsError::Invalid("an attribute needs a name after its prefix".into()));
     }
-    match kept.iter().any(|space| name.starts_with(space)) {
+    match namespaces.iter().any(|space| name.starts_with(space)) {
         true => Ok(()),
         // This refuses POSIX ACLs, too: nothing here would enforce them.
         false => Err(FsError::NotSupported(

@@ -1,6 +1,6 @@
-//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data blocks, save
-//! the index to the inactive area, sync, rewrite the four superblocks one after another, and only
-//! then free the journal space. The store continues to work between the steps.
+//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data
+//! blocks, save the index to the inactive area, sync, rewrite the four superblocks one after
+//! another, and only then free the journal space. The store continues to work between the steps.
 
 use crate::error::CompletionError;
 use crate::extent::{BlockRun, normalise, subtract};
@@ -148,7 +148,7 @@ impl Store {
             Relocation::Copying { .. } => return wait(self, step),
             Relocation::Next | Relocation::Recorded(_) => {}
         }
-        if !self.journal.has_room(Share::Internal, 2) {
+        if !self.journal.has_capacity(Share::Internal, 2) {
             return wait(self, Relocation::Next);
         }
         let Some(moves) = self.plan_moves(until) else {

@@ -1,4 +1,5 @@
-//! The journal ring: batches of records, chained by checksum, one write each (docs/change/FORMAT.md §4).
+//! The journal ring: batches of records, chained by checksum, one write each
+//! (docs/change/FORMAT.md §4).
 //!
 //! Positions are virtual page numbers that only grow. The ring page is the position modulo the
 //! ring's size. A batch never wraps: if it doesn't fit before the ring's end, it starts at the next
@@ -207,7 +208,7 @@ impl Journal {
     }
 
     /// Whether a record may be appended now.
-    pub(crate) fn has_room(&self, share: Share, data_pages: u32) -> bool {
+    pub(crate) fn has_capacity(&self, share: Share, data_pages: u32) -> bool {
         let limit = match share {
             Share::Data => self.pages / 4 * 3,
             Share::Control => self.pages / 8 * 7,
