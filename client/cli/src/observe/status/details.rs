@@ -86,7 +86,7 @@ fn s3(text: &mut Text, cluster: &Cluster) {
     let Cluster { status, traffic, .. } = cluster;
     text.heading("S3 requests", "");
     let recent = by_kind(traffic.s3.iter().map(|r| (r.kind, r.requests)), traffic.s3_errors);
-    item(text, &format!("in the last {}: {recent}", age(traffic.span_ms)));
+    item(text, &format!("in the last {}: {recent}", age(traffic.span_ms.max(1_000))));
     let all = by_kind(status.totals.s3.by_kind().into_iter(), status.totals.s3.errors);
     item(text, &format!("since the leader was elected: {all}"));
     let of_nodes = status.nodes.iter().map(|node| (format!("node {}", node.node), &node.s3_error));

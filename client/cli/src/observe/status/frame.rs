@@ -97,7 +97,8 @@ fn dirty(status: &ClusterStatus) -> String {
 
 fn groups(status: &ClusterStatus) -> String {
     let placed = status.map.groups().filter(|(_, group)| !group.members.is_empty()).count();
-    let mut line = format!("{placed} of {} have a node", status.map.groups().count());
+    let mut line =
+        format!("{placed} of {} placement groups have a node", status.map.groups().count());
     if status.misplaced() > 0 {
         line += &format!(", {} still to be moved", status.misplaced());
     }
@@ -132,7 +133,7 @@ fn usd(amount: f64) -> String {
 
 /// The hit rate and the cost of S3 requests, over the leader's history.
 fn traffic(text: &mut Text, traffic: &Traffic) {
-    let period = format!("in the last {}", age(traffic.span_ms));
+    let period = format!("in the last {}", age(traffic.span_ms.max(1_000)));
     let rate = match traffic.hits + traffic.misses {
         0 => "no reads".into(),
         reads => format!("{} % of {}", traffic.hits * 100 / reads, count(reads, "read")),

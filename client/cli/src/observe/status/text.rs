@@ -78,7 +78,7 @@ impl Text {
 
     /// Begins a section: an empty line, then the title and a note in a rule.
     pub(super) fn heading(&mut self, title: &str, note: &str) {
-        let note = if note.is_empty() { " ".to_owned() } else { format!(" {note} ") };
+        let note = if note.is_empty() { " ".to_owned() } else { format!(": {note} ") };
         let rule = "─".repeat(self.columns().saturating_sub(title.len() + note.chars().count()));
         self.empty_line();
         self.line([(Style::Bold, title.to_owned()), (Style::Dim, note + &rule)]);

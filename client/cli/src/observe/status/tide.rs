@@ -79,18 +79,18 @@ pub(super) fn write(text: &mut Text, cluster: &Cluster) {
     let load = axis.series(points, |point| point.read_bytes_per_s + point.write_bytes_per_s);
     let labels = [
         format!("load {}/s", bytes(load.latest)),
-        format!("{} requests/s", points.last().map_or(0, |point| point.requests_per_s)),
-        format!("peak {}/s", bytes(load.peak)),
+        format!(" {} requests/s", points.last().map_or(0, |point| point.requests_per_s)),
+        format!(" peak {}/s", bytes(load.peak)),
     ];
     chart(text, &labels, &load, Style::Cyan);
 
     let nodes = axis.series(points, |point| point.nodes.into());
-    let labels = [format!("nodes {}", nodes.latest), format!("peak {}", nodes.peak)];
+    let labels = [format!("nodes {}", nodes.latest), format!(" peak {}", nodes.peak)];
     chart(text, &labels, &nodes, Style::Blue);
 
     // The status is newer than the last point.
     let (dirty, now) = (axis.series(points, |point| point.dirty_bytes), cluster.safety.dirty_bytes);
-    let labels = [format!("dirty {}", bytes(now)), format!("peak {}", bytes(dirty.peak.max(now)))];
+    let labels = [format!("dirty {}", bytes(now)), format!(" peak {}", bytes(dirty.peak.max(now)))];
     chart(text, &labels, &dirty, Style::Yellow);
 
     decisions(text, cluster, &axis);

@@ -37,7 +37,7 @@ pub(crate) fn embedded_bucket_note(layout: Option<&Layout>) -> String {
     let layout = layout.filter(|layout| layout.load().is_ok_and(|config| config.embedded_s3));
     layout.map_or_else(String::new, |layout| {
         format!(
-            " The bucket itself is in {}: that disk would cost everything.",
+            " Exception: the bucket itself is in {}, and all files are lost with that disk.",
             layout.s3().display()
         )
     })
