@@ -219,7 +219,7 @@ def usage(*command):
     if not command:
         # `ebb --help` has several headings.
         listed = said.partition("\nStart here:\n")[2].partition("\nOptions:\n")[0]
-    options = re.findall(r"(?<= )--?[a-z][\w-]*", said.replace(listed, "") if listed else said)
+    options = re.findall(r"(?<=\s)--?[a-z][\w-]*", said.replace(listed, "") if listed else said)
     return re.findall(r"^  (\S+)", listed, re.M), set(options)
 
 
