@@ -369,6 +369,17 @@ class Cluster:
         )
         return said
 
+    def down_after_kills(self):
+        """A killed leader may leave a large PUT that S3 could still apply for 15 minutes, and
+        `ebb down` waits for it (R32). If all files are stored, the test goes on without that
+        wait."""
+        said = self.down(ok=False)
+        if said.returncode != 0:
+            reasons = [line for line in said.stderr.splitlines() if line.startswith("  ")]
+            check(reasons and all("its signature expires" in why for why in reasons), said.stderr)
+            check(self.status()["dirty_inodes"] == 0, f"a file is not stored: {said.stderr}")
+            self.down("--abandon")
+
     def status(self):
         return json.loads(self.ebb("status", "--json").stdout)
 

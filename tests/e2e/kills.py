@@ -83,7 +83,7 @@ def test_kill9_of_each_server_loses_nothing_acked():
         for name in sorted(writer.acked):
             writer.verify(name)
         c.ebb("flush", "/", "--wait")
-        c.down()
+        c.down_after_kills()
         c.up()
         writer.root = c.mount() / "w"
         for name in sorted(writer.acked):

@@ -170,7 +170,7 @@ def test_three_shards_are_one_tree():
             os.rename(m / dirs[3] / f"late{n}", m / dirs[2] / f"late{n}")
         content = digest(m)
         for shards in [2, 1]:
-            c.down()
+            c.down_after_kills()
             c.up(meta_shards=shards)
             same(content, digest(c.mount()), f"with {shards} shards")
 

@@ -166,7 +166,7 @@ def check_from_bucket(c, m, loads):
     """Flushes everything to the bucket, and checks it after a start from the bucket alone."""
     c.ebb("flush", "/", "--wait")
     loads.verify()
-    c.down()
+    c.down_after_kills()
     c.up()
     root = c.mount()
     for load in loads.all:
