@@ -180,7 +180,7 @@ async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
     assert_eq!(holder.batch(Vec::new(), vec![dir.inode]).await.applied.delegated, [dir.inode]);
     team.change(Change::Limit { path: "users/bob".into(), bytes: None, names: Some(4) }).await;
     let give_back = async {
-        let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+        let mut watch = Watch { call: 1, ..Watch::default() };
         let call = |watch: &Watch| SessionCall::Watch(holder.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             holder.call(Request::Session(call(&watch))).await

@@ -471,7 +471,7 @@ async fn keep_lease(liar: Liar, file: InodeId, tasks: &mut JoinSet<()>) {
     let liar = Arc::new(liar);
     let watching = Arc::clone(&liar);
     tasks.spawn(async move {
-        let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+        let mut watch = Watch { call: 1, ..Watch::default() };
         let call = |watch: &Watch| SessionCall::Watch(watching.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             watching.call(Request::Session(call(&watch))).await

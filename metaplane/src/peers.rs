@@ -60,7 +60,7 @@ impl Base {
             | ShardCall::Abandon { .. }
             | ShardCall::AddVoter(..)
             | ShardCall::RemoveVoter(..) => LONG_CALL_TIMEOUT,
-            ShardCall::Prepare(_) => RECORDS_TIMEOUT,
+            ShardCall::Prepare(..) => RECORDS_TIMEOUT,
             _ => CALL_TIMEOUT,
         };
         match self.request_shard(shard, &Request::Shard(call), timeout).await? {

@@ -461,3 +461,88 @@ def test_a_mount_waits_for_no_lease_or_delegation_of_its_own():
             count("threads", lambda top: list(threads.map(lambda n: move_out(top, n), range(100))))
         check(recalls["threads"] <= 2, f"recalls in 100 rounds: {recalls}")
         return recalls
+
+
+def filled(path):
+    """Makes a directory with files, which is delegated and whose names are in the kernel."""
+    path.mkdir()
+    names = (path / f"f{n}" for n in itertools.count())
+    wait_for("a delegation", lambda: next(names).touch() or is_delegated(path), pause=0)
+    (path / "last").write_text("x")
+    return path
+
+
+def calls_that_end_delegations(c, m):
+    """Calls for which the leader recalls a delegation of their own mount. Each takes a `filled`
+    directory below `m/here`, and returns the new path of that directory."""
+    here = m / "here"
+    here.mkdir()
+    (here / "probe").touch()
+    for n in range(100):
+        (there := m / f"there{n}").mkdir()
+        # A file can't have names in two metadata shards.
+        if errno_of(lambda there=there: os.link(here / "probe", there / "probe")) == errno.EXDEV:
+            break
+    (deep := here / ("a" * 200) / ("b" * 200) / ("c" * 200)).mkdir(parents=True)
+
+    def move_a_file_to_another_shard(folder):
+        (folder / "f0").rename(there / f"of-{folder.name}")
+        return folder
+
+    def move_to_another_shard(folder):
+        return folder.rename(there / folder.name)
+
+    def make_keys_long(folder):
+        return folder.rename(deep / folder.name)
+
+    def set_durability(folder):
+        os.setxattr(folder, "user.ebb.durability", b"through")
+        return folder
+
+    def set_copies(folder):
+        os.setxattr(folder, "user.ebb.replicas", b"1")
+        return folder
+
+    moves = [move_a_file_to_another_shard, move_to_another_shard, make_keys_long]
+    return [*moves, set_durability, set_copies]
+
+
+def test_a_call_that_ends_its_mounts_delegation_does_not_wait_for_the_kernel():
+    with cluster(nodes=1, meta_shards=2) as c:
+        m, waits, rounds = c.mount(), {}, 8
+        for call in calls_that_end_delegations(c, m):
+            before, recalls = counters(c)["kernel_waits"], mount_stats(m)["recalls"]
+            for n in range(rounds):
+                folder = call(filled(m / f"here/{call.__name__}{n}"))
+                check((folder / "last").read_text() == "x", f"{call.__name__}: the last file")
+            check(mount_stats(m)["recalls"] > recalls, f"{call.__name__} caused no recall")
+            waits[call.__name__] = counters(c)["kernel_waits"] - before
+        # The leader's own commands may change a directory, too.
+        check(max(waits.values()) <= 2, f"waits for the kernel in {rounds} rounds: {waits}")
+        return waits
+
+
+def test_a_mount_sees_changes_that_follow_the_early_end_of_its_delegation():
+    """R171: the kernel of `a` still has the name and the attributes when `b` changes them."""
+    with cluster(nodes=1, meta_shards=2) as c:
+        a, b = c.mount("a"), c.mount("b")
+
+        def recall_by_another_mount(folder):
+            return folder
+
+        for call in [*calls_that_end_delegations(c, a), recall_by_another_mount]:
+            for n in range(6):
+                folder = filled(a / f"here/{call.__name__}{n}")
+                # Calls through this descriptor don't depend on the names above the directory.
+                own = os.open(folder, os.O_RDONLY)
+                os.stat("last", dir_fd=own)
+                theirs = b / call(folder).relative_to(a) / "last"
+                if n % 2:
+                    theirs.chmod(0o600)
+                    is_seen = os.stat("last", dir_fd=own).st_mode & 0o777 == 0o600
+                else:
+                    theirs.rename(theirs.with_name("other"))
+                    is_seen = errno_of(lambda: os.stat("last", dir_fd=own)) == errno.ENOENT
+                check(is_seen, f"{call.__name__}, round {n}: the other mount's change")
+                os.close(own)
+        return f"{counters(c)['kernel_waits']} changes waited for a kernel"

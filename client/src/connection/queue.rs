@@ -15,7 +15,7 @@ use crate::journal::saved::Record;
 use crate::journal::sequence::first_number;
 use crate::known::leased::{Forgotten, MetadataCache, NamedInodes};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::{ALL, Act, BYTES_MAX, Batch, Change, TOKEN_BYTES_MAX};
+use ebb_metaplane_protocol::batch::{ALL, BYTES_MAX, Batch, Change, TOKEN_BYTES_MAX};
 use ebb_metaplane_protocol::job::RESERVED;
 use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::shards::{of_name, of_op};
@@ -79,7 +79,7 @@ impl Observer for Recorder {
             copy: self.journal.as_ref().map(|journal| BatchCopy::new(journal, batch)),
         });
         (pending.made.1, pending.last_dir) = (now, change.dir);
-        pending.has_changes |= change.act != Act::Return;
+        pending.has_changes |= !change.is_return();
         self.leased.invalidate_for_queued(change, &mut pending.dropped);
         pending.copy.iter_mut().for_each(|copy| copy.append(change));
     }

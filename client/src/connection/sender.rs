@@ -9,7 +9,7 @@ use crate::connection::queue::{IS_SENDER, QueueState};
 use crate::journal::saved::Purpose;
 use crate::known::leased::Forgotten;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::{Act, Batch, Batched};
+use ebb_metaplane_protocol::batch::{Batch, Batched};
 use ebb_metaplane_protocol::lease::DROPPED_MAX;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ impl QueueState {
 }
 
 fn changed_dirs(batch: &Batch) -> impl Iterator<Item = InodeId> {
-    batch.changes.iter().filter(|change| change.act != Act::Return).map(|change| change.dir)
+    batch.changes.iter().filter(|change| !change.is_return()).map(|change| change.dir)
 }
 
 impl Shared {
@@ -199,11 +199,19 @@ async fn return_delegations(shared: Weak<Shared>) {
             shared.start_tasks(&mut state);
             open
         };
-        let take = async |(dir, file)| match shared.leased.take_handles(file).await {
-            Ok(()) => shared.queue().core.needs_no_handle(dir, file),
-            Err(error) => tracing::debug!(%file, %error, "a new file has no handle yet"),
+        let take = async |(dir, file)| {
+            let taken = shared.leased.take_handles(file).await;
+            match &taken {
+                Ok(()) => shared.queue().core.needs_no_handle(dir, file),
+                Err(error) => tracing::debug!(%file, %error, "a new file has no handle yet"),
+            }
+            taken.is_ok()
         };
-        futures::future::join_all(Vec::from_iter(open.into_iter().map(take))).await;
+        let taken = futures::future::join_all(Vec::from_iter(open.into_iter().map(take))).await;
+        if taken.contains(&true) {
+            // A directory may have waited only for these handles.
+            continue;
+        }
         let _ =
             tokio::time::timeout(RETURN_POLL_INTERVAL, shared.batches.is_recalled.notified()).await;
     }

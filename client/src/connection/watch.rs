@@ -56,15 +56,15 @@ async fn watch_other(shared: Weak<Shared>, shard: u8) {
 
 /// Makes one watch call. `answered` is the time of the last reply. `false`: the reply had no lease.
 async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
-    // The call confirms that entries were dropped, so it must wait until the kernel no longer uses
-    // them.
-    while let Some(end) = shared.leased.used_until() {
-        tokio::time::sleep_until(end.into()).await;
-    }
-    let (session, epoch) = shared.session.current();
-    // The lease starts before the call is sent.
-    let sent = Instant::now();
-    let watch = shared.leased.watch(shard);
+    let (session, epoch, sent, watch) = loop {
+        let (session, epoch) = shared.session.current();
+        // The lease starts before the call is sent.
+        let sent = Instant::now();
+        match shared.leased.watch(shard) {
+            Ok(watch) => break (session, epoch, sent, watch),
+            Err(later) => tokio::time::sleep_until(later.into()).await,
+        }
+    };
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
     // A reply that takes longer than a lease is useless for the lease. But after a long time
     // without a reply the timeout grows, so that a slow link still renews the session.

@@ -25,10 +25,11 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
 use ebb_metaplane_protocol::batch::{Batch, Change, Numbers};
+use ebb_metaplane_protocol::lease::GRACE_MAX;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart};
 use ebb_metaplane_protocol::touches::{Place, Touches};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
@@ -36,7 +37,7 @@ use std::time::{Duration, Instant};
 /// may change the bucket, and the leader checks the bucket only when it gets a request.
 const KNOWN_MAX: Duration = Duration::from_secs(1);
 /// How long the kernel may cache names and attributes of a delegated directory.
-pub const KERNEL_CACHE_TTL: Duration = Duration::from_millis(60);
+pub const KERNEL_CACHE_TTL: Duration = GRACE_MAX;
 
 /// A moment on both clocks of the client.
 #[derive(Clone, Copy, Debug)]
@@ -91,12 +92,15 @@ struct DelegatedDir {
     /// When the leader last compared a single name of the directory with the bucket.
     looked_up: Instant,
     used: Instant,
-    /// Until then the kernel may use its cached names and attributes of the directory.
-    kernel_cached_until: Instant,
+    /// The inodes whose attributes or names the kernel has got, each after the time at which they
+    /// expire there. The oldest come first.
+    in_kernel: VecDeque<(Instant, InodeId)>,
     /// The number of subdirectories that the program is expected to remove next.
     expected_removals: usize,
     /// The directory accepts no more changes, and is about to be returned.
     is_closing: bool,
+    /// A call waits for the return.
+    is_recalled: bool,
 }
 
 /// The session's delegation state in one metadata shard. A session has delegations in only one
@@ -299,7 +303,10 @@ impl<O: Observer> Delegated<O> {
     pub fn allow_kernel_cache(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self.nodes.get(&inode).map(|node| node.dir).filter(|_| !self.holds(inode));
         let held = self.held.get_mut(&parent.unwrap_or(inode)).filter(|held| !held.is_closing);
-        held.map(|held| held.kernel_cached_until = now + KERNEL_CACHE_TTL).is_some()
+        let Some(held) = held else { return false };
+        held.expire_in_kernel(now);
+        held.in_kernel.push_back((now + KERNEL_CACHE_TTL, inode));
+        true
     }
 
     /// Announces a change that is sent as a request. Returns the request's number, for

@@ -5,10 +5,11 @@ use super::{CachedInode, Delegated, DelegatedDir, KNOWN_MAX, Observer, ShardStat
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
-    ALL, Batch, Batched, Change, KEY_HEADROOM_BYTES, LISTED_MAX, Listing, WANTED_MAX, Wanted,
+    ALL, Batch, Batched, Change, IN_KERNEL_MAX, KEY_HEADROOM_BYTES, LISTED_MAX, Listing,
+    WANTED_MAX, Wanted,
 };
 use ebb_metaplane_protocol::shards::of_inode;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 /// A delegation is returned after this time without a change.
@@ -39,10 +40,29 @@ impl DelegatedDir {
             compared: now,
             looked_up: now,
             used: now,
-            kernel_cached_until: now,
+            in_kernel: VecDeque::new(),
             expected_removals: 0,
             is_closing: false,
+            is_recalled: false,
         }
+    }
+
+    pub(super) fn expire_in_kernel(&mut self, now: Instant) {
+        while self.in_kernel.pop_front_if(|(end, _)| *end <= now).is_some() {}
+    }
+
+    fn recall(&mut self) {
+        (self.is_closing, self.is_recalled) = (true, true);
+    }
+
+    /// The inodes that the directory's return has to list. `None`: the return waits until they have
+    /// expired in the kernel, because no call waits for it, or because they are too many.
+    fn in_kernel_at_return(&self) -> Option<Vec<InodeId>> {
+        if !self.is_recalled {
+            return self.in_kernel.is_empty().then(Vec::new);
+        }
+        let inodes = BTreeSet::from_iter(self.in_kernel.iter().map(|(_, inode)| *inode));
+        (inodes.len() <= IN_KERNEL_MAX).then(|| Vec::from_iter(inodes))
     }
 }
 
@@ -189,11 +209,22 @@ impl<O: Observer> Delegated<O> {
         let (dir, mut held) = (attr.inode, DelegatedDir::new(attr, KEY_HEADROOM_BYTES, now));
         held.expected_removals = if expects_removals { WANTED_MAX } else { 0 };
         if let Some(DelegatedDir {
-            open, kernel_cached_until, is_closing, expected_removals, ..
+            open,
+            in_kernel,
+            is_closing,
+            is_recalled,
+            expected_removals,
+            ..
         }) = self.take_held(dir)
         {
-            held =
-                DelegatedDir { open, kernel_cached_until, is_closing, expected_removals, ..held };
+            held = DelegatedDir {
+                open,
+                in_kernel,
+                is_closing,
+                is_recalled,
+                expected_removals,
+                ..held
+            };
         }
         for entry in entries {
             let (attr, known) = (entry.attr, entry.known);
@@ -231,9 +262,9 @@ impl<O: Observer> Delegated<O> {
             self.push_in(shard, Change::returns(ALL));
         } else if dir == ALL {
             (self.shard_state.may_hold, self.shard_state.is_recalled) = (true, true);
-            self.held.values_mut().for_each(|held| held.is_closing = true);
+            self.held.values_mut().for_each(DelegatedDir::recall);
         } else if let Some(held) = self.held.get_mut(&dir) {
-            held.is_closing = true;
+            held.recall();
         } else if self.wanting.is_none() {
             // If this recall has overtaken the delegation itself, the leader will repeat it.
             self.push(Change::returns(dir));
@@ -303,21 +334,25 @@ impl<O: Observer> Delegated<O> {
         let (mut open, mut due) = (Vec::new(), Vec::new());
         for (dir, held) in &mut self.held {
             held.is_closing |= self.wanting.is_none() && now >= held.used + IDLE;
+            held.expire_in_kernel(now);
             if held.is_closing {
                 open.extend(held.open.keys().map(|file| (*dir, *file)));
-                due.extend(
-                    (held.open.is_empty() && now >= held.kernel_cached_until).then_some(*dir),
-                );
+                let in_kernel = held.in_kernel_at_return().filter(|_| held.open.is_empty());
+                due.extend(in_kernel.map(|inodes| (*dir, inodes)));
             }
         }
         self.is_return_due = self.wanting.is_some() && !due.is_empty();
         if self.wanting.is_some() {
             return open;
         }
-        due.iter().for_each(|dir| _ = self.take_held(*dir));
-        if !self.held.is_empty() {
-            due.into_iter().for_each(|dir| self.push(Change::returns(dir)));
-        } else if self.shard_state.may_hold {
+        due.iter().for_each(|(dir, _)| _ = self.take_held(*dir));
+        for (dir, in_kernel) in due {
+            // The return of all directories follows, but it lists no inodes.
+            if !self.held.is_empty() || !in_kernel.is_empty() {
+                self.push(Change::returns_early(dir, in_kernel));
+            }
+        }
+        if self.held.is_empty() && self.shard_state.may_hold {
             (self.shard_state.may_hold, self.shard_state.is_recalled) = (false, false);
             self.push(Change::returns(ALL));
         }

@@ -3,8 +3,9 @@
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 
 use super::*;
-use ebb_metaplane_protocol::batch::{ALL, Applied, Batched, Listing};
+use ebb_metaplane_protocol::batch::{ALL, Applied, BYTES_MAX, Batched, IN_KERNEL_MAX, Listing};
 use ebb_metaplane_protocol::shards::of_inode;
+use std::collections::BTreeSet;
 
 /// A directory of one of two metadata shards.
 fn dir_in(shard: u8) -> InodeId {
@@ -69,5 +70,34 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
             batch.is_some()
         });
         assert_eq!(asked, asks_at);
+    }
+}
+
+#[test]
+fn a_recalled_directory_is_returned_at_once_with_what_the_kernel_has_of_it() {
+    let (dir, now) = (dir_in(0), Instant::now());
+    let returns_with = |files: usize, recalled: Option<InodeId>, at: Instant| {
+        let mut core = Delegated::new(Queue::new(0, BYTES_MAX), ());
+        ask(&mut core, dir, now).expect("it asks");
+        let mut inodes = BTreeSet::from([dir]);
+        for n in 0..files {
+            let attr = crate::lease::tests::attr(1_000 + n, 0);
+            inodes.insert(attr.inode);
+            let known = KnownPart::Attrs;
+            core.add_node(CachedInode { dir, attr, known, since: now, awaits_inline_data: false });
+        }
+        assert!(inodes.iter().all(|inode| core.allow_kernel_cache(*inode, now + IDLE)));
+        recalled.into_iter().for_each(|recalled| core.recall(0, recalled));
+        core.tend(at + IDLE);
+        let listed = Change::returns_early(dir, Vec::from_iter(inodes));
+        let changes = core.queue.take()?.changes;
+        assert_eq!(changes.last(), Some(&Change::returns(ALL)));
+        Some(changes.contains(&listed))
+    };
+    assert_eq!(returns_with(3, Some(dir), now), Some(true));
+    assert_eq!(returns_with(IN_KERNEL_MAX - 1, Some(ALL), now), Some(true));
+    for (files, recalled) in [(3, None), (IN_KERNEL_MAX, Some(dir))] {
+        assert_eq!(returns_with(files, recalled, now), None, "it waits for the kernel");
+        assert_eq!(returns_with(files, recalled, now + KERNEL_CACHE_TTL), Some(false));
     }
 }

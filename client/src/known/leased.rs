@@ -462,6 +462,14 @@ impl MetadataCache {
             let shard = lease.map_or(shard, |(number, _)| shard_of(number));
             forgotten.recall_exempt.push(cache.begin_change(*inode, shard));
         }
+        // The operation may reach any shard. Each knows it as this client's own by an epoch (R171).
+        if let Some(first) = leases.keys().next() {
+            for other in cache.shards() {
+                if forgotten.recall_exempt.iter().all(|(_, epoch)| *epoch != cache.epoch(other)) {
+                    forgotten.recall_exempt.push(cache.begin_change(*first, other));
+                }
+            }
+        }
         drop(cache);
         let inodes: Vec<InodeId> = leases.into_keys().collect();
         self.forgotten(&inodes, Why::Own);
@@ -473,7 +481,7 @@ impl MetadataCache {
     pub(crate) fn invalidate_for_queued(&self, change: &Change, dropped: &mut Vec<(InodeId, u64)>) {
         let mut cache = self.cache();
         let (inode, name) = match &change.act {
-            Act::Return => return,
+            Act::Return { .. } => return,
             Act::Set { .. } => (change.inode, &b""[..]),
             Act::Make { name, .. } => (change.dir, &name[..]),
             Act::Remove { name, .. } => {
@@ -498,26 +506,28 @@ impl MetadataCache {
     }
 
     /// The next watch call to a metadata shard's leader. The call says what was dropped from the
-    /// cache.
-    pub(crate) fn watch(&self, shard: u8) -> Watch {
-        let _forgetting = self.forgetting();
+    /// cache, and how long the kernel may still use it. `Err`: the call must wait until then.
+    pub(crate) fn watch(&self, shard: u8) -> std::result::Result<Watch, Instant> {
+        let forgetting = self.forgetting();
         self.contents.expire();
-        let mut cache = self.cache();
-        cache.expire(Instant::now());
-        cache.watch(shard)
+        let (mut cache, now) = (self.cache(), Instant::now());
+        cache.expire(now);
+        cache.watch_with_grace(shard, *forgetting, now)
     }
 
     /// Takes the reply to a watch call, and drops the recalled entries from all caches.
     pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
-        self.cache().answered(shard, watch, sent, answer);
+        let mut forgetting = self.forgetting();
+        let mut cache = self.cache();
+        let cleared = cache.dirs_cleared_by(shard, answer);
+        cache.answered(shard, watch, sent, answer);
+        drop(cache);
+        *forgetting = self.forgotten(&cleared, Why::All).max(*forgetting);
+        // A callback for a recall takes locks of open files.
+        drop(forgetting);
         let used = self.forgotten(&answer.recalled, Why::Others);
         let mut forgetting = self.forgetting();
         *forgetting = used.max(*forgetting);
-    }
-
-    /// Until when names that were dropped may still be used.
-    pub(crate) fn used_until(&self) -> Option<Instant> {
-        self.forgetting().filter(|end| *end > Instant::now())
     }
 
     /// Hits and misses of the cache.

@@ -5,7 +5,7 @@ use super::open_leases::OpenLeases;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
-use ebb_metaplane_protocol::lease::{DRIFT, Lease, Watch, WatchReply, shard_of};
+use ebb_metaplane_protocol::lease::{DRIFT, GRACE_MAX, Lease, Watch, WatchReply, shard_of};
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, LeasedPage};
 use std::collections::BTreeMap;
@@ -144,6 +144,37 @@ impl Cache {
         watch
     }
 
+    /// Like [`Self::watch`], while the kernel may use dropped names until `used_until` (R171).
+    /// `Err`: the call must wait until then. A call without an epoch ends all leases at once, so it
+    /// has to wait for the kernel.
+    pub fn watch_with_grace(
+        &mut self,
+        shard: u8,
+        used_until: Option<Instant>,
+        now: Instant,
+    ) -> Result<Watch, Instant> {
+        let grace = used_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
+        let grace_max = if self.epoch(shard) == 0 { Duration::ZERO } else { GRACE_MAX };
+        if grace > grace_max {
+            return Err(now + (grace - grace_max));
+        }
+        Ok(Watch { grace_ms: grace.as_nanos().div_ceil(1_000_000) as u32, ..self.watch(shard) })
+    }
+
+    /// The metadata shards in which the client has an epoch.
+    pub fn shards(&self) -> Vec<u8> {
+        self.grantors.iter().filter(|(_, of)| of.epoch != 0).map(|(shard, _)| *shard).collect()
+    }
+
+    /// The directories whose names [`Self::answered`] will drop, because the reply has a new epoch.
+    /// The kernel may still use them under the lease of another shard.
+    pub fn dirs_cleared_by(&self, shard: u8, answer: &WatchReply) -> Vec<InodeId> {
+        match answer.epoch == self.epoch(shard) {
+            true => Vec::new(),
+            false => self.dirs.keys().copied().collect(),
+        }
+    }
+
     /// Takes the reply to a call that was sent at `sent`. Removes recalled inodes from the cache
     /// before it returns.
     pub fn answered(&mut self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
@@ -176,9 +207,10 @@ impl Cache {
     }
 
     /// Clears the cache, because it is full or the session is a new one. Returns the inodes whose
-    /// attributes it had.
+    /// attributes or names it had.
     pub fn reset(&mut self) -> Vec<InodeId> {
-        let had = self.attrs.keys().copied().collect();
+        let only_names = self.dirs.keys().filter(|dir| !self.attrs.contains_key(dir));
+        let had = self.attrs.keys().chain(only_names).copied().collect();
         self.clear();
         for of in self.grantors.values_mut() {
             *of = Grantor { call: of.call, first_call: of.call + 1, ..Grantor::default() };

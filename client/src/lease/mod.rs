@@ -16,6 +16,8 @@ mod ahead;
 mod ahead_tests;
 mod cache;
 #[cfg(test)]
+mod grace_tests;
+#[cfg(test)]
 mod open_lease_tests;
 mod open_leases;
 mod recent;

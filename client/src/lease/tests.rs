@@ -766,7 +766,7 @@ fn every_part_of_the_rules_is_needed() {
 fn a_client_that_confirms_recalls_slowly_loses_its_lease() {
     let (mut leader, mut now, session) = (Leases::default(), Instant::now(), SessionId(1));
     leader.lead(0, 1);
-    let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+    let mut watch = Watch { call: 1, ..Watch::default() };
     watch.epoch = leader.watch(session, &watch, now).epoch;
     let inodes: Vec<InodeId> = (1..20_000).map(InodeId).collect();
     leader.grant(session, &inodes, now).expect("leased");

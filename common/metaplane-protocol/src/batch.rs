@@ -26,6 +26,11 @@ pub const ALL: InodeId = InodeId::ROOT;
 pub const DELEGATED: &str = "delegated";
 /// Size of a change in bytes, without its name and its inline data.
 const CHANGE_BYTES: usize = 160;
+/// Maximum number of inodes that one [`Act::Return`] lists.
+pub const IN_KERNEL_MAX: usize = 1_000;
+/// Maximum number of inodes that all returns of a batch can list within [`BYTES_MAX`].
+pub const IN_KERNEL_PER_BATCH_MAX: usize = BYTES_MAX / CHANGE_BYTES;
+const _: () = assert!((1 + IN_KERNEL_MAX) * CHANGE_BYTES <= TOKEN_BYTES_MAX);
 
 /// The attributes that the holder of a delegation decides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -98,20 +103,35 @@ pub enum Act {
         lineage: Lineage,
     },
     /// Ends the delegation of the directory, or of [`ALL`].
-    Return,
+    Return {
+        /// The inodes that the holder's kernel may still have cached: the directory, and files in
+        /// it. At most [`IN_KERNEL_MAX`]. The leader gives them a grace period (R171), and leaves
+        /// them out of the log.
+        in_kernel: Vec<InodeId>,
+    },
 }
 
 impl Change {
     /// The return of a delegation, or of [`ALL`].
     pub fn returns(dir: InodeId) -> Self {
-        Self { dir, inode: dir, act: Act::Return }
+        Self::returns_early(dir, Vec::new())
+    }
+
+    /// The return of a delegation, while the holder's kernel may still use these inodes.
+    pub fn returns_early(dir: InodeId, in_kernel: Vec<InodeId>) -> Self {
+        Self { dir, inode: dir, act: Act::Return { in_kernel } }
+    }
+
+    /// Whether the change returns a delegation.
+    pub fn is_return(&self) -> bool {
+        matches!(self.act, Act::Return { .. })
     }
 
     /// The name that the change adds or removes.
     pub fn name(&self) -> Option<&[u8]> {
         match &self.act {
             Act::Make { name, .. } | Act::Remove { name, .. } => Some(name),
-            Act::Set { .. } | Act::Return => None,
+            Act::Set { .. } | Act::Return { .. } => None,
         }
     }
 
@@ -119,15 +139,19 @@ impl Change {
     pub fn inline_data(&self) -> Option<&InlineData> {
         match &self.act {
             Act::Make { inline_data, .. } | Act::Set { inline_data, .. } => inline_data.as_ref(),
-            Act::Remove { .. } | Act::Return => None,
+            Act::Remove { .. } | Act::Return { .. } => None,
         }
     }
 
     /// An upper bound on the size of the change in a request.
     pub fn bytes(&self) -> usize {
+        if let Act::Return { in_kernel } = &self.act {
+            // The leader checks each of these inodes, so each counts as a change.
+            return CHANGE_BYTES * (1 + in_kernel.len());
+        }
         CHANGE_BYTES
             + self.name().map_or(0, <[u8]>::len)
-            + self.inline_data().map_or(0, |b| b.0.len())
+            + self.inline_data().map_or(0, |data| data.0.len())
     }
 }
 
@@ -169,7 +193,7 @@ impl Batch {
     /// Splits the changes into slices. A slice is either one return, or consecutive other changes
     /// in the same directory.
     pub fn by_directory(&self) -> impl Iterator<Item = &[Change]> {
-        self.changes.chunk_by(|a, b| a.dir == b.dir && a.act != Act::Return && b.act != Act::Return)
+        self.changes.chunk_by(|a, b| a.dir == b.dir && !a.is_return() && !b.is_return())
     }
 
     /// Adds a change. If it sets attributes or inline data of the same inode as the last change,
@@ -205,6 +229,11 @@ impl Numbers {
     /// The count of numbers in all ranges.
     pub fn count(&self) -> u64 {
         self.0.iter().map(|(start, end)| end - start).sum()
+    }
+
+    /// Whether `number` is in one of the ranges.
+    pub fn contains(&self, number: u64) -> bool {
+        self.0.iter().any(|(start, end)| (*start..*end).contains(&number))
     }
 
     /// Drops the numbers below `next`.

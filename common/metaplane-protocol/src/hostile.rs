@@ -62,7 +62,7 @@ fn batch() -> Op {
     let (kind, stat) = (attr::FileKind::File, batch::Stat::default());
     let act = batch::Act::Make { name, at: Time(5), kind, stat, inline_data: Some(inline_data) };
     let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };
-    let changes = vec![made, batch::Change::returns(InodeId(2))];
+    let changes = vec![made, batch::Change::returns_early(InodeId(2), vec![InodeId(3)])];
     let wanted = batch::Wanted { dirs: vec![InodeId(3)], is_deep: true, names_max: 9 };
     Op::Batch(batch::Batch { number: 8, changes, wanted, ..Default::default() })
 }
@@ -135,7 +135,14 @@ fn requests() -> Vec<Vec<u8>> {
         Request::Session(open),
         Request::Session(SessionCall::Watch(
             SessionId(1),
-            Watch { epoch: 1, call: 2, forgotten: 3, returned: vec![(InodeId(4), 5)], settled: 6 },
+            Watch {
+                epoch: 1,
+                call: 2,
+                forgotten: 3,
+                grace_ms: 7,
+                returned: vec![(InodeId(4), 5)],
+                settled: 6,
+            },
         )),
         Request::Admin(AdminCall::Repair(vec![
             Repair::Name(InodeId(2), b"n".to_vec()),

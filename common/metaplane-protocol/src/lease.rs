@@ -21,6 +21,9 @@ pub const LEASE: Duration = Duration::from_millis(1_000);
 pub const DRIFT: Duration = Duration::from_millis(50);
 /// How long a leader delays its reply to a [`Watch`] call while it has nothing to report.
 pub const HOLD: Duration = Duration::from_millis(300);
+/// The longest time for which a client's kernel may use names and attributes that the client has
+/// given up (R171). Changes of other clients wait for the end of this grace period.
+pub const GRACE_MAX: Duration = Duration::from_millis(60);
 /// Maximum number of recalls in one reply.
 pub const RECALLS_MAX: usize = 1_000;
 
@@ -75,6 +78,9 @@ pub struct Watch {
     pub call: u64,
     /// Number of the last recall that the client has carried out.
     pub forgotten: u64,
+    /// How long the client's kernel may still use names in the recalled directories; ms, at most
+    /// [`GRACE_MAX`]. Must be 0 in a call without an epoch.
+    pub grace_ms: u32,
     /// Files whose open leases are returned, up to and including the given number; at
     /// most [`RETURNED_MAX`].
     pub returned: Vec<(InodeId, u64)>,

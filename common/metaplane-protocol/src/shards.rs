@@ -187,6 +187,15 @@ pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
     }
 }
 
+/// The client whose request moves a name to another shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Renamer {
+    /// Its session.
+    pub session: SessionId,
+    /// The epoch that its cache had in the old shard when it sent the request; 0: none.
+    pub epoch: u64,
+}
+
 /// Requests of metadata servers to other shards; role `Meta` only.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCall {
@@ -254,9 +263,10 @@ pub enum ShardCall {
     /// Stores everything that is dirty. Reply `Number`: how much is left to do.
     Drain,
     /// Prepares the move of a name to another shard. Reply `Payload`.
-    Prepare(Prepare),
-    /// Ends a prepared transaction: committed (`true`) or aborted. Reply `Done`.
-    Finish(u128, bool),
+    Prepare(Prepare, Renamer),
+    /// Ends a prepared transaction: committed (`true`) or aborted. The client is named if its
+    /// request has just committed the transaction. Reply `Done`.
+    Finish(u128, bool, Option<Renamer>),
     /// Asks whether a transaction was committed. If not, it never will be. Reply `Decided`.
     Decide(u128),
     /// Messages from the outbox of this shard. Reply `Done`.
@@ -402,8 +412,9 @@ pub enum ShardReply {
     Abandoned(AbandonReport),
     /// Counts.
     Counts(ShardCounts),
-    /// The payload: all records of what moves.
-    Payload(Vec<u8>),
+    /// The payload: all records of what moves. Also the inodes on which the [`Renamer`] has a
+    /// grace period in the old shard (R171).
+    Payload(Vec<u8>, Vec<InodeId>),
     /// Whether the transaction was committed.
     Decided(bool),
     /// The root's attributes.

@@ -174,7 +174,7 @@ mod tests {
         leases.lead(0, 1);
         let user_of = |n| if n == 1 { UserId(1) } else { UserId(2) };
         let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
-        let watch = Watch { epoch: 0, call: 1, forgotten: 0, returned: Vec::new(), settled: 0 };
+        let watch = Watch { call: 1, ..Watch::default() };
         let take = |session: SessionId| {
             leases.enforce_user_shares(&sessions);
             leases.watch(session, &watch);

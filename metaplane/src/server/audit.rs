@@ -214,7 +214,7 @@ impl Service {
                 Act::Set { .. } => "setattr",
                 Act::Remove { .. } if find(*inode).1 => "rmdir",
                 Act::Remove { .. } => "unlink",
-                Act::Return => continue,
+                Act::Return { .. } => continue,
             };
             let mut path = match change.name() {
                 Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),

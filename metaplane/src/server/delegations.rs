@@ -4,7 +4,7 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
-use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched};
+use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched, IN_KERNEL_PER_BATCH_MAX};
 use ebb_metaplane_protocol::lease::LEASE;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
 use ebb_namespace::LookupState;
@@ -43,6 +43,7 @@ impl Service {
         session: SessionId,
         batch: &mut Batch,
     ) -> FsResult<()> {
+        self.begin_grace_of_returns(session, batch)?;
         batch.must_end = self.check_may_grow().is_err() || self.objects.ownership.is_lost();
         let may_change = match batch.is_late_in(session) {
             true => self.recall_for_late_batch(session, batch)?,
@@ -54,7 +55,7 @@ impl Service {
         if !may_change {
             // The state machine would apply no change, so the log needn't store the changes' bytes.
             batch.changes.dedup_by_key(|change| change.dir);
-            for change in batch.changes.iter_mut().filter(|change| change.act != Act::Return) {
+            for change in batch.changes.iter_mut().filter(|change| !change.is_return()) {
                 // A placeholder: a symbolic link without a target, which the state machine reports
                 // as dropped.
                 let (name, at, stat, inline_data) = Default::default();
@@ -82,6 +83,24 @@ impl Service {
             false => self.objects.is_fresh(*dir, true),
         };
         batch.wanted.dirs = chosen.into_iter().flatten().flatten().take_while(is_fresh).collect();
+        Ok(())
+    }
+
+    /// Gives a grace period to the inodes that the holder's kernel may use after the batch has
+    /// returned their directories (R171). Takes them out of the batch.
+    fn begin_grace_of_returns(&self, session: SessionId, batch: &mut Batch) -> FsResult<()> {
+        let mut inodes = Vec::new();
+        for change in &mut batch.changes {
+            if let Act::Return { in_kernel } = &mut change.act {
+                inodes.append(in_kernel);
+            }
+        }
+        if !inodes.is_empty() {
+            inodes.truncate(IN_KERNEL_PER_BATCH_MAX);
+            // A client must not delay changes of inodes that it has no right to.
+            let own = self.voter.peek(|_, r| r.delegated_among(session, &inodes));
+            self.voter.leases().begin_grace(session, &own.map_err(fs_error)??);
+        }
         Ok(())
     }
 

@@ -53,7 +53,7 @@ use ebb_metaplane_protocol::{
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
 use ebb_rpc::server::{Handler, Peer};
-use ebb_voter::leases::RecallExemption;
+use ebb_voter::leases::{CommandId, RecallExemption};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -330,8 +330,9 @@ impl Service {
                 } else {
                     recall_exempt
                 };
+                let command = CommandId::Request(session, sequence);
                 let _exemption =
-                    self.voter.leases().exempt_from_recall(session, sequence, recall_exempt);
+                    self.voter.leases().exempt_from_recall(command, session, recall_exempt);
                 let call = Call { session, sequence, answered_below };
                 let id = RequestId(session, sequence);
                 let span = tracing::info_span!("mutate", request = %id);

@@ -202,7 +202,7 @@ impl Service {
             }
         }
         let totals = self.totals(&others);
-        let mut counters = self.counts.named();
+        let mut counters = self.counters();
         for other in others {
             // All metadata shards have the same counters in the same order.
             counters.iter_mut().zip(other.counters).for_each(|(sum, (_, n))| sum.1 += n);

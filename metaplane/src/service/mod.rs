@@ -64,6 +64,15 @@ pub(crate) struct Service {
     pub(crate) dumps: dump::Dumps,
 }
 
+impl Service {
+    /// Name and value of each counter of this metadata shard.
+    pub(crate) fn counters(&self) -> Vec<(String, u64)> {
+        let mut all = self.counts.named();
+        all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_waits()));
+        all
+    }
+}
+
 impl std::ops::Deref for Service {
     type Target = Base;
 

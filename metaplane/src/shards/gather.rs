@@ -26,7 +26,7 @@ impl Service {
             pending_keys: c.pending_keys,
             lost_files: c.lost_files,
             renames,
-            counters: self.counts.named(),
+            counters: self.counters(),
             leader: self.process(),
             s3_requests: self.objects.bucket.requests(),
             recent_sync_ms: self.voter.log.recent_sync_ms(),

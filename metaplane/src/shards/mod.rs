@@ -137,8 +137,16 @@ impl Service {
                 self.flusher.flushes.all.store(true, Ordering::Release);
                 ShardReply::Number(self.left_to_store(&mut ShutdownProgress::default()).await?)
             }
-            ShardCall::Prepare(p) => ShardReply::Payload(self.prepare_rename(p).await?),
-            ShardCall::Finish(tx, committed) => {
+            ShardCall::Prepare(p, by) => {
+                let _own = self.on_behalf_of(by, p.tx);
+                let payload = self.prepare_rename(p).await?;
+                let mut in_grace = self.voter.leases().in_grace(by.session);
+                // The root never moves, and each shard has a part of it.
+                in_grace.retain(|inode| *inode != InodeId::ROOT);
+                ShardReply::Payload(payload, in_grace)
+            }
+            ShardCall::Finish(tx, committed, by) => {
+                let _own = by.and_then(|by| self.on_behalf_of(by, tx));
                 let finish = Command::Shard(ShardCommand::Finish(tx, committed));
                 self.submit_internal(finish).await.map(done)?
             }

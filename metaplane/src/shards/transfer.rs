@@ -10,9 +10,10 @@ use crate::service::{Call, Service};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
-use ebb_metaplane_protocol::shards::{OutboxMessage, ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::shards::{OutboxMessage, Renamer, ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, Time};
 use ebb_namespace::{Prepared, why};
+use ebb_voter::leases::{CommandId, ExemptionGuard, RecallExemption};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random;
 use std::collections::BTreeMap;
@@ -73,11 +74,14 @@ impl Service {
         }
         let (tx, to) = (random(), self.shard.own);
         let _running = self.transactions.begin(tx);
-        let payload = loop {
+        let leases = self.voter.leases();
+        let (payload, in_grace, renamer) = loop {
             self.pause_before_step().await;
+            let epoch = leases.epoch_of_request(CommandId::Request(session, sequence), source);
+            let renamer = Renamer { session, epoch };
             let prepare = Prepare { tx, to, parent: *parent, name: name.clone() };
-            match self.ask_shard(source, ShardCall::Prepare(prepare)).await {
-                Ok(ShardReply::Payload(payload)) => break payload,
+            match self.ask_shard(source, ShardCall::Prepare(prepare, renamer)).await {
+                Ok(ShardReply::Payload(payload, in_grace)) => break (payload, in_grace, renamer),
                 Ok(other) => return unexpected(&other),
                 // The name has moved to a third shard, which is asked next. If it moved to this
                 // shard, the rename isn't between shards any more.
@@ -87,6 +91,8 @@ impl Service {
                 Err(e) => return Err(e),
             }
         };
+        // The client's kernel may still use what moves, and this shard knows no lease on it (R69).
+        leases.begin_grace(session, &in_grace);
         self.pause_before_step().await;
         let place = (*new_parent, new_name.clone());
         let tx_begun = (tx, begun);
@@ -107,7 +113,7 @@ impl Service {
         let service = Arc::clone(self);
         // The source keeps the name locked until it gets the outcome, so clients can't see the old
         // state.
-        let finish = async move { service.finish(source, tx, committed).await };
+        let finish = async move { service.finish(source, tx, committed, Some(renamer)).await };
         if committed {
             tokio::spawn(finish);
         } else {
@@ -144,10 +150,10 @@ impl Service {
     }
 
     /// Reports the outcome of a transaction to the shard that prepared it.
-    async fn finish(&self, source: u8, tx: u128, committed: bool) {
+    async fn finish(&self, source: u8, tx: u128, committed: bool, by: Option<Renamer>) {
         let told = async {
             self.pause_before_step().await;
-            self.ask_shard(source, ShardCall::Finish(tx, committed)).await?;
+            self.ask_shard(source, ShardCall::Finish(tx, committed, by)).await?;
             if committed {
                 self.pause_before_step().await;
                 self.submit_internal(Command::Shard(ShardCommand::Forget(vec![tx]))).await?;
@@ -157,6 +163,13 @@ impl Service {
         if let Err(e) = told.await {
             tracing::debug!(error = %e, shard = source, "finishing a rename at its source shard failed");
         }
+    }
+
+    /// While the returned guard exists, the commands of a transaction count as the client's own, so
+    /// they don't wait for its kernel (R171). They still recall its leases.
+    pub(super) fn on_behalf_of(&self, by: Renamer, tx: u128) -> Option<ExemptionGuard<'_>> {
+        let dirs = Vec::from_iter(RecallExemption::sent_in(by.epoch));
+        self.voter.leases().exempt_from_recall(CommandId::Transaction(tx), by.session, dirs)
     }
 
     /// Prepares the move of a name to another shard. Returns the files' metadata once nothing
@@ -279,7 +292,7 @@ impl Service {
         }
         // Most of these are being finished already. A repeated report has no effect.
         for (tx, source) in self.voter.peek(|_, r| r.committed(PAGE)).map_err(fs_error)?? {
-            self.finish(source, tx, true).await;
+            self.finish(source, tx, true, None).await;
         }
         Ok(())
     }

@@ -75,7 +75,7 @@ impl Ctx<'_> {
                     .read()
                     .find_inode(id)?
                     .filter(|n| n.is_delegated_to(session, &delegation_state));
-                if changes[0].act != Act::Return {
+                if !changes[0].is_return() {
                     let is_whole = self.apply_in_directory(
                         session,
                         &mut delegation_state,
@@ -196,7 +196,7 @@ impl Ctx<'_> {
                 return self.make_queued(pending, id, name, *kind, stat, inline_data.as_ref());
             }
             Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
-            Act::Return => return Ok(false),
+            Act::Return { .. } => return Ok(false),
         };
         let id = pending.late.as_ref().map_or(id, |late| late.inode(id));
         let is_same = |n: &Loaded| {

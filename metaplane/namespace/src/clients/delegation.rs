@@ -67,6 +67,21 @@ impl Reader<'_> {
         })
     }
 
+    /// Those of these inodes that a session's delegations cover, or that its next batch can make.
+    pub fn delegated_among(&self, session: SessionId, all: &[InodeId]) -> FsResult<Vec<InodeId>> {
+        let Some(record) = self.session(session)? else { return Ok(Vec::new()) };
+        let mut own = Vec::new();
+        for id in all {
+            let is_own = match self.find_inode(*id)? {
+                Some(n) if n.is_dir() => self.delegate_of(&n)? == Some(session),
+                Some(n) => self.delegated_to_another(n.parent, SessionId(0))? == Some(session),
+                None => record.delegation_state.numbers.contains(id.with_origin(0).0),
+            };
+            own.extend(is_own.then_some(*id));
+        }
+        Ok(own)
+    }
+
     /// Whether the holder of a directory also has its parent. Only then does it set the
     /// directory's mode and owner by itself.
     pub fn is_delegated_with_parent(&self, dir: InodeId) -> FsResult<bool> {

@@ -66,7 +66,7 @@ impl Late {
 }
 
 fn changes_of(batch: &Batch) -> impl Iterator<Item = &[Change]> {
-    batch.by_directory().filter(|changes| changes[0].act != Act::Return)
+    batch.by_directory().filter(|changes| !changes[0].is_return())
 }
 
 fn names(changes: &[Change]) -> u64 {

@@ -141,7 +141,7 @@ impl Sim {
         let (session, mut batch, before) = (flight.session, flight.batch.clone(), self.used());
         self.tamper(c, &mut batch);
         let reply = self.apply_batch(session, batch.clone());
-        let returns = batch.changes.iter().filter(|change| change.act == Act::Return);
+        let returns = batch.changes.iter().filter(|change| change.is_return());
         let returned: Vec<_> = returns.map(|change| change.dir).collect();
         self.note("batches", (c, batch.number, &returned, &reply));
         let reply = match reply {

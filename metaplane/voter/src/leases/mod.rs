@@ -4,11 +4,13 @@
 //! When a client reads an inode, [`Leases`] (`table`) notes that the client has cached it. When a
 //! command changes the inode, the table queues a recall for that client's next watch call. The
 //! command's reply waits until the client has confirmed the recall, or its lease has expired.
+//! `grace` lists the inodes that only a client's kernel may still use (R171).
 //! `open_leases` lists the files that clients have open without a handle in the log (R59).
 //!
-//! Those two files have no I/O and no clock. This file adds the lock, the clock and the waiting.
+//! Those three files have no I/O and no clock. This file adds the lock, the clock and the waiting.
 //! `client/src/lease` simulates them together with the client's cache.
 
+mod grace;
 mod open_leases;
 mod table;
 
@@ -17,7 +19,7 @@ pub use table::{Leases, RecallExemption};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
-use ebb_metaplane_protocol::lease::{HOLD, Lease, Watch, WatchReply};
+use ebb_metaplane_protocol::lease::{HOLD, Lease, Watch, WatchReply, shard_of};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -25,6 +27,15 @@ use tokio::sync::Notify;
 
 /// The numbers of the changes whose recalls a reply must wait for.
 pub type Waits = Vec<u64>;
+
+/// Identifies the commands that are applied for a client's request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum CommandId {
+    /// The command in the metadata shard that got the request.
+    Request(SessionId, Sequence),
+    /// The commands of a transaction in the shard from which it moves a name.
+    Transaction(u128),
+}
 
 /// The leases, shared by the tasks that apply commands and those that reply.
 #[derive(Default)]
@@ -48,8 +59,9 @@ struct LeaseState {
     withheld: HashSet<SessionId>,
     /// The recalled delegations, by their holder.
     names: HashMap<SessionId, HashSet<InodeId>>,
-    /// For each command in flight, the directories whose entries its own client keeps cached.
-    recall_exempt: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
+    /// For each command in flight, its session, and the directories whose entries that client
+    /// keeps cached.
+    recall_exempt: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
 }
 
 impl LeaseState {
@@ -60,7 +72,7 @@ impl LeaseState {
 }
 
 /// The guard of [`SharedLeases::exempt_from_recall`]. Dropping it ends the exemption from recalls.
-pub struct ExemptionGuard<'a>(&'a SharedLeases, (SessionId, Sequence));
+pub struct ExemptionGuard<'a>(&'a SharedLeases, CommandId);
 
 impl Drop for ExemptionGuard<'_> {
     fn drop(&mut self) {
@@ -86,12 +98,13 @@ impl SharedLeases {
     /// Changes the leases, and updates the flags.
     fn with<T>(&self, f: impl FnOnce(&mut LeaseState) -> T) -> T {
         let mut state = self.state();
-        let before = state.leases.change_count();
+        let (before, kernel_waits) = (state.leases.change_count(), state.leases.kernel_waits());
         let result = f(&mut state);
         let after = state.leases.change_count();
         self.idle.store(state.leases.is_idle(), Ordering::SeqCst);
         self.changes.store(after > 0, Ordering::SeqCst);
-        if after < before {
+        // A new wait for a kernel may end before the lease for which a reply sleeps.
+        if after < before || state.leases.kernel_waits() > kernel_waits {
             self.settled.notify_waiters();
         }
         result
@@ -107,7 +120,8 @@ impl SharedLeases {
 
     /// Whether no client has a lease, so that commands need no tracking. The answer stays true
     /// while the caller applies commands: a lease is granted only within a read of the state, and
-    /// the caller's write lock excludes reads.
+    /// the caller's write lock excludes reads. A grace period may begin meanwhile, but it matters
+    /// only after a command that has yet to be proposed.
     pub fn is_idle(&self) -> bool {
         self.idle.load(Ordering::SeqCst)
     }
@@ -122,19 +136,45 @@ impl SharedLeases {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// While the returned guard exists, the command with this session and sequence doesn't recall
-    /// these directories from its own session. That client updates its cache itself.
+    /// While the returned guard exists, the command doesn't recall these directories from its own
+    /// session. That client updates its cache itself.
     pub fn exempt_from_recall(
         &self,
+        command: CommandId,
         session: SessionId,
-        sequence: Sequence,
         dirs: Vec<(InodeId, u64)>,
     ) -> Option<ExemptionGuard<'_>> {
         if dirs.is_empty() {
             return None;
         }
-        self.state().recall_exempt.insert((session, sequence), dirs);
-        Some(ExemptionGuard(self, (session, sequence)))
+        self.state().recall_exempt.insert(command, (session, dirs));
+        Some(ExemptionGuard(self, command))
+    }
+
+    /// The epoch that a client had in a metadata shard when it sent a request that is still in
+    /// flight; 0: none.
+    pub fn epoch_of_request(&self, command: CommandId, shard: u8) -> u64 {
+        let state = self.state();
+        let epochs =
+            state.recall_exempt.get(&command).into_iter().flat_map(|(_, dirs)| dirs).map(|d| d.1);
+        epochs.filter(|epoch| shard_of(*epoch) == shard).max().unwrap_or(0)
+    }
+
+    /// See [`Leases::begin_grace`].
+    pub fn begin_grace(&self, session: SessionId, inodes: &[InodeId]) {
+        if !inodes.is_empty() {
+            self.with(|s| s.leases.begin_grace(session, inodes, Instant::now()));
+        }
+    }
+
+    /// See [`Leases::in_grace`].
+    pub fn in_grace(&self, session: SessionId) -> Vec<InodeId> {
+        self.state().leases.in_grace(session)
+    }
+
+    /// See [`Leases::kernel_waits`].
+    pub fn kernel_waits(&self) -> u64 {
+        self.state().leases.kernel_waits()
     }
 
     /// Marks a directory that all users change, so that replies which show it wait only for its own
@@ -143,17 +183,12 @@ impl SharedLeases {
         self.state().leases.set_apart(dir);
     }
 
-    /// Records an applied command. `by` is the client's session and the command's number.
-    pub fn applied(
-        &self,
-        read: &[InodeId],
-        written: &[InodeId],
-        by: Option<(SessionId, Sequence)>,
-    ) -> Waits {
+    /// Records an applied command. `by` is set if a client's request has caused it.
+    pub fn applied(&self, read: &[InodeId], written: &[InodeId], by: Option<CommandId>) -> Waits {
         self.with(|s| {
-            let exemption = by.and_then(|by| {
-                Some(RecallExemption { session: by.0, dirs: s.recall_exempt.get(&by)? })
-            });
+            let exemption = by.and_then(|by| s.recall_exempt.get(&by));
+            let exemption =
+                exemption.map(|(session, dirs)| RecallExemption { session: *session, dirs });
             let waits = s.leases.applied(read, written, exemption, Instant::now());
             for session in s.leases.recalled() {
                 if let Some(call) = s.watch_calls.get(&session) {

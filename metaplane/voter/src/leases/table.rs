@@ -2,12 +2,13 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use super::grace::GracePeriods;
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
-    LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, WatchReply, shard_of,
+    GRACE_MAX, LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, WatchReply, shard_of,
 };
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Maximum numbers of clients with a cache, of inodes cached by one client, and by all of them.
@@ -44,8 +45,13 @@ struct Change {
     /// Inodes that the commands and queries waiting for this change have read. A command that
     /// changes one of them has to wait, too.
     read: HashSet<InodeId>,
-    /// Number of unconfirmed recalls.
+    /// Number of unconfirmed recalls, and of the change's entries in [`Leases::timers`].
     recalls: usize,
+    /// The session whose call waits for the command.
+    author: Option<SessionId>,
+    /// The inodes that the author has changed, and nobody else since. The change doesn't wait for
+    /// the author's kernel to forget them (R171).
+    only_by_author: HashSet<InodeId>,
 }
 
 /// The inodes that a command needn't recall from its own session. The client has removed what the
@@ -63,6 +69,12 @@ impl RecallExemption<'_> {
     /// An entry of `dirs` that exempts all inodes. It is for batches: the client has dropped each
     /// inode from its cache when it queued the change (R143).
     pub const ALL: (InodeId, u64) = (InodeId(0), 0);
+
+    /// An entry of `dirs` that exempts no inode. It only says in which epoch the client has sent
+    /// its request.
+    pub fn sent_in(epoch: u64) -> Option<(InodeId, u64)> {
+        (epoch != 0).then_some((InodeId(0), epoch))
+    }
 
     /// Whether an inode stays in the cache of a session that has this epoch.
     fn has(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
@@ -83,6 +95,10 @@ pub struct Leases {
     holders: HashMap<InodeId, Vec<SessionId>>,
     held: usize,
     changes: BTreeMap<u64, Change>,
+    grace: GracePeriods,
+    /// The changes that wait for a kernel, each after the end of that wait.
+    timers: BTreeSet<(Instant, u64)>,
+    kernel_waits: u64,
     /// Last number given to an epoch, a lease or a change.
     last: u64,
     /// See [`Leases::set_apart`].
@@ -105,12 +121,17 @@ impl Leases {
 
     /// Whether no client has anything cached and no reply waits, so that commands needn't be noted.
     pub fn is_idle(&self) -> bool {
-        self.held == 0 && self.changes.is_empty()
+        self.held == 0 && self.changes.is_empty() && self.grace.is_empty()
     }
 
     /// Whether a client has the inode in its cache.
     pub fn is_held(&self, inode: InodeId) -> bool {
-        self.holders.contains_key(&inode)
+        self.holders.contains_key(&inode) || self.grace.has(inode)
+    }
+
+    /// How often a change had to wait for a client's kernel in this term.
+    pub fn kernel_waits(&self) -> u64 {
+        self.kernel_waits
     }
 
     /// Number of changes that some replies wait for.
@@ -177,7 +198,7 @@ impl Leases {
         let forgotten = if client.epoch == watch.epoch { watch.forgotten } else { 0 };
         let mut done = Vec::new();
         while let Some(recall) = client.recalls.pop_front_if(|r| r.number <= forgotten) {
-            done.push(recall.change);
+            done.push(recall);
         }
         // The lease isn't extended while the client has unconfirmed recalls from an earlier reply,
         // or is slow to fetch the next recalls. Otherwise other clients could wait for this one
@@ -186,12 +207,50 @@ impl Leases {
         let lease = if forgotten >= client.told && !is_slow { LEASE } else { Duration::ZERO };
         client.until = client.until.max(now + lease);
         let epoch = client.epoch;
-        for change in done {
-            self.recall_done(change);
+        let grace = Duration::from_millis(watch.grace_ms.into()).min(GRACE_MAX);
+        for recall in done {
+            if !grace.is_zero() {
+                self.confirmed_early(session, &recall, now + grace);
+            }
+            self.recall_done(recall.change);
         }
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
         let (recalled, through) = self.recalls(session, epoch);
         WatchReply { epoch, lease_ms, recalled, through, ..WatchReply::default() }
+    }
+
+    /// Handles a recall that a client has confirmed, while its kernel uses names until `end`. The
+    /// client's own change has left these names valid, so only later changes of others must wait.
+    fn confirmed_early(&mut self, session: SessionId, recall: &Recall, end: Instant) {
+        let Some(change) = self.changes.get_mut(&recall.change) else { return };
+        if change.author == Some(session) && change.only_by_author.contains(&recall.inode) {
+            self.grace.begin(session, recall.inode, end);
+        } else if self.timers.insert((end, recall.change)) {
+            change.recalls += 1;
+            self.kernel_waits += 1;
+        }
+    }
+
+    /// Gives a session a grace period on these inodes (R171). Must come before the command that
+    /// lets other sessions change them.
+    pub fn begin_grace(&mut self, session: SessionId, inodes: &[InodeId], now: Instant) {
+        self.expire_timers(now);
+        inodes.iter().for_each(|inode| self.grace.begin(session, *inode, now + GRACE_MAX));
+    }
+
+    /// The inodes on which a session has a grace period.
+    pub fn in_grace(&self, session: SessionId) -> Vec<InodeId> {
+        self.grace.inodes_of(session).collect()
+    }
+
+    /// The session whose call waits for a command. A client that gives a call up begins a new
+    /// epoch (R84). Its kernel never learns of that change, so it counts as another client's.
+    fn author(&self, exemption: Option<RecallExemption<'_>>) -> Option<SessionId> {
+        let RecallExemption { session, dirs } = exemption?;
+        let epoch = self.clients.get(&session).map(|client| client.epoch);
+        let is_current =
+            |dir: &(InodeId, u64)| *dir == RecallExemption::ALL || Some(dir.1) == epoch;
+        dirs.iter().any(is_current).then_some(session)
     }
 
     /// The inodes that `session` still has to remove, and the number of the last recall.
@@ -279,8 +338,12 @@ impl Leases {
         exemption: Option<RecallExemption<'_>>,
         now: Instant,
     ) -> Vec<u64> {
-        let (mut waits, apart) = (Vec::new(), self.apart);
+        self.expire_timers(now);
+        let (mut waits, apart, author) = (Vec::new(), self.apart, self.author(exemption));
         for (id, change) in &mut self.changes {
+            if change.author != author && !change.only_by_author.is_empty() {
+                written.iter().for_each(|inode| _ = change.only_by_author.remove(inode));
+            }
             let after = read.iter().chain(written).any(|i| change.inodes.contains(i))
                 || written.iter().any(|i| change.read.contains(i));
             if after {
@@ -290,15 +353,15 @@ impl Leases {
             }
         }
         let recalls = self.recall(without(apart, written), exemption, now);
-        waits.extend(self.begin_change(recalls, read, written, apart));
+        waits.extend(self.begin_change(recalls, author, read, written, apart));
         let recalls =
             self.recall(apart.into_iter().filter(|dir| written.contains(dir)), exemption, now);
-        waits.extend(self.begin_change(recalls, read, written, None));
+        waits.extend(self.begin_change(recalls, author, read, written, None));
         waits
     }
 
     /// Recalls inodes from all caches, for the change that gets the next number. Returns the number
-    /// of recalls.
+    /// of recalls. A wait for grace periods counts as one.
     fn recall(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
@@ -306,8 +369,9 @@ impl Leases {
         now: Instant,
     ) -> usize {
         let number = self.last + 1;
-        let mut recalls = 0;
+        let (mut recalls, mut grace_end, author) = (0, None, self.author(exemption));
         for inode in inodes {
+            grace_end = grace_end.max(self.grace.end_of(inode, author));
             let Some(holders) = self.holders.remove(&inode) else { continue };
             self.held -= holders.len();
             for session in holders {
@@ -331,6 +395,11 @@ impl Leases {
                 }
             }
         }
+        if let Some(end) = grace_end.filter(|end| now < *end) {
+            self.timers.insert((end, number));
+            self.kernel_waits += 1;
+            recalls += 1;
+        }
         recalls
     }
 
@@ -338,13 +407,15 @@ impl Leases {
     fn begin_change(
         &mut self,
         recalls: usize,
+        author: Option<SessionId>,
         read: &[InodeId],
         written: &[InodeId],
         left_out: Option<InodeId>,
     ) -> Option<u64> {
         let number = (recalls > 0).then(|| self.number())?;
         let [inodes, read] = [written, read].map(|inodes| without(left_out, inodes).collect());
-        self.changes.insert(number, Change { inodes, read, recalls });
+        let only_by_author = author.map_or_else(HashSet::default, |_| HashSet::clone(&inodes));
+        self.changes.insert(number, Change { inodes, read, recalls, author, only_by_author });
         Some(number)
     }
 
@@ -382,13 +453,24 @@ impl Leases {
         changes.iter().any(|c| self.changes.contains_key(c))
     }
 
-    /// When the first lease of a client with unconfirmed recalls ends.
+    /// When the first lease of a client with unconfirmed recalls ends, or the first wait for a
+    /// kernel.
     pub fn next_end(&self) -> Option<Instant> {
-        self.clients.values().filter(|c| !c.recalls.is_empty()).map(|c| c.until).min()
+        let leases = self.clients.values().filter(|c| !c.recalls.is_empty()).map(|c| c.until);
+        leases.chain(self.timers.first().map(|(end, _)| *end)).min()
     }
 
-    /// Deletes clients whose leases have ended.
+    fn expire_timers(&mut self, now: Instant) {
+        self.grace.expire(now);
+        while let Some(&(_, change)) = self.timers.first().filter(|(end, _)| *end <= now) {
+            self.timers.pop_first();
+            self.recall_done(change);
+        }
+    }
+
+    /// Deletes clients whose leases have ended, and ends the waits for kernels that are over.
     pub fn expire(&mut self, now: Instant) {
+        self.expire_timers(now);
         let ended = self.clients.iter().filter(|(_, c)| c.until <= now);
         for session in ended.map(|(s, _)| *s).collect::<Vec<_>>() {
             self.forget(session);

@@ -6,8 +6,9 @@
 
 use super::layers::{Layers, Pair};
 use super::state::failed;
-use crate::leases::{SharedLeases, Waits};
-use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
+use crate::leases::{CommandId, SharedLeases, Waits};
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::command::{Prepare, ShardCommand};
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
 use ebb_namespace::{Kv, KvRead, Machine, footprint};
 use redb::{ReadOnlyTable, StorageError};
@@ -121,14 +122,20 @@ pub(super) struct Writer<'s> {
     leases: &'s SharedLeases,
     /// The inodes of the current command. They are recorded only if some client has a lease.
     footprint: Option<Footprint>,
-    /// The session and number of each command of the entry, if a client sent it.
-    senders: Vec<Option<(SessionId, Sequence)>>,
+    /// The id of each command of the entry, if a client's request has caused it.
+    senders: Vec<Option<CommandId>>,
     waits: Vec<Waits>,
 }
 
-fn sender(command: &Command) -> Option<(SessionId, Sequence)> {
+fn sender(command: &Command) -> Option<CommandId> {
     match command {
-        Command::Client { session, sequence, .. } => Some((*session, *sequence)),
+        Command::Client { session, sequence, .. }
+        | Command::Shard(ShardCommand::Commit { session, sequence, .. }) => {
+            Some(CommandId::Request(*session, *sequence))
+        }
+        Command::Shard(ShardCommand::Prepare(Prepare { tx, .. }) | ShardCommand::Finish(tx, _)) => {
+            Some(CommandId::Transaction(*tx))
+        }
         _ => None,
     }
 }

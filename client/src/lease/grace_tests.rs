@@ -1,0 +1,310 @@
+//! Simulates grace periods (R171): mounts whose kernels keep names, two leaders, late messages, and
+//! directories that move between the leaders. Each command recalls the leases of its own client,
+//! too, as a rename between metadata shards does.
+
+#![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
+
+use super::tests::attr;
+use super::*;
+use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_metaplane_protocol::lease::{Lease, Watch, WatchReply};
+use ebb_voter::leases::{Leases, RecallExemption};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use std::time::{Duration, Instant};
+
+/// Each directory has this one name.
+const NAME: &[u8] = b"name";
+const DIRS: usize = 3;
+/// How long a kernel uses a name.
+const IN_KERNEL: Duration = Duration::from_millis(50);
+
+/// The part of the rule that a test leaves out.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Break {
+    Nothing,
+    /// A client doesn't say that its kernel still has names.
+    NoGrace,
+    /// A client begins a new epoch while its kernel has names.
+    EarlyEpoch,
+    /// A client that gets a new epoch from one shard forgets that its kernel has names of another.
+    ClearedSilently,
+    /// Grace periods stay in the old shard when a directory moves.
+    NotCarried,
+    /// A command that its client has given up counts as that client's own.
+    AnyEpoch,
+}
+
+/// A command that changes a directory's name, or moves the directory to the other shard.
+#[derive(Clone, Copy)]
+struct Op {
+    dir: usize,
+    moves: bool,
+    /// The client's epochs and its [`Mount::resets`] when it sent the command.
+    epochs: [u64; 2],
+    resets: u32,
+}
+
+enum Message {
+    Lookup { dir: usize, ticket: Ticket },
+    Found { dir: usize, ticket: Ticket, version: u64, lease: Lease },
+    Op(Op),
+    Watch { shard: u8, watch: Watch, sent: Instant },
+    WatchReply { shard: u8, watch: Watch, sent: Instant, answer: WatchReply },
+}
+
+#[derive(Clone, Copy)]
+struct KernelName {
+    version: u64,
+    until: Instant,
+    resets: u32,
+}
+
+#[derive(Default)]
+struct Mount {
+    cache: Cache,
+    kernel: [Option<KernelName>; DIRS],
+    /// Until when the kernel may use names that the cache has dropped.
+    used_until: Option<Instant>,
+    is_watching: [bool; 2],
+    /// How often it has given up all its calls.
+    resets: u32,
+}
+
+impl Mount {
+    fn forgotten(&mut self, inodes: &[InodeId]) {
+        let names = (0..DIRS).filter(|dir| inodes.contains(&id(*dir))).map(|dir| self.kernel[dir]);
+        self.used_until = names.flatten().map(|name| name.until).max().max(self.used_until);
+    }
+}
+
+/// An applied command that waits for recalls.
+struct Waiting {
+    mount: usize,
+    op: Op,
+    version: u64,
+    changes: Vec<u64>,
+}
+
+struct Sim {
+    rng: StdRng,
+    without: Break,
+    now: Instant,
+    leaders: [Leases; 2],
+    shard_of: [u8; DIRS],
+    versions: [u64; DIRS],
+    mounts: Vec<Mount>,
+    net: Vec<(Instant, usize, Message)>,
+    waiting: Vec<Waiting>,
+    /// The number of commands that ended while their own kernel had a name in the directory.
+    early: u64,
+}
+
+fn id(dir: usize) -> InodeId {
+    InodeId(dir as u64 + 10)
+}
+
+fn session(mount: usize) -> SessionId {
+    SessionId(mount as u64 + 1)
+}
+
+impl Sim {
+    fn new(seed: u64, mounts: usize, without: Break) -> Self {
+        let mut leaders: [Leases; 2] = Default::default();
+        (0..).zip(&mut leaders).for_each(|(shard, leases)| leases.lead(shard, 1));
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            without,
+            now: Instant::now(),
+            leaders,
+            shard_of: [0; DIRS],
+            versions: [0; DIRS],
+            mounts: (0..mounts).map(|_| Mount::default()).collect(),
+            net: Vec::new(),
+            waiting: Vec::new(),
+            early: 0,
+        }
+    }
+
+    fn send(&mut self, mount: usize, message: Message) {
+        let most = if self.rng.random_bool(0.05) { 200 } else { 4 };
+        let delay = Duration::from_millis(self.rng.random_range(0..most));
+        self.net.push((self.now + delay, mount, message));
+    }
+
+    fn watch(&mut self, m: usize, shard: u8) {
+        let (mount, sent) = (&mut self.mounts[m], self.now);
+        let is_ignored = self.without == Break::EarlyEpoch && mount.cache.epoch(shard) == 0;
+        let used_until = mount.used_until.filter(|_| !is_ignored);
+        if !mount.is_watching[usize::from(shard)]
+            && let Ok(mut watch) = mount.cache.watch_with_grace(shard, used_until, sent)
+        {
+            if self.without == Break::NoGrace {
+                watch.grace_ms = 0;
+            }
+            mount.is_watching[usize::from(shard)] = true;
+            self.send(m, Message::Watch { shard, watch, sent });
+        }
+    }
+
+    fn deliver(&mut self, m: usize, message: Message) {
+        let (mount, now) = (&mut self.mounts[m], self.now);
+        let is_moving = |dir| self.waiting.iter().any(|w| w.op.moves && w.op.dir == dir);
+        match message {
+            Message::Lookup { dir, .. } | Message::Op(Op { dir, .. }) if is_moving(dir) => {}
+            Message::Lookup { dir, ticket } => {
+                let leader = &mut self.leaders[usize::from(self.shard_of[dir])];
+                if leader.is_settled(id(dir))
+                    && let Some(lease) = leader.grant(session(m), &[id(dir)], now)
+                {
+                    let version = self.versions[dir];
+                    self.send(m, Message::Found { dir, ticket, version, lease });
+                }
+            }
+            Message::Found { dir, ticket, version, lease } => {
+                let file = attr(1_000 + version as usize, version);
+                mount.cache.store_entry(ticket, lease, id(dir), NAME, Some(&file));
+                if mount.cache.lease_on_name(id(dir), NAME, file.inode, now) > Some(IN_KERNEL) {
+                    let (until, resets) = (now + IN_KERNEL, mount.resets);
+                    mount.kernel[dir] = Some(KernelName { version, until, resets });
+                }
+            }
+            Message::Op(op) => {
+                let shard = usize::from(self.shard_of[op.dir]);
+                let dirs = match self.without {
+                    Break::AnyEpoch => RecallExemption::sent_in(mount.cache.epoch(shard as u8)),
+                    _ => RecallExemption::sent_in(op.epochs[shard]),
+                };
+                let own = RecallExemption { session: session(m), dirs: dirs.as_slice() };
+                let changes = self.leaders[shard].applied(&[], &[id(op.dir)], Some(own), now);
+                self.versions[op.dir] += u64::from(!op.moves);
+                self.waiting.push(Waiting {
+                    mount: m,
+                    op,
+                    version: self.versions[op.dir],
+                    changes,
+                });
+            }
+            Message::Watch { shard, watch, sent } => {
+                let answer = self.leaders[usize::from(shard)].watch(session(m), &watch, now);
+                self.send(m, Message::WatchReply { shard, watch, sent, answer });
+            }
+            Message::WatchReply { shard, watch, sent, answer } => {
+                mount.is_watching[usize::from(shard)] = false;
+                if self.without != Break::ClearedSilently {
+                    mount.forgotten(&mount.cache.dirs_cleared_by(shard, &answer));
+                }
+                mount.cache.answered(shard, &watch, sent, &answer);
+                mount.forgotten(&answer.recalled);
+            }
+        }
+    }
+
+    /// Ends a command. From now on all clients can see it, so no kernel may have an older name.
+    fn end(&mut self, Waiting { mount: author, op, version, .. }: Waiting) -> Result<(), String> {
+        for (m, mount) in self.mounts.iter_mut().enumerate() {
+            let Some(name) = mount.kernel[op.dir].filter(|name| self.now < name.until) else {
+                continue;
+            };
+            // The kernel that has made the call changes the name itself.
+            let is_caller = m == author && name.resets == op.resets;
+            self.early += u64::from(is_caller);
+            if is_caller && !op.moves {
+                mount.kernel[op.dir] =
+                    Some(KernelName { version: version.max(name.version), ..name });
+            } else if name.version < version {
+                return Err(format!("mount {m} has version {} after {version}", name.version));
+            }
+        }
+        if op.moves {
+            let from = usize::from(self.shard_of[op.dir]);
+            let in_grace = self.leaders[from].in_grace(session(author));
+            if self.without != Break::NotCarried {
+                self.leaders[1 - from].begin_grace(session(author), &in_grace, self.now);
+            }
+            self.shard_of[op.dir] ^= 1;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.now += Duration::from_millis(self.rng.random_range(0..3));
+        self.leaders.iter_mut().for_each(|leases| leases.expire(self.now));
+        let (m, dir) =
+            (self.rng.random_range(0..self.mounts.len()), self.rng.random_range(0..DIRS));
+        (0..2).for_each(|shard| self.watch(m, shard));
+        let (is_alone, mount) = (self.mounts.len() == 1, &mut self.mounts[m]);
+        match self.rng.random_range(0..200) {
+            0 if !is_alone => {
+                let had = mount.cache.reset();
+                mount.forgotten(&had);
+                mount.resets += 1;
+            }
+            n @ 1..15 => {
+                let (epochs, resets) = ([0, 1].map(|shard| mount.cache.epoch(shard)), mount.resets);
+                if !is_alone || !epochs.contains(&0) {
+                    self.send(m, Message::Op(Op { dir, moves: n < 6, epochs, resets }));
+                }
+            }
+            15..100 => {
+                let ticket = mount.cache.asks(self.now);
+                self.send(m, Message::Lookup { dir, ticket });
+            }
+            _ => {}
+        }
+        while let Some(at) = self.net.iter().position(|(due, ..)| *due <= self.now) {
+            let (_, m, message) = self.net.remove(at);
+            self.deliver(m, message);
+        }
+        // Commands end in their order, so a move comes after all that its old shard has applied.
+        while let Some(at) = self.waiting.iter().position(|w| {
+            !self.leaders[usize::from(self.shard_of[w.op.dir])].is_pending(&w.changes)
+        }) {
+            let waiting = self.waiting.remove(at);
+            self.end(waiting)?;
+        }
+        Ok(())
+    }
+
+    fn run(mut self) -> Result<Self, String> {
+        (0..2_000).try_for_each(|_| self.step())?;
+        Ok(self)
+    }
+
+    fn kernel_waits(&self) -> u64 {
+        self.leaders.iter().map(Leases::kernel_waits).sum()
+    }
+}
+
+#[test]
+fn no_kernel_has_a_name_after_another_client_has_changed_it() {
+    let (mut early, mut waits) = (0, 0);
+    for seed in 0..300 {
+        let sim = Sim::new(seed, 2 + seed as usize % 2, Break::Nothing).run();
+        let sim = sim.unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        (early, waits) = (early + sim.early, waits + sim.kernel_waits());
+    }
+    println!("{early} commands ended before their kernel's names, {waits} waited for a kernel");
+    assert!(early > 500 && waits > 500, "{early}, {waits}");
+}
+
+#[test]
+fn a_mount_that_is_alone_never_waits_for_its_kernel() {
+    for seed in 0..50 {
+        let sim = Sim::new(seed, 1, Break::Nothing).run().expect("no old name");
+        assert_eq!(sim.kernel_waits(), 0, "seed {seed}");
+        assert!(sim.early > 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn every_part_of_the_grace_period_is_needed() {
+    use Break::*;
+    for without in [NoGrace, EarlyEpoch, ClearedSilently, NotCarried, AnyEpoch] {
+        let seed = (0..1_000).find(|seed| Sim::new(*seed, 2, without).run().is_err());
+        println!(
+            "{without:?} is noticed with seed {}",
+            seed.unwrap_or_else(|| panic!("{without:?}"))
+        );
+    }
+}
