@@ -7,7 +7,7 @@
 use ebb_store::OpenDevice;
 use std::io;
 
-/// Bytes to check at each end.
+/// Number of bytes that are checked for zeros at each end of the device.
 const CHECKED_BYTES: u64 = 4 << 20;
 const STEP: usize = 1 << 20;
 
@@ -45,7 +45,7 @@ const SIGNATURES: &[(usize, &[u8], &str)] = &[
     (510, b"\x55\xaa", "a partition table or a boot sector"),
 ];
 
-/// The first byte that is not zero, in the first and last 4 MiB of a device of `bytes`.
+/// Finds the first byte that is not zero in the first and last 4 MiB of a device of size `bytes`.
 pub(crate) fn find_data(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<Option<NotBlank>> {
     let block = ebb_store::BLOCK as u64;
     let end = bytes / block * block;
@@ -67,8 +67,8 @@ pub(crate) fn find_data(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<O
     Ok(None)
 }
 
-/// Erases the store in the first `bytes` of a device, so that the device counts as blank. The store
-/// has written nothing beyond them.
+/// Erases the store in the first `bytes` of a device, so that the device counts as blank again.
+/// Zeroes the first and last 4 MiB of that range; the store has written nothing beyond the range.
 pub(crate) fn make(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<()> {
     let zeros = vec![0u8; CHECKED_BYTES.min(bytes) as usize];
     device.write_at(bytes - zeros.len() as u64, &zeros)?;

@@ -8,12 +8,14 @@ use nix::time::{ClockId, clock_gettime};
 pub(crate) fn now_ms() -> u64 {
     match clock_gettime(ClockId::CLOCK_BOOTTIME) {
         Ok(t) => t.tv_sec() as u64 * 1000 + t.tv_nsec() as u64 / 1_000_000,
-        // Every kernel that has io_uring has this clock. At the maximum time, no lease is valid.
+        // This error can't happen: every kernel with io_uring has this clock. If it does, returning
+        // the maximum time makes every lease count as expired.
         Err(_) => u64::MAX,
     }
 }
 
-/// The time of day, for messages: the metadata plane reports nodes whose clock is wrong.
+/// Returns the wall-clock time. Heartbeats carry it, so that the metadata plane can report nodes
+/// whose clock is wrong.
 pub(crate) fn day() -> Time {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     Time(since.map_or(0, |t| i64::try_from(t.as_nanos()).unwrap_or(i64::MAX)))

@@ -6,27 +6,30 @@ use ebb_dataplane_protocol::auth::ClusterKey;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// Cores of a node at most.
+/// Maximum number of cores of a data node.
 pub const CORES_MAX: u16 = 256;
 /// The minimum RAM for the indexes of a node.
 pub const INDEX_BYTES_MIN: u64 = 16 << 20;
-/// The minimum buffer memory of a core: one buffer per size and pool, and some to work with.
+/// The minimum buffer memory of a core, in bytes: one buffer for each size class and pool, plus a
+/// few spare buffers.
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
-/// Memory for upload bodies, shared by all cores of a node.
+/// Bytes of memory for the bodies of uploads to S3, divided among all cores of a node.
 pub(crate) const FLUSH_BYTES: u64 = 48 << 20;
-/// The minimum that one core gets of `FLUSH_BYTES`, and of the memory for indexes.
+/// Minimum number of bytes that one core gets of the upload memory, and likewise of the index
+/// memory.
 pub(crate) const SHARE_MIN: u64 = 16 << 20;
-/// Memory of a busy node beside its budgets: the program, connections, replies of S3.
+/// Bytes of memory that a busy node needs on top of its configured budgets: for the program,
+/// connections and replies of S3.
 const UNBUDGETED_BYTES: u64 = 112 << 20;
 
 /// The default buffer memory of a core.
 const ARENA_BYTES_DEFAULT: u64 = 128 << 20;
-/// The default RAM for copies of blocks.
+/// The default RAM, in bytes, for caching blocks that are read often (the `dram` tier).
 pub const DRAM_BYTES_DEFAULT: u64 = 32 << 20;
 
-/// The default timeout of a hand-over. It is below the 90 s after which systemd kills a stopping
-/// process.
+/// The default time, in seconds, that a stopping node may take to hand its placement groups over to
+/// other nodes. It is below the 90 s after which systemd kills a stopping process.
 const HAND_OVER_S: u64 = 60;
 
 /// Configuration of a data node.
@@ -39,16 +42,16 @@ pub struct NodeConfig {
     /// core, in order. A new device must be blank.
     #[serde(default)]
     pub devices: Vec<PathBuf>,
-    /// `dir` is on tmpfs, so the node may hold only files of latency-sensitive jobs. Used only when
-    /// the device files are made.
+    /// Set this if `dir` is on tmpfs. The node may then hold only files of latency-sensitive jobs.
+    /// The setting is read only when the device files are created.
     #[serde(default)]
     pub memory: bool,
     /// The node's name, at most 253 bytes; by default its address. A node with an empty directory
     /// replaces the one that had its name.
     #[serde(default)]
     pub name: Option<String>,
-    /// How long a node that is told to stop may take to hand its groups over, in seconds. 0: it
-    /// stops at once, and keeps its groups and its cache.
+    /// How long a node that is told to stop may take to hand its placement groups over, in seconds.
+    /// 0: it stops at once, and keeps its groups and its cache.
     #[serde(default = "hand_over_default")]
     pub hand_over_s: u64,
     /// Address to listen on.
@@ -57,17 +60,20 @@ pub struct NodeConfig {
     /// Host that clients connect to; by default the listen address.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// One port per core; for missing ones and 0 the system chooses one.
+    /// The TCP port of each core. If a core's entry is missing or 0, the system chooses a free
+    /// port.
     #[serde(default)]
     pub ports: Vec<u16>,
-    /// `false`: file data from and to other machines is not encrypted, because the network does
-    /// that. The handshake and the metadata plane's requests are encrypted in any case (R112).
+    /// Whether file data from and to other machines is encrypted. Set it to `false` if the network
+    /// encrypts already. The handshake and the metadata plane's requests are encrypted in any case
+    /// (R112).
     #[serde(default = "yes")]
     pub encrypt: bool,
     /// Number of cores; each has a ring, a port and a device file.
     #[serde(default = "one")]
     pub cores: u16,
-    /// CPUs to pin the cores to, in order; empty: not pinned.
+    /// The CPUs to pin the cores' threads to, in the order of the cores. If empty, no thread is
+    /// pinned.
     #[serde(default)]
     pub cpus: Vec<usize>,
     /// Bytes of all device files together. Used only when the files are made, not with `devices`.
@@ -142,7 +148,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// The file.
+        /// The path of the file that cannot be read.
         path: PathBuf,
         /// The system's error.
         source: std::io::Error,
@@ -150,36 +156,36 @@ pub enum ConfigError {
     /// A value is out of range.
     #[error("{field} is {found}; it must be {rule}")]
     Value {
-        /// The field.
+        /// The name of the setting.
         field: &'static str,
-        /// Its value.
+        /// The value that the setting has.
         found: String,
         /// The allowed values.
         rule: &'static str,
     },
-    /// The control group allows too little memory.
+    /// The memory limit of the process's cgroup is too low for a data node.
     #[error(
         "the memory limit is {} MiB, and a data node needs {} MiB at least: raise the limit of its \
          container or unit, or give it fewer `cores`", limit >> 20, least >> 20
     )]
     Memory {
-        /// The limit, in bytes.
+        /// The cgroup's memory limit, in bytes.
         limit: u64,
-        /// The node's needs with the smallest budgets, in bytes.
+        /// The memory that the node needs with the smallest budgets, in bytes.
         least: u64,
     },
     /// The key file holds no key.
     #[error("{path}: {source}")]
     Key {
-        /// The file.
+        /// The path of the key file.
         path: PathBuf,
-        /// The reason.
+        /// Why the file's content is not a valid key.
         source: ebb_dataplane_protocol::auth::BadKey,
     },
 }
 
 impl NodeConfig {
-    /// Checks all values.
+    /// Checks that every setting is in its allowed range.
     pub fn check(&self) -> Result<(), ConfigError> {
         let bad = |field, found: String, rule| Err(ConfigError::Value { field, found, rule });
         if !(1..=CORES_MAX).contains(&self.cores) {
@@ -214,7 +220,8 @@ impl NodeConfig {
         Ok(())
     }
 
-    /// Lowers the budgets until the node needs at most `limit` bytes of memory.
+    /// Lowers the memory budgets (buffers, indexes, `dram` tier) until the node needs at most
+    /// `limit` bytes of memory.
     pub fn fit(&mut self, limit: u64) -> Result<(), ConfigError> {
         let cores = u64::from(self.cores.max(1));
         let uploads = FLUSH_BYTES.max(cores * SHARE_MIN) + cores * crate::core::SMALL_RESERVE_BYTES;

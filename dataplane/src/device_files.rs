@@ -20,14 +20,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How many bytes at once are copied through an aligned buffer.
+/// Maximum size in bytes of the aligned buffer through which blocking reads and writes are copied
+/// for direct I/O.
 const COPY_BYTES: usize = 1 << 20;
 /// How long to wait for a device file that another process has locked.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long [`check`] waits for that lock: enough for a process that has just ended.
+/// How long [`check`] waits for a locked device file: long enough for the lock of a process that
+/// has just ended to be released.
 const CHECK_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// How many bytes of a new device file's data area have zeros before it serves.
+/// Number of bytes at the start of a new device file's data area that are filled with zeros before
+/// the node starts serving.
 const READY_BYTES: u64 = 64 << 20;
 
 /// Why a device file cannot be used.
@@ -36,7 +39,7 @@ pub enum DeviceFileError {
     /// The directory cannot be used.
     #[error("cannot use directory {dir}: {source}")]
     Directory {
-        /// The directory.
+        /// The path of the node's directory.
         dir: PathBuf,
         /// The system's error.
         source: io::Error,
@@ -44,20 +47,20 @@ pub enum DeviceFileError {
     /// The file cannot be opened.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The size is too small or odd.
+    /// The device's size is too small for a store, or otherwise not allowed.
     #[error("{path}: {source}")]
     Geometry {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The reason.
+        /// What is wrong with the size.
         source: GeometryError,
     },
     /// The device file could not be formatted.
     #[error("{path}: formatting failed: {source}")]
     Format {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The error.
+        /// Why formatting failed.
         source: FormatError,
     },
     /// The disk is too small for a new device file.
@@ -68,17 +71,17 @@ pub enum DeviceFileError {
         reserve_bytes >> 20
     )]
     NoRoom {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The size of the file.
+        /// The size that the new device file would have, in bytes.
         bytes: u64,
-        /// The space that must stay free.
+        /// The number of bytes that must stay free on the disk.
         reserve_bytes: u64,
     },
     /// Another node uses the directory.
     #[error("{dir}: already in use by another process (locked); stop that one first")]
     DirectoryLocked {
-        /// The directory.
+        /// The path of the node's directory.
         dir: PathBuf,
     },
     /// An entry of `devices` is not a block device.
@@ -87,34 +90,35 @@ pub enum DeviceFileError {
          device files in `dir`"
     )]
     NotABlockDevice {
-        /// The path.
+        /// The path that the configuration gives.
         path: PathBuf,
     },
-    /// The device holds data.
+    /// A block device that should be formatted holds other data.
     #[error(
         "{path}: the device is not blank: {found}. It is left as it is: correct the path, or, if nothing \
          on it is needed any more, empty it yourself (`blkdiscard -z {path}`) and start again"
     )]
     NotBlank {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
         /// The data that was found on the device.
         found: NotBlank,
     },
-    /// Another cluster's device file, not a device file, damaged, or unreadable.
+    /// The store in the device file cannot be opened: it belongs to another cluster, is missing or
+    /// damaged, or cannot be read.
     #[error("{path}: {source}. It is left as it is: {}", source.advice())]
     Open {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The error.
+        /// Why the store cannot be opened.
         source: OpenError,
     },
-    /// A device file of this cluster, but of another node or core.
+    /// The device file belongs to this cluster, but to another node or core.
     #[error("{path}: {reason}. It is left as it is: was a directory copied or renamed?")]
     Mismatch {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The mismatch.
+        /// How the device file's identity differs from the expected one.
         reason: String,
     },
 }
@@ -149,8 +153,9 @@ impl DirectoryLock {
     }
 }
 
-/// Opens a device file. The lock of a killed process lasts a little longer than the process,
-/// because the kernel closes its ring in the background.
+/// Opens a device file, and waits up to `timeout` if another process has locked it. The lock of a
+/// killed process lasts a little longer than the process, because the kernel closes its io_uring in
+/// the background.
 fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> {
     let mut waited = Duration::ZERO;
     loop {
@@ -175,7 +180,8 @@ pub fn check(path: &Path) -> Result<ebb_store::Report, DeviceFileError> {
         .map_err(|source| DeviceFileError::Open { path: path.to_owned(), source })
 }
 
-/// A device file as a blocking device, to open or check a store, but not to run one.
+/// Gives the store blocking access to a device file, for formatting, recovery and checks. A running
+/// core uses io_uring instead.
 #[derive(Debug)]
 struct BlockingDevice<'a>(&'a DeviceFile);
 
@@ -220,8 +226,9 @@ impl OpenDevice for BlockingDevice<'_> {
     }
 }
 
-/// Fills the part of a new device file with zeros that the store does not use yet, until it is done
-/// or the store is dropped. It works a quarter of the time, and far less while the store writes.
+/// Writes zeros to the regions of a new device file that the store does not use yet, until none is
+/// left or the store is dropped. Writes for a quarter of the time, and for far less while the store
+/// is busy.
 fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
     let (began, left) = (Instant::now(), unwritten.left());
     let mut last = began;
@@ -241,15 +248,15 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
             let filled = filler.fill(at..(at + PIECE_BYTES as u64).min(range.end));
             if let Err(error) = filled {
                 unwritten.written();
-                // The core will see this error too, and handle it. Space without zeros is only
-                // slower.
+                // Just stop. The core will run into a real device error itself, and space without
+                // zeros is only slower to write.
                 tracing::warn!(%error, "stopped filling a new device file with zeros");
                 return;
             }
             let rest = one.elapsed() * if busy { REST_BUSY } else { REST };
             let until = Instant::now() + rest.min(REST_MAX);
-            // This thread holds the device file's lock, so it must not sleep longer than the store
-            // lives.
+            // Sleep in short steps, and stop once the store is dropped: this thread holds the
+            // device file's lock, and would keep other processes out.
             while Instant::now() < until && Arc::strong_count(unwritten) > 1 {
                 std::thread::sleep(LOCK_PAUSE.min(rest));
             }
@@ -258,16 +265,18 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
     }
 }
 
-/// Zeros are written in small pieces: another process that syncs on the same disk, such as the
-/// metadata server, waits for the piece in flight.
+/// Number of zero bytes in one write to a new device file. It is small, because another process
+/// that syncs on the same disk, such as the metadata server, waits for the write in flight.
 const PIECE_BYTES: usize = 128 << 10;
-/// The pause after each piece, as a multiple of the time it took.
+/// The pause after each write of zeros, as a multiple of the time that the write took.
 const REST: u32 = 3;
-/// That multiple while the store is busy.
+/// The pause after each write of zeros while the store is busy, as a multiple of the time that the
+/// write took.
 const REST_BUSY: u32 = 30;
-/// The longest pause, also after a write that was slow because the device was busy.
+/// The longest pause between two writes of zeros, however slow the last write was.
 const REST_MAX: Duration = Duration::from_secs(2);
-/// A store that writes a batch at least this often is busy; an idle one writes a few per second.
+/// The store counts as busy if it writes journal batches at shorter intervals than this. An idle
+/// store writes a few batches per second.
 const BUSY: Duration = Duration::from_millis(50);
 
 /// The temporary name of a new device file. The file is removed when this is dropped, so that a
@@ -281,11 +290,11 @@ impl Drop for Temporary {
     }
 }
 
-/// Checks that a new file leaves the disk's reserve free: the metadata may be on this disk. A
-/// `fallocate` that fails would fill the disk for a moment.
+/// Checks that a new device file of `bytes` leaves a reserve free on its disk, which may hold the
+/// metadata too. Relying on `fallocate` to fail would fill the disk for a moment.
 fn check_room(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
     let disk = path.parent().and_then(|dir| nix::sys::statvfs::statvfs(dir).ok());
-    // Some file systems report no size.
+    // Skip the check on file systems that report no size.
     let Some(disk) = disk.filter(|disk| disk.blocks() > 0) else { return Ok(()) };
     let reserve_bytes =
         if is_memory { 0 } else { reserve_bytes(disk.blocks() * disk.fragment_size()) };
@@ -295,9 +304,10 @@ fn check_room(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFile
     Ok(())
 }
 
-/// A device file that doesn't serve yet.
+/// A device file that is open and locked, but that no core uses yet.
 pub(crate) enum Unopened {
-    /// The device file existed before. Its store is recovered; its superblock names this node.
+    /// The device file already existed. Its store is recovered, and its superblock has this node
+    /// id.
     Existing(DeviceFile, Box<Store>, NodeId),
     /// A new file under its temporary name. It is formatted when the node's id is known.
     Fresh(DeviceFile, Geometry, Temporary),
@@ -333,7 +343,7 @@ impl Unopened {
         let geometry = Geometry::for_device(bytes)
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
         let temporary = Temporary(path.with_extension("ebb.new"));
-        // Removes the leftover of a process that was killed while it formatted.
+        // Remove any temporary file that was left by a process that was killed while formatting.
         let _ = std::fs::remove_file(&temporary.0);
         check_room(&path, geometry.device_bytes, is_memory)?;
         let file = DeviceFile::open(&temporary.0, OpenMode::CreateNew)?;
@@ -343,8 +353,8 @@ impl Unopened {
             let data = geometry.data_start();
             filler.fill(data..geometry.superblock_offsets()[2].min(data + READY_BYTES))?;
         } else {
-            // Without a reservation, other writers could take the disk's space: fills the whole
-            // file now.
+            // The file system can't reserve space, so other writers could take it later. Write
+            // zeros to the whole file now.
             tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "zero-filling a new device file");
             file.zero_filler().fill(0..geometry.device_bytes)?;
         }
@@ -405,7 +415,8 @@ impl Unopened {
         Ok(Self::Existing(file, Box::new(store), found.node))
     }
 
-    /// The identity of its store, if it has one.
+    /// Returns the identity of the device file's store, or `None` if the device file is not
+    /// formatted yet.
     pub(crate) fn identity(&self) -> Option<Identity> {
         match self {
             Self::Existing(_, store, _) => Some(store.identity()),
@@ -427,14 +438,15 @@ impl Unopened {
         Ok(())
     }
 
-    /// Whether S3 has all of its data.
+    /// Whether the device file has no dirty data, so that S3 has everything in it.
     pub(crate) fn is_clean(&self) -> bool {
         let Self::Existing(_, store, _) = self else { return true };
         let stats = store.stats();
         stats.dirty_bytes == 0 && stats.pinned_inodes == 0
     }
 
-    /// Deletes a device file, or makes a block device blank. Only if it [`Self::is_clean`].
+    /// Deletes a device file, or makes a block device blank. Any dirty data on it is lost: see
+    /// [`Self::is_clean`].
     pub(crate) fn erase(self) -> Result<(), DeviceFileError> {
         let Self::Existing(file, store, _) = self else { return Ok(()) };
         let path = file.path().to_owned();
@@ -449,7 +461,7 @@ impl Unopened {
         })
     }
 
-    /// Bytes for chunks.
+    /// Returns the size in bytes of the device file's area for file data.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let data = |g: &Geometry| u64::from(g.data_blocks()) * ebb_store::BLOCK as u64;
         match self {
@@ -507,7 +519,8 @@ impl Unopened {
                 recover(open_device(&path, LOCK_TIMEOUT)?)?
             }
         };
-        // A new file, or one whose filling with zeros was interrupted.
+        // If the file has regions that were never written, start a thread that fills them with
+        // zeros. This is the case if the file is new, or if an earlier run was interrupted.
         let hole = file.first_hole(store.geometry().data_start());
         if let Some(unwritten) = hole.and_then(|at| store.leave_unwritten(at)) {
             let filler = file.zero_filler();

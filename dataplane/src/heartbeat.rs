@@ -2,7 +2,7 @@
 //!
 //! A lease counts from when its heartbeat was *sent*, on a clock that also runs while the machine
 //! sleeps. So a node that was paused finds that its lease is over before it answers anything. All
-//! cores get each new map. A heartbeat acks the oldest map that any core still uses.
+//! cores get each new cluster map. A heartbeat acks the oldest map that any core still uses.
 
 use crate::clock;
 use crate::core::Report;
@@ -26,16 +26,18 @@ use tokio::sync::Notify;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between two heartbeats.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// The timeout of a heartbeat; after it a new one is sent, with a new time.
+/// How long to wait for the reply to a heartbeat. After that, a new heartbeat is sent, whose lease
+/// counts from its own sending time.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of one attempt to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A leaving node stops when no leader has answered for so long: the cluster is stopping, too.
+/// A node that is leaving the cluster stops if no metadata leader answers for this long, since the
+/// whole cluster is then probably stopping.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two requests of a leaving node to be removed.
+/// The pause before a node that is leaving the cluster asks the metadata leader again to remove it.
 const LEAVE_PAUSE: Duration = Duration::from_millis(100);
 
-/// How this process registers with the metadata plane.
+/// What this process tells the metadata plane about itself when it registers as a data node.
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
     pub(crate) store: u128,
@@ -58,7 +60,8 @@ pub(crate) struct Registered {
 /// Why a node must not serve.
 #[derive(Debug, thiserror::Error)]
 pub enum HeartbeatError {
-    /// Retries do not help: the key is wrong, or the answer makes no sense.
+    /// The metadata plane refused the node for a reason that retries can't fix, such as a wrong
+    /// cluster key, or gave an unexpected answer.
     #[error("the metadata plane refuses this node: {0}")]
     Refused(String),
     /// The node's store is no part of the cluster any more.
@@ -66,7 +69,7 @@ pub enum HeartbeatError {
     Removed {
         /// The reason, and what to do.
         why: String,
-        /// The store's dirty data may exist nowhere else.
+        /// Whether the store's dirty data may exist nowhere else, so that it must not be erased.
         may_be_needed: bool,
     },
     /// Another process serves this store, or the node was removed from the cluster.
@@ -76,7 +79,8 @@ pub enum HeartbeatError {
     Superseded,
 }
 
-/// Registers, and retries until it succeeds or is refused.
+/// Registers this node with the metadata plane. Retries until the registration succeeds or is
+/// refused.
 pub(crate) async fn register(
     meta: &MetaClient,
     who: &Registration,
@@ -123,8 +127,8 @@ pub(crate) async fn register(
     }
 }
 
-/// Asks the leader to move the node's groups away and to remove the node (R136). Returns after
-/// `seconds` at the latest. The node then keeps its remaining groups, as after a crash.
+/// Asks the leader to move the node's placement groups away and to remove the node (R136). Returns
+/// after `seconds` at the latest. The node then keeps its remaining groups, as after a crash.
 pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, seconds: u64) {
     if seconds == 0 {
         return;
@@ -138,7 +142,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
         tracing::info!(seconds, "handing the groups over; a second signal stops at once");
         loop {
             match ask(AdminCall::Status).await? {
-                // `ebb down` has already flushed everything, so no group needs to move.
+                // `ebb down` has already flushed everything, so no placement group needs to move.
                 Some(AdminReply::Status(status)) if status.shutting_down => return Some(()),
                 _ => set(NodeState::Leaving).await?,
             };
@@ -154,7 +158,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
     }
 }
 
-/// Renews the node's lease.
+/// The task that sends heartbeats, and passes each renewed lease and new cluster map to the cores.
 pub(crate) struct Heartbeat {
     pub(crate) meta: MetaClient,
     pub(crate) who: Registration,
@@ -163,7 +167,7 @@ pub(crate) struct Heartbeat {
     pub(crate) sessions: Option<Arc<LiveSessions>>,
     pub(crate) reports: Vec<Arc<Mutex<Report>>>,
     pub(crate) mailboxes: Mailboxes,
-    /// The end of the last lease, for `/readyz`.
+    /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
     pub(crate) lease_until_ms: Arc<AtomicU64>,
     pub(crate) refresh: Arc<Notify>,
     pub(crate) s3_error: Arc<LastS3Error>,
@@ -187,7 +191,9 @@ impl Heartbeat {
                         self.map = Arc::new(map);
                     }
                     self.sessions = sessions.map(Arc::new).or(self.sessions.take());
-                    // The lease counts from the sending, never from the answer.
+                    // Count the lease from when the heartbeat was sent. Counting from the reply
+                    // would let a delayed reply extend the lease past the time that the metadata
+                    // plane granted.
                     self.tell_cores(sent_ms.saturating_add(lease_ms));
                 }
                 Ok(Response::Node(Err(FsError::NotFound))) => {
@@ -212,10 +218,12 @@ impl Heartbeat {
                 }
                 Err(error) => tracing::warn!(%error, "no answer to a heartbeat"),
             }
-            // A core that saw a newer map asks for a heartbeat now; this pause limits their rate.
+            // Cores can ask for an immediate heartbeat to get a newer cluster map. This pause
+            // limits the rate of such heartbeats.
             tokio::time::sleep(HEARTBEAT_INTERVAL_MIN).await;
-            // The cluster waits until a leaving node has acked the map without it, so that node
-            // does not pause. If all nodes did this, there would be too many heartbeats.
+            // A node that is leaving the cluster acks a new cluster map at once, because its
+            // removal waits for that ack. Other nodes wait for the regular interval, or there would
+            // be too many heartbeats.
             let leaves = self.map.node(self.node).is_some_and(|n| n.state.drains());
             if !leaves || self.map.version == known {
                 let _ = tokio::time::timeout(

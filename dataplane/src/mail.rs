@@ -12,27 +12,27 @@ use std::sync::{Arc, OnceLock};
 pub(crate) enum Mail {
     /// An S3 job ended.
     Job(JobDone<Buf>),
-    /// A new map or lease.
+    /// A heartbeat brought a new cluster map, or renewed the node's lease.
     Placement {
-        /// This core.
+        /// The receiving core's own id in the cluster map.
         me: CoreRef,
-        /// The map.
+        /// The newest cluster map.
         map: Arc<ClusterMap>,
-        /// The sessions of tokens, as of this lease.
+        /// Which sessions of access tokens were still live when the lease was granted.
         sessions: Option<Arc<LiveSessions>>,
-        /// On the clock of [`crate::clock::now_ms`].
+        /// When the node's lease expires, on the clock of [`crate::clock::now_ms`].
         lease_until_ms: u64,
     },
-    /// A look-up of a name ended.
+    /// A DNS lookup that the core asked for has ended.
     Resolved {
-        /// The name.
+        /// The host name that was looked up.
         host: String,
-        /// Its address, if it has one.
+        /// The host's IP address; `None` if the lookup failed.
         ip: Option<IpAddr>,
     },
-    /// Take no new requests, finish those in progress, end.
+    /// Tells the core to take no new requests, finish those in progress, and then stop.
     Drain,
-    /// End now.
+    /// Tells the core to stop at once.
     Stop,
 }
 

@@ -31,7 +31,8 @@ impl MetricsSource for NodeMetrics {
         ebb_http::metrics::cores(metrics, &reports.map(|report| report.stats).collect::<Vec<_>>());
     }
 
-    /// Only the leader knows which groups the node should have, and how far their copies are.
+    /// The node is ready if it has a lease and a complete copy of each of its placement groups.
+    /// Only the metadata leader knows the latter, so this asks the leader.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
             if !self.has_lease() {

@@ -2,8 +2,8 @@
 //!
 //! The start: try a ring, open the stores, bind ports, register with the metadata plane, format new
 //! files, start the cores. So a node that can't serve doesn't register (R100). Nothing is served
-//! before the first lease. The end: hand the groups over (R136), take no new frames, finish the
-//! requests in progress, stop the rings.
+//! before the first lease. The end: hand the placement groups over (R136), take no new frames,
+//! finish the requests in progress, stop the rings.
 
 use crate::clock;
 use crate::config::{ConfigError, FLUSH_BYTES, NodeConfig, SHARE_MIN};
@@ -30,12 +30,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use tokio::sync::{Notify, mpsc, watch};
 
-/// How often a port in use is tried again, and the pause between two tries.
+/// Maximum number of retries to bind a port that is in use.
 const BIND_TRIES: u32 = 100;
 const BIND_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
-/// Connections of a core at most: three for each client.
+/// Maximum number of connections of a core. Each client opens three.
 const CONNS_MAX: u32 = 1536;
-/// The part of a core's buffers that is for replication.
+/// The percentage of a core's buffer memory that is reserved for replication.
 const REPLICATION_PERCENT: u8 = 12;
 
 /// Why a node does not start, or why it stopped.
@@ -50,7 +50,7 @@ pub enum NodeError {
     /// A port cannot be bound.
     #[error("cannot listen on {address}: {source}; choose another port, or 0 for any")]
     Listen {
-        /// host:port
+        /// The address that could not be bound, as host:port.
         address: String,
         /// The system's error.
         source: std::io::Error,
@@ -72,7 +72,7 @@ pub enum NodeError {
     Thread {
         /// The core's index.
         core: u16,
-        /// The cause.
+        /// What went wrong with the thread.
         reason: String,
     },
     /// The ready file cannot be written.
@@ -88,7 +88,8 @@ pub enum NodeError {
     Random(String),
 }
 
-/// The content of the ready file.
+/// The content of the JSON file that a data node writes once it serves, for the program that
+/// started it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Ready {
     /// The node's id.
@@ -97,7 +98,7 @@ pub struct Ready {
     pub host: String,
     /// The ports, one per core.
     pub ports: Vec<u16>,
-    /// The port for metrics.
+    /// The address on which the node serves metrics, if it does.
     pub metrics: Option<std::net::SocketAddr>,
     /// The process id.
     pub pid: u32,
@@ -350,8 +351,8 @@ fn start_core(
     let core = start.core;
     let failed = |reason: String| NodeError::Thread { core, reason };
     if setup.store.identity().node != start.node {
-        // The record becomes durable with the core's first batch. If it does not, the next start
-        // writes the id again.
+        // Journal the node id without waiting: the record becomes durable with the core's first
+        // batch. If the process dies first, the next start writes the id again.
         setup.store.set_node(start.node).map_err(|e| failed(e.to_string()))?;
     }
     let (up_tx, up) = std::sync::mpsc::sync_channel(1);
@@ -380,7 +381,8 @@ fn start_core(
     }
 }
 
-/// Reports how a core ended, also after a panic: a node must not go on without one of its cores.
+/// Tells the node's main task how a core's thread ended, when dropped. That covers panics too, so a
+/// node never goes on without one of its cores.
 struct End {
     core: u16,
     ended: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
@@ -405,9 +407,10 @@ fn pin(core: u16, cpu: Option<usize>) {
     }
 }
 
-/// Replication has a buffer pool of its own: clients' writes hold their buffers while they wait for
-/// another core's ack, so with one pool two cores could wait for each other. An eighth of the arena
-/// keeps a device busy. Each pool has at least one buffer of each size.
+/// Returns the configuration of a core's io_uring reactor. Replication gets a buffer pool of its
+/// own: clients' writes hold their buffers while they wait for another core's ack, so with one pool
+/// two cores could deadlock. An eighth of the buffer memory keeps a device busy. Each pool has at
+/// least one buffer of each size.
 fn ring_config(config: &NodeConfig) -> ebb_ring::Config {
     ebb_ring::Config {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),

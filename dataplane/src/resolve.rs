@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
-/// Names in the queue at most.
+/// Maximum number of host names that wait for a DNS lookup.
 const QUEUE_MAX: usize = 64;
-/// Look-ups in progress at most.
+/// Maximum number of DNS lookups in progress.
 const LOOKUPS_MAX: usize = 4;
-/// The pause before a retry when a core's mailbox is full.
+/// How long to wait before trying again to deliver a result to a core whose mailbox is full.
 const FULL_PAUSE: Duration = Duration::from_millis(2);
 
 /// Sends a core's requests to the resolver.
@@ -32,10 +32,11 @@ impl ResolveSender {
     }
 }
 
-/// Names that wait for a look-up.
+/// The receiving end of the queue of host names to look up. Each name comes with the index of the
+/// core that asked.
 pub(crate) type ResolveQueue = mpsc::Receiver<(usize, String)>;
 
-/// Makes the queue, with one sender per core.
+/// Creates the queue of DNS lookups, with one sender per core.
 pub(crate) fn queue(cores: usize) -> (Vec<ResolveSender>, ResolveQueue) {
     let (tx, rx) = mpsc::channel(QUEUE_MAX);
     let senders = (0..cores).map(|core| ResolveSender { core, queue: tx.clone() }).collect();
@@ -52,7 +53,8 @@ pub(crate) async fn run(mut names: ResolveQueue, mailboxes: Mailboxes) {
             let name = host.clone();
             let found = tokio::task::spawn_blocking(move || {
                 let ip = look_up(&name);
-                // The slot is freed when the thread ends, even if no task waits for the result.
+                // Release the semaphore on the blocking thread, so that the limit on lookups holds
+                // even if the task that waits for the result is cancelled.
                 drop(slot);
                 ip
             });

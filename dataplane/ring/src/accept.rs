@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct ListenerId(pub(crate) Key);
 
 pub(crate) struct Listener {
-    // Keeps the descriptor open that the fixed-file table refers to.
+    // Keeps the socket's descriptor open while io_uring's fixed-file table refers to it.
     _socket: TcpListener,
     in_flight: u32,
     closing: bool,
@@ -145,7 +145,8 @@ impl Reactor {
                 let listener = ListenerId(listener);
                 self.ready.push(Event::Accepted { listener, conn, peer });
             }
-            // Dropping the stream closes it: the table is full, or the peer is gone.
+            // The connection table is full, or the peer is already gone. Dropping `rejected` closes
+            // the socket.
             Err(rejected) => {
                 self.stats.conns_refused += 1;
                 tracing::debug!(why = %rejected.why, "connection refused");
@@ -166,7 +167,8 @@ impl Reactor {
         self.listeners.remove(key);
     }
 
-    /// Starts paused listeners again when their pause is over; returns the time until the next one.
+    /// Resumes accepting on the listeners whose pause after an error is over. Returns the time
+    /// until the next pause ends, if any.
     pub(crate) fn resume_listeners(&mut self) -> Option<Duration> {
         if !self.listeners_paused {
             return None;

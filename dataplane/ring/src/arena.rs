@@ -45,15 +45,16 @@ impl Arena {
         for (index, slot) in plan.slots.iter().enumerate() {
             assert!(slot.offset + slot.class.bytes() <= map.len());
             let queue = &free[slot.class.index()][slot.pool.index()];
-            // The queue has room: its size is the number of these slots.
+            // The push can't fail: each free list was sized for all slots of its class and pool.
             let pushed = queue.push(index as u32);
             debug_assert!(pushed.is_ok());
         }
         Ok(Arena { shared: Arc::new(Shared { map, slots: plan.slots.into(), free }) })
     }
 
-    /// An arena of `bytes` in 4 KiB buffers, all in [`Pool::Clients`], on huge pages if available.
-    /// Not registered with a ring. Memory that was never used isn't resident.
+    /// Creates an arena of `bytes` bytes with only 4 KiB buffers, all in [`Pool::Clients`], on huge
+    /// pages if available. It is not registered with io_uring. Memory that was never used isn't
+    /// resident.
     pub fn of_blocks(bytes: usize) -> Result<Arena, Errno> {
         let slots = (0..bytes / BLOCK).map(|n| {
             let (class, pool) = (Class::Block4K, Pool::Clients);
@@ -92,7 +93,7 @@ impl Arena {
         self.shared.slots.iter().filter(|s| s.class == class && s.pool == pool).count()
     }
 
-    /// Bytes mapped.
+    /// Returns the size of the arena's memory mapping in bytes.
     pub fn bytes(&self) -> usize {
         self.shared.map.len()
     }
@@ -101,7 +102,8 @@ impl Arena {
         self.shared.map.is_huge()
     }
 
-    /// The registered-buffer entries that together contain the arena, in order.
+    /// Returns the iovecs with which the arena is registered as io_uring fixed buffers. They cover
+    /// the arena in order, at most 1 GiB each.
     pub(crate) fn entries(&self) -> Vec<libc::iovec> {
         let base = self.shared.map.base();
         let len = self.shared.map.len();
@@ -127,10 +129,10 @@ pub struct Buf {
     home: Home,
 }
 
-// SAFETY: a `Buf` is the only handle to its bytes, like a `Vec<u8>`; its home is shared through
-// an `Arc` of thread-safe parts.
+// SAFETY: a `Buf` is the only handle to its bytes, like a `Vec<u8>`. The arena that it belongs to
+// is shared through an `Arc` of thread-safe parts.
 unsafe impl Send for Buf {}
-// SAFETY: `&Buf` only reads.
+// SAFETY: a shared reference to a `Buf` allows only reading its bytes.
 unsafe impl Sync for Buf {}
 
 impl Buf {
@@ -162,7 +164,8 @@ impl Buf {
         }
     }
 
-    /// The registered entry that contains the buffer, if it belongs to `arena`.
+    /// Returns the index of the io_uring fixed buffer that contains this buffer. `None` if this
+    /// buffer doesn't belong to `arena`.
     pub(crate) fn fixed_entry(&self, arena: &Arena) -> Option<u16> {
         match &self.home {
             Home::Arena { shared, index } if Arc::ptr_eq(shared, &arena.shared) => {
@@ -183,7 +186,7 @@ impl Deref for Buf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
         // SAFETY: `ptr..ptr+len` is initialised (mapped or allocated zeroed), lives as long as
-        // `home`, and this handle is the only one: no `&mut` exists while `&self` does, and the
+        // `owner`, and this handle is the only one: no `&mut` exists while `&self` does, and the
         // kernel uses the bytes only while an operation owns the handle.
         unsafe { std::slice::from_raw_parts(self.ptr.as_ptr(), self.len) }
     }
@@ -191,7 +194,8 @@ impl Deref for Buf {
 
 impl DerefMut for Buf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`, and `&mut self` is exclusive.
+        // SAFETY: the bytes are initialised and owned by this handle alone, as in `deref`, and
+        // `&mut self` makes this the only reference to them.
         unsafe { std::slice::from_raw_parts_mut(self.ptr.as_ptr(), self.len) }
     }
 }
@@ -202,7 +206,8 @@ impl Drop for Buf {
             Home::Arena { shared, index } => {
                 let slot = shared.slots[*index as usize];
                 let back = shared.free[slot.class.index()][slot.pool.index()].push(*index);
-                // Each index exists only once, so its queue has room.
+                // The push can't fail: the free list was sized for all its slots, and a slot is
+                // returned only once.
                 debug_assert!(back.is_ok());
             }
             // SAFETY: allocated in `unpooled` with this very layout, freed once.

@@ -1,6 +1,6 @@
 //! The configuration of a reactor, checked once in [`crate::Reactor::new`].
 
-/// The default of [`Config::disk_ops_max`].
+/// The default for the maximum number of device operations in flight ([`Config::disk_ops_max`]).
 const DISK_OPS_DEFAULT: u32 = 2048;
 
 /// Limits and sizes of one core's reactor.
@@ -19,15 +19,16 @@ pub struct Config {
     /// Register the arena with the ring, for ReadFixed and WriteFixed. Without it, or when the
     /// memlock limit forbids it, plain reads and writes are used.
     pub register_arena: bool,
-    /// Device files that can be open at once.
+    /// Maximum number of device files that can be open at once.
     pub files_max: u32,
-    /// Listening sockets.
+    /// Maximum number of listening sockets.
     pub listeners_max: u32,
-    /// Connections; further ones are closed when they are accepted.
+    /// Maximum number of open connections. Further connections are closed as soon as they are
+    /// accepted.
     pub conns_max: u32,
-    /// Device operations that can be in flight or waiting to be submitted.
+    /// Maximum number of device operations that are in flight or waiting to be submitted.
     pub disk_ops_max: u32,
-    /// Messages that can wait in one connection's send queue.
+    /// Maximum number of messages in one connection's send queue.
     pub send_queue_max: usize,
 }
 
@@ -49,7 +50,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Entries of the fixed-file table: device files, then listeners, then connections.
+    /// Returns the size of io_uring's fixed-file table, which holds the device files, then the
+    /// listeners, then the connections.
     pub(crate) fn fixed_files(&self) -> u32 {
         self.files_max + self.listeners_max + self.conns_max
     }
@@ -61,7 +63,7 @@ impl Config {
         self.disk_ops_max + self.conns_max * 3 + self.listeners_max * 2 + 8
     }
 
-    /// Returns the first rule that the configuration breaks, as a message.
+    /// Checks that all settings are in range. The error describes the first violated limit.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         let sum = |p: &[u8]| p.iter().map(|&x| u32::from(x)).sum::<u32>();
         if !(8..=4096).contains(&self.entries) {

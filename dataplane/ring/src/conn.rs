@@ -1,8 +1,9 @@
 //! Connections: receiving, closing, and the use of their slots in the fixed-file table.
 //!
-//! A connection's id is its slab index and a generation; the index also determines its slot in the
-//! fixed-file table. Both are released only when no operation is alive on the connection, so a
-//! completion never reaches a later connection. A connection has at most one receive in flight.
+//! A connection's id is its index in the table of connections plus a reuse counter; the index also
+//! determines its slot in the fixed-file table. Both are released only when no operation is alive
+//! on the connection, so a completion never reaches a later connection. A connection has at most
+//! one receive in flight.
 
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::ops::Range;
@@ -23,7 +24,8 @@ use crate::slab::Key;
 pub struct ConnId(pub(crate) Key);
 
 impl ConnId {
-    /// Index below `conns_max`, for the caller's own tables; reused after `Closed`.
+    /// Returns the connection's index, which is below `conns_max`, for use in the caller's own
+    /// tables. The index is reused after the `Closed` event.
     pub fn index(self) -> usize {
         self.0.index as usize
     }
@@ -37,10 +39,10 @@ impl ConnId {
 pub(crate) struct Conn {
     pub(crate) stream: TcpStream,
     pub(crate) peer: SocketAddr,
-    /// Operations alive on this connection, submitted or not.
+    /// Number of unfinished operations on this connection, submitted or not.
     pub(crate) in_flight: u32,
     pub(crate) receiving: bool,
-    /// Not connected yet (see `connect`).
+    /// Whether this is an outgoing connection whose connect has not completed yet.
     pub(crate) connecting: bool,
     pub(crate) closing: Option<CloseReason>,
     pub(crate) close_when_sent: bool,
@@ -92,7 +94,7 @@ impl Reactor {
         }
     }
 
-    /// How many more connections fit.
+    /// Returns how many more connections the reactor can take.
     pub fn room_for_conns(&self) -> usize {
         self.conns.room()
     }
@@ -225,7 +227,8 @@ impl Reactor {
             return;
         }
         c.closing = Some(reason);
-        // Ends operations that wait for the peer. This fails only if the peer is gone already.
+        // Shutting the socket down ends the operations that wait for the peer. An error only means
+        // that the peer is already gone, so it is ignored.
         let _ = c.stream.shutdown(Shutdown::Both);
         let (in_flight, sending) = (c.in_flight, c.sending.in_flight);
         if !sending {
@@ -235,8 +238,9 @@ impl Reactor {
             self.free_conn(key);
             return;
         }
-        // shutdown(2) doesn't reach an operation that waits on a kernel worker, but a cancel does.
-        // If the slab is full, the shutdown alone still ends the others.
+        // Also cancel the connection's operations, because shutdown(2) doesn't reach one that waits
+        // on a kernel worker. If the table of operations has no room for the cancel, the shutdown
+        // still ends the other operations.
         if self.start(Op::Cancel(Cancel::Conn(key))).is_ok()
             && let Some(c) = self.conns.get_mut(key)
         {
@@ -257,7 +261,8 @@ impl Reactor {
         }
     }
 
-    /// Counts the last completion of an operation on the connection.
+    /// Records that an operation on a connection has ended. Frees a closing connection after its
+    /// last operation.
     pub(crate) fn end_conn_op(&mut self, key: Key) {
         let Some(c) = self.conns.get_mut(key) else { return };
         c.in_flight -= 1;

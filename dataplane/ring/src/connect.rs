@@ -25,9 +25,10 @@ use crate::slab::Key;
 pub(crate) struct Connect {
     pub(crate) conn: Key,
     token: Token,
-    /// The kernel reads this; boxed so that it doesn't move.
+    /// The address to connect to. The kernel reads it during the operation, so it is boxed to keep
+    /// it from moving.
     addr: Box<SockaddrStorage>,
-    /// The operation that limits its time.
+    /// The linked timeout operation that cancels this connect if it takes too long.
     pub(crate) limit: Key,
 }
 
@@ -81,7 +82,8 @@ impl Reactor {
         Ok(ConnId(key))
     }
 
-    /// `None`: the slab of operations is full; its size should prevent that.
+    /// Starts the connect operation and its linked timeout. Returns `None` if the table of
+    /// operations is full, which its size should prevent.
     fn start_connect(
         &mut self,
         conn: Key,
@@ -90,7 +92,8 @@ impl Reactor {
         timeout: Duration,
     ) -> Option<()> {
         let after = Box::new(Timespec::from(timeout));
-        // Not queued by itself: it is submitted directly after the connect that it limits.
+        // Don't queue the timeout by itself: io_uring needs a linked timeout directly after the
+        // connect that it limits.
         let limit = self.hold(Op::ConnectLimit(ConnectLimit { conn, after }))?;
         let addr = Box::new(SockaddrStorage::from(addr));
         let op = Op::Connect(Connect { conn, token, addr, limit });
@@ -108,13 +111,15 @@ impl Reactor {
         let key = op.conn;
         let result = match res {
             0.. => Ok(()),
-            // Cancelled, but not by a close: the time limit expired.
+            // The connect was cancelled although nobody closed the connection, so its timeout
+            // expired.
             res if -res == libc::ECANCELED && !self.is_closing(key) => {
                 Err(NetError::Os(Errno::ETIMEDOUT))
             }
             res => Err(self.net_error(key, res)),
         };
-        // Connected while it was being closed: report it as closed.
+        // If the caller has closed the connection meanwhile, report `Closed` even if the connect
+        // succeeded.
         let result = if self.is_closing(key) { Err(NetError::Closed) } else { result };
         if let Some(c) = self.conns.get_mut(key) {
             c.connecting = false;

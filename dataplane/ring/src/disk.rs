@@ -24,7 +24,8 @@ use crate::reactor::Reactor;
 use crate::segment::{Segment, Segments};
 use crate::slab::Key;
 
-/// Most bytes in one operation; the kernel's own limit is a page below 2 GiB.
+/// Maximum number of bytes in one device read or write. The kernel's own limit is a page below 2
+/// GiB.
 const LEN_MAX: usize = 1 << 30;
 /// Reads of at least this size start before replies are sent (see `Reactor::turn`). The additional
 /// system call is cheap compared with such a read.
@@ -41,7 +42,7 @@ pub struct FileId(pub(crate) Key);
 /// What a completed write guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// The device has the data; a later `sync` makes it durable.
+    /// The device has the data, but it is durable only after a later `sync`.
     Buffered,
     /// Durable on completion (RWF_DSYNC), for journal records. For large data, a write and a sync
     /// are cheaper than one durable write.
@@ -292,8 +293,8 @@ impl Reactor {
     }
 }
 
-/// Carries out an operation on a file in memory. Returns what its completion would have: the number
-/// of bytes, or a negative errno.
+/// Carries out a read, write or sync on a tmpfs file with plain system calls. Returns the result in
+/// io_uring's form: the number of bytes, or a negative errno.
 fn do_inline(file: &DeviceFile, op: &mut Op) -> i32 {
     let file = file.as_file();
     let done = match op {
@@ -302,7 +303,7 @@ fn do_inline(file: &DeviceFile, op: &mut Op) -> i32 {
             file.write_all_at(segment.bytes(), write.offset + done as u64)?;
             Ok(done + segment.bytes().len())
         }),
-        // Memory has nothing to sync.
+        // A sync succeeds at once, because tmpfs has nothing to make durable.
         _ => Ok(0),
     };
     done.map_or_else(|e| -e.raw_os_error().unwrap_or(libc::EIO), |bytes| bytes as i32)

@@ -26,7 +26,7 @@ impl std::fmt::Display for MemlockLimit {
 /// Why a reactor could not be built, and how to make it work.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The configuration breaks a rule.
+    /// A setting of the reactor's configuration is out of range; the text says which.
     #[error("the reactor's configuration is not usable: {0}")]
     Config(&'static str),
     /// The arena is smaller than one buffer of each kind.
@@ -34,9 +34,9 @@ pub enum SetupError {
         "the buffer arena of {have} bytes is too small: one buffer per class and pool needs {need}"
     )]
     ArenaTooSmall {
-        /// Bytes configured.
+        /// The configured size of the arena, in bytes.
         have: usize,
-        /// Bytes needed.
+        /// The minimum size of the arena, in bytes.
         need: usize,
     },
     /// ENOMEM from ring setup or registration.
@@ -49,9 +49,9 @@ pub enum SetupError {
     Memlock {
         /// The step that failed.
         what: &'static str,
-        /// The limit in force.
+        /// The process's limit on locked memory (RLIMIT_MEMLOCK).
         limit: MemlockLimit,
-        /// Estimated need in KiB.
+        /// An estimate of the lockable memory that the reactor needs, in KiB.
         need: u64,
     },
     /// EPERM or EACCES: a policy forbids io_uring.
@@ -67,7 +67,8 @@ pub enum SetupError {
         /// The state of `kernel.io_uring_disabled`.
         sysctl: IoUringSysctl,
     },
-    /// ENOSYS or EINVAL, even with the fewest ring flags.
+    /// The kernel lacks io_uring or a required feature: it returned ENOSYS or EINVAL even with the
+    /// fewest setup flags.
     #[error(
         "{what}: this kernel ({kernel}) is too old ({errno}). Linux 5.19 is the least, 6.1 or newer \
          is recommended; a sandbox such as gVisor may also lack io_uring"
@@ -86,17 +87,17 @@ pub enum SetupError {
          `ulimit -n` or LimitNOFILE=, or lower the number of connections"
     )]
     OpenFiles {
-        /// Entries wanted.
+        /// The number of entries that the fixed-file table needs.
         wanted: u32,
         /// RLIMIT_NOFILE after raising it as far as allowed.
         limit: u64,
     },
-    /// Anything else.
+    /// A setup step failed with an error that has no specific advice.
     #[error("{what}: {source}")]
     Os {
         /// The step that failed.
         what: &'static str,
-        /// The cause.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -104,13 +105,13 @@ pub enum SetupError {
 /// The state of `kernel.io_uring_disabled`, as a sentence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoUringSysctl {
-    /// 0: the sysctl is not the reason.
+    /// The sysctl is 0, so it is not what forbids io_uring.
     Allowed,
-    /// 1: allowed only for members of `kernel.io_uring_group`.
+    /// The sysctl is 1: io_uring is allowed only for members of `kernel.io_uring_group`.
     GroupOnly,
-    /// 2: forbidden for all processes.
+    /// The sysctl is 2: io_uring is forbidden for all processes.
     Disabled,
-    /// The file is missing or not readable.
+    /// The sysctl's file in /proc is missing or not readable.
     Unknown,
 }
 
@@ -144,7 +145,7 @@ pub enum SetupWarning {
     ArenaUnregistered {
         /// Bytes that were to be registered.
         bytes: usize,
-        /// The limit in force.
+        /// The process's limit on locked memory (RLIMIT_MEMLOCK).
         limit: MemlockLimit,
         /// The kernel's error.
         errno: Errno,
@@ -152,16 +153,16 @@ pub enum SetupWarning {
     /// The kernel refused some of the ring flags.
     #[error("this kernel lacks {lost}; completions cost more CPU")]
     FewerFlags {
-        /// The missing flags.
+        /// The names of the io_uring setup flags that the kernel lacks.
         lost: &'static str,
     },
-    /// Neither reserved nor transparent huge pages.
+    /// The buffer arena got neither reserved nor transparent huge pages.
     #[error("no huge pages for the arena; address translation costs more CPU")]
     NoHugePages,
     /// An optional registration failed.
     #[error("{what} failed ({errno}); continuing without")]
     Optional {
-        /// The step.
+        /// The setup step that failed.
         what: &'static str,
         /// The kernel's error.
         errno: Errno,
@@ -221,7 +222,7 @@ pub enum Refusal {
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct Rejected<T> {
-    /// The reason.
+    /// Why the operation was refused.
     pub why: Refusal,
     /// The buffers or other values that were passed in.
     pub back: T,
@@ -255,11 +256,11 @@ pub enum DiskError {
     /// The device returned an error.
     #[error("device {op} of {len} bytes at {offset}: {errno}")]
     Os {
-        /// The operation.
+        /// The kind of operation that failed.
         op: DiskOp,
-        /// Byte offset.
+        /// The byte offset on the device at which the operation started.
         offset: u64,
-        /// Bytes.
+        /// The length of the operation in bytes.
         len: usize,
         /// The device's error.
         errno: Errno,
@@ -267,11 +268,11 @@ pub enum DiskError {
     /// A write stopped early, at a position where it can't continue because of the alignment.
     #[error("device write at {offset} stopped after {got} of {len} bytes")]
     Stuck {
-        /// Byte offset.
+        /// The byte offset on the device at which the operation started.
         offset: u64,
         /// Bytes of the write.
         len: usize,
-        /// Bytes written.
+        /// Number of bytes that were written before the write stopped.
         got: usize,
     },
     /// Cancelled by the shutdown; it is unknown whether the operation was done.
@@ -302,22 +303,24 @@ pub enum FileError {
     /// Another process has locked the file.
     #[error("{path}: already in use by another process (locked); stop that one first")]
     Locked {
-        /// The file.
+        /// The path of the device file.
         path: PathBuf,
     },
-    /// A mounted block device, or one that an array, a volume or another server uses.
+    /// The block device is in use: it is mounted, or belongs to a RAID array, a logical volume or
+    /// another process.
     #[error(
         "{path}: this device is in use: mounted, part of an array or a volume, or opened by another \
          process; unmount or stop that first (`lsblk {path}` shows who has it)"
     )]
     Busy {
-        /// The device.
+        /// The path of the block device.
         path: PathBuf,
     },
-    /// A directory, a pipe, a terminal and the like.
+    /// The path is neither a regular file nor a block device, but for example a directory or a
+    /// pipe.
     #[error("{path}: this is {kind}; a device file is a regular file or a block device")]
     NotADevice {
-        /// The file.
+        /// The path of the device file.
         path: PathBuf,
         /// The kind of file.
         kind: &'static str,
@@ -325,25 +328,25 @@ pub enum FileError {
     /// The file system doesn't support O_DIRECT.
     #[error("{path}: no direct I/O on this file system; use ext4, XFS or a block device")]
     NoDirectIo {
-        /// The file.
+        /// The path of the device file.
         path: PathBuf,
     },
     /// The device needs an alignment of more than a block.
     #[error("{path}: the device needs {align}-byte alignment, more than the 4096 supported")]
     Alignment {
-        /// The file.
+        /// The path of the device file.
         path: PathBuf,
-        /// The alignment that it needs.
+        /// The alignment that the device needs for direct I/O, in bytes.
         align: u32,
     },
-    /// Anything else.
+    /// A system call on the device file failed with an error that has no specific advice.
     #[error("{path}: {what}: {source}")]
     Os {
-        /// The file.
+        /// The path of the device file.
         path: PathBuf,
         /// The operation that failed.
         what: &'static str,
-        /// The cause.
+        /// The operating system's error.
         source: io::Error,
     },
 }

@@ -20,7 +20,7 @@ pub struct Token(pub u64);
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// `close` was called.
+    /// The caller closed the connection with `close`, or shut the reactor down.
     Asked,
     /// `close_when_sent` was called and everything was sent.
     Finished,
@@ -33,13 +33,13 @@ pub enum CloseReason {
 pub enum Event {
     /// A device read ended. Fewer bytes than requested: the end of the file.
     Read {
-        /// The operation.
+        /// The id of the operation that has ended.
         op: OpId,
-        /// The file.
+        /// The device file that the operation was on.
         file: FileId,
-        /// The caller's number.
+        /// The token that the caller passed when it started the operation.
         token: Token,
-        /// The buffer, returned.
+        /// The buffer that the caller passed in, handed back.
         buf: Buf,
         /// The requested part of `buf`.
         range: Range<usize>,
@@ -48,60 +48,60 @@ pub enum Event {
     },
     /// A device write ended: all of it, or an error. With `Durability::Dsync` it is durable.
     Written {
-        /// The operation.
+        /// The id of the operation that has ended.
         op: OpId,
-        /// The file.
+        /// The device file that the operation was on.
         file: FileId,
-        /// The caller's number.
+        /// The token that the caller passed when it started the operation.
         token: Token,
-        /// The buffers, returned.
+        /// The data that the caller passed in, handed back.
         segments: Segments,
-        /// `Ok`: everything is written. An error: it is unknown which part is.
+        /// `Ok` if all bytes were written. After an error, it is unknown which bytes were.
         result: Result<(), DiskError>,
     },
     /// An fdatasync ended.
     Synced {
-        /// The operation.
+        /// The id of the operation that has ended.
         op: OpId,
-        /// The file.
+        /// The device file that the operation was on.
         file: FileId,
-        /// The caller's number.
+        /// The token that the caller passed when it started the operation.
         token: Token,
         /// Whether everything written before it was submitted is durable.
         result: Result<(), DiskError>,
     },
     /// A connection was accepted; TCP_NODELAY is set.
     Accepted {
-        /// The listener.
+        /// The listening socket that accepted the connection.
         listener: ListenerId,
         /// The new connection.
         conn: ConnId,
-        /// The peer.
+        /// The address of the connection's other end.
         peer: SocketAddr,
     },
     /// A connect ended. After a failure, `Closed` follows.
     Connected {
-        /// The connection.
+        /// The connection that the event is about.
         conn: ConnId,
-        /// The caller's number.
+        /// The token that the caller passed when it started the operation.
         token: Token,
         /// Whether the connection can be used.
         result: Result<(), NetError>,
     },
     /// Accepting failed; the reactor retries after a pause.
     AcceptFailed {
-        /// The listener.
+        /// The listening socket on which accepting failed.
         listener: ListenerId,
-        /// Why, for example EMFILE.
+        /// The error of the accept, for example EMFILE.
         errno: Errno,
     },
     /// A receive ended.
     Received {
-        /// The connection.
+        /// The connection that the event is about.
         conn: ConnId,
-        /// The caller's number.
+        /// The token that the caller passed when it started the operation.
         token: Token,
-        /// The buffer, returned.
+        /// The buffer that the caller passed in, handed back.
         buf: Buf,
         /// The requested part of `buf`.
         range: Range<usize>,
@@ -110,20 +110,21 @@ pub enum Event {
     },
     /// A message was completely handed to the network, or the connection is broken.
     Sent {
-        /// The connection.
+        /// The connection that the event is about.
         conn: ConnId,
-        /// The caller's number.
+        /// The token that the caller passed when it started the operation.
         token: Token,
-        /// The buffers, returned.
+        /// The data that the caller passed in, handed back.
         segments: Segments,
-        /// `Ok`: everything was handed over. An error: it is unknown which part was.
+        /// `Ok` if the kernel took the whole message. After an error, it is unknown how much was
+        /// sent.
         result: Result<(), NetError>,
     },
     /// A connection is closed. This is the last event with its id.
     Closed {
-        /// The connection.
+        /// The connection that the event is about.
         conn: ConnId,
-        /// The reason.
+        /// Why the connection was closed.
         reason: CloseReason,
     },
     /// A thread used a [`crate::Waker`] or sent to a [`crate::Mailbox`]: empty the mailboxes.

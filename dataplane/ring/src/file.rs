@@ -22,7 +22,7 @@ use crate::error::FileError;
 use crate::layout::BLOCK;
 use crate::sys;
 
-/// Bytes written at a time when zero-filling.
+/// Maximum number of bytes in one write when a file is filled with zeros.
 const FILL: usize = 4 << 20;
 
 /// How to open a device file.
@@ -39,9 +39,9 @@ pub enum OpenMode {
 /// Alignment that direct I/O needs, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DioAlign {
-    /// Of memory addresses.
+    /// The required alignment of buffer addresses, in bytes.
     pub mem: u32,
-    /// Of file offsets and lengths.
+    /// The required alignment of file offsets and lengths, in bytes.
     pub offset: u32,
 }
 
@@ -139,14 +139,16 @@ impl DeviceFile {
         let align = match sys::dio_align(file.as_fd()).map_err(|e| os("statx", e.into()))? {
             Some((0, _) | (_, 0)) => return Err(FileError::NoDirectIo { path: path.to_owned() }),
             Some((mem, offset)) => DioAlign { mem, offset },
-            // The kernel doesn't report it: a block is enough for every supported device.
+            // The kernel doesn't report the alignment for direct I/O. Assume 4 KiB, which is enough
+            // for every supported device.
             None => DioAlign { mem: BLOCK as u32, offset: BLOCK as u32 },
         };
         let most = align.mem.max(align.offset);
         if most as usize > BLOCK {
             return Err(FileError::Alignment { path: path.to_owned(), align: most });
         }
-        // The name of a block device is on a tmpfs, too: /dev.
+        // Exclude block devices from the tmpfs check: their nodes in /dev are on a tmpfs too, but
+        // their data is not.
         let is_in_memory =
             !is_block && fstatfs(file.as_fd()).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
         Ok(DeviceFile {

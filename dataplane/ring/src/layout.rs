@@ -9,23 +9,23 @@ use crate::config::Config;
 /// Alignment of everything that reaches a device, in bytes.
 pub const BLOCK: usize = 4096;
 
-/// Extra bytes in the two large classes. A payload may start at `offset % 4096` in the first block,
-/// and so end in an additional block.
+/// Extra bytes in each buffer of the two large size classes. A payload may start at `offset % 4096`
+/// in the first block, and so end in an additional block.
 pub const SLACK: usize = 2 * BLOCK;
 
-/// Most memory in one registered-buffer entry (the kernel's limit).
+/// Maximum number of bytes in one io_uring fixed buffer (the kernel's limit).
 pub(crate) const ENTRY_MAX: usize = 1 << 30;
 
 /// A size class of buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// 4 KiB: superblocks, single blocks, small replies.
+    /// Buffers of 4 KiB, for superblocks, single blocks and small replies.
     Block4K,
-    /// 64 KiB: journal records, header streams, small I/O.
+    /// Buffers of 64 KiB, for journal records, frame headers and small I/O.
     Small64K,
-    /// 1 MiB plus [`SLACK`].
+    /// Buffers of 1 MiB, plus [`SLACK`] for an unaligned start.
     Mid1M,
-    /// 4 MiB plus [`SLACK`]: a whole chunk.
+    /// Buffers of 4 MiB, plus [`SLACK`] for an unaligned start. Each holds a whole chunk.
     Large4M,
 }
 
@@ -86,7 +86,7 @@ const _: () = {
     assert!(Class::Large4M.bytes() < ENTRY_MAX);
 };
 
-/// The position of a slot in the arena.
+/// The offset, size class and pool of one buffer in the arena.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
     pub(crate) offset: usize,
@@ -95,21 +95,23 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Index of the registered-buffer entry that contains this slot.
+    /// Returns the index of the io_uring fixed buffer that contains this part of the arena.
     pub(crate) fn entry(&self) -> u16 {
-        // An arena has far fewer than 65536 entries of 1 GiB; `plan` asserts it.
+        // The cast can't overflow: `plan` asserts that an arena has fewer than 65536 fixed buffers
+        // of 1 GiB.
         (self.offset / ENTRY_MAX) as u16
     }
 }
 
-/// The slots of an arena, and their total size.
+/// How an arena is divided into buffers, and its total size in bytes.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) slots: Vec<Slot>,
     pub(crate) bytes: usize,
 }
 
-/// Number of slots of `class` for `pool`; at least one if both have a share.
+/// Returns how many buffers of size `class` the `pool` gets. That is at least one, unless the
+/// percentage of the class or the pool is 0.
 fn count(cfg: &Config, class: Class, pool: Pool) -> usize {
     let class_pct = usize::from(cfg.class_percent[class.index()]);
     let pool_pct = usize::from(cfg.pool_percent[pool.index()]);
@@ -120,7 +122,8 @@ fn count(cfg: &Config, class: Class, pool: Pool) -> usize {
     (share / class.bytes()).max(1)
 }
 
-/// Divides `cfg.arena_bytes`. `Err(need)`: the smallest counts don't fit.
+/// Divides `cfg.arena_bytes` into buffers. If even one buffer per size class and pool doesn't fit,
+/// the error is the number of bytes needed.
 pub(crate) fn plan(cfg: &Config) -> Result<Plan, usize> {
     let mut counts = [[0usize; POOLS]; CLASSES];
     for class in Class::ALL {
@@ -152,7 +155,8 @@ fn lay_out(counts: &[[usize; POOLS]; CLASSES]) -> Plan {
     for class in Class::ALL.into_iter().rev() {
         for pool in Pool::ALL {
             for _ in 0..counts[class.index()][pool.index()] {
-                // A slot never crosses an entry boundary, because one I/O can name only one entry.
+                // Don't let a buffer cross the 1 GiB boundary between two io_uring fixed buffers,
+                // because one I/O can use only one of them.
                 let end = at + class.bytes() - 1;
                 if at / ENTRY_MAX != end / ENTRY_MAX {
                     at = end / ENTRY_MAX * ENTRY_MAX;

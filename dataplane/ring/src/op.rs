@@ -26,7 +26,7 @@ impl OpId {
     }
 }
 
-/// The most pieces in one vectored write.
+/// Maximum number of iovecs in one vectored device write.
 pub(crate) const WRITE_IOV_MAX: usize = 512;
 
 pub(crate) struct Read {
@@ -42,7 +42,8 @@ pub(crate) struct Write {
     pub(crate) file: Key,
     pub(crate) token: Token,
     pub(crate) segments: Segments,
-    /// The kernel reads this while a vectored write is in flight.
+    /// The iovecs that point into `segments`. The kernel reads them while a vectored write is in
+    /// flight.
     pub(crate) iov: Vec<libc::iovec>,
     pub(crate) offset: u64,
     pub(crate) total: usize,
@@ -75,7 +76,7 @@ pub(crate) enum Op {
     },
     Connect(Connect),
     ConnectLimit(ConnectLimit),
-    /// The armed read of the wake-up eventfd.
+    /// The read of the eventfd that is always pending, so that other threads can wake the reactor.
     Wake {
         word: Box<[u8; 8]>,
     },
@@ -84,23 +85,25 @@ pub(crate) enum Op {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Cancel {
-    /// Everything on a connection.
+    /// Cancels all operations on this connection.
     Conn(Key),
-    /// A listener's accept.
+    /// Cancels the accept operation of this listener.
     Listener(Key),
-    /// Everything on the ring.
+    /// Cancels all operations of the io_uring.
     All,
 }
 
-/// An operation in the slab.
+/// An unfinished operation in the reactor's table of operations.
 pub(crate) struct Live {
-    /// `None` only while its completion is being handled.
+    /// The operation with the buffers that it owns. `None` only while its completion is being
+    /// handled.
     pub(crate) op: Option<Op>,
     /// Number of retries after EAGAIN or EINTR.
     pub(crate) retries: u16,
 }
 
-/// The position of each kind of file in the fixed-file table.
+/// Says where listeners and connections start in io_uring's fixed-file table. Device files come
+/// first.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FixedTable {
     pub(crate) listeners_at: u32,
@@ -149,7 +152,8 @@ pub(crate) fn write_entry(
     op.iov.clear();
     let covered = gather(segments, op.done, WRITE_IOV_MAX, usize::MAX, &mut op.iov);
     debug_assert_eq!(covered, op.total - op.done);
-    // An operation can name only one registered entry, so it must contain every piece.
+    // A fixed-buffer write can name only one registered buffer, so use it only if that buffer
+    // contains every segment.
     let mut entries = segments.iter().map(|s| s.fixed_entry(arena));
     let first = entries.next().flatten();
     let fixed = first.filter(|_| ring.fixed_buffers && entries.all(|e| e == first));

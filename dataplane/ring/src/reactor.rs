@@ -27,7 +27,8 @@ use crate::setup;
 use crate::slab::{Key, Slab};
 use crate::wake::Waker;
 
-/// After this many retries, EAGAIN and EINTR are returned as errors.
+/// Maximum number of times that one operation is retried after EAGAIN or EINTR. After that, the
+/// error is returned.
 const RETRIES_MAX: u16 = 1000;
 /// How long shutdown waits for the last completion before it aborts the process.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -35,21 +36,22 @@ const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// Counters since the reactor was built.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Turns taken.
+    /// Number of calls of [`Reactor::turn`].
     pub turns: u64,
     /// Operations submitted to the kernel, including continuations of short transfers.
     pub submitted: u64,
-    /// Completions taken.
+    /// Number of completions taken from the kernel.
     pub completed: u64,
-    /// Short transfers continued.
+    /// Number of times that a short read, write or receive was resubmitted for its remaining bytes.
     pub continued: u64,
-    /// EAGAIN or EINTR retried.
+    /// Number of times that an operation was retried after EAGAIN or EINTR.
     pub retried: u64,
-    /// Times that the kernel accepted no more until completions were taken.
+    /// Number of times that the kernel refused further submissions until completions were taken.
     pub busy: u64,
-    /// Connections closed when they were accepted.
+    /// Number of connections that were closed right after the accept, for example because the
+    /// connection table was full.
     pub conns_refused: u64,
-    /// Completions of operations that aren't alive; above 0 means a bug.
+    /// Number of completions that belonged to no known operation. Anything above 0 means a bug.
     pub stale: u64,
     /// Time in which 16 device operations or more were in flight.
     pub disk_full: Duration,
@@ -62,10 +64,11 @@ pub struct Stats {
 /// needs_send::<ebb_ring::Reactor>();
 /// ```
 pub struct Reactor {
-    // Dropped first: afterwards no operation can be in flight.
+    // This field must come first, so that it is dropped before the buffers that the kernel could
+    // still use.
     pub(crate) ring: Ring,
     ops: Slab<Live>,
-    /// Operations to push, oldest first.
+    /// The operations that are not in io_uring's submission queue yet, oldest first.
     pub(crate) runnable: VecDeque<Key>,
     pub(crate) files: Slab<FileSlot>,
     pub(crate) conns: Slab<Conn>,
@@ -77,11 +80,13 @@ pub struct Reactor {
     cqes: Vec<Cqe>,
     pub(crate) table: FixedTable,
     pub(crate) disk_in_flight: u32,
-    /// Since when the device has been saturated.
+    /// Since when 16 or more device operations have been in flight; `None` while there are fewer.
     pub(crate) disk_full_since: Option<Instant>,
-    /// An urgent device operation waits: it is submitted before sends.
+    /// Whether a durable write or a large read is queued. If so, the next turn submits it before it
+    /// starts any sends.
     pub(crate) urgent: bool,
-    /// An operation on a file in memory has completed since the last turn.
+    /// Whether an operation on a tmpfs file has completed since the last turn. Such operations run
+    /// as plain system calls.
     pub(crate) has_done_inline: bool,
     /// The last turn returned without entering the kernel.
     was_short: bool,
@@ -159,7 +164,7 @@ impl Reactor {
         self.waker.clone()
     }
 
-    /// Counters.
+    /// Returns the reactor's counters.
     pub fn stats(&self) -> Stats {
         let now = self.disk_full_since.map_or(Duration::ZERO, |since| since.elapsed());
         Stats { disk_full: self.stats.disk_full + now, ..self.stats }
@@ -187,7 +192,8 @@ impl Reactor {
         }
     }
 
-    /// Puts an operation into the slab that is submitted together with another one.
+    /// Adds an operation to the table without queuing it, because it is submitted together with the
+    /// operation that it is linked to.
     pub(crate) fn hold(&mut self, op: Op) -> Option<Key> {
         self.ops.insert(Live { op: Some(op), retries: 0 }).ok()
     }
@@ -198,8 +204,8 @@ impl Reactor {
     }
 
     pub(crate) fn clear_fixed(&mut self, index: u32) {
-        // This fails only for an index outside the table. An entry that stays keeps its file open
-        // until the next file replaces it.
+        // Clearing the fixed-file entry fails only for an index outside the table. Even then, the
+        // old file only stays open until the next file replaces it.
         let cleared = self.ring.set_file(index, -1);
         debug_assert!(cleared.is_ok());
     }
@@ -214,9 +220,9 @@ impl Reactor {
         events: &mut Vec<Event>,
     ) -> Result<(), TurnError> {
         self.stats.turns += 1;
-        // After an operation on a file in memory, returns without entering the kernel, so that its
-        // reply shares a send with the waiting ones. At least every second turn enters the kernel,
-        // so that such operations can't keep the connections waiting.
+        // After an operation on a tmpfs file, return its event without entering the kernel, so that
+        // its reply can share a send with the replies that are already queued. At least every
+        // second turn enters the kernel, so that such operations can't starve the connections.
         self.was_short = std::mem::take(&mut self.has_done_inline) && !self.was_short;
         if self.was_short {
             self.urgent = false;
@@ -247,7 +253,8 @@ impl Reactor {
             && self.cqes.is_empty()
             && self.runnable.is_empty()
             && timeout != Some(Duration::ZERO);
-        // The order matters: announce the sleep, then check once more for a wake-up (see `wake`).
+        // The order matters: `park` announces the sleep and then checks once more for a wake-up.
+        // Otherwise a wake-up sent just before the sleep could be lost.
         let sleep = idle && self.waker.park();
         let entered = self.ring.enter(u32::from(sleep), timeout);
         if sleep {
@@ -265,8 +272,8 @@ impl Reactor {
         Ok(())
     }
 
-    /// Submits the device operations started so far before the next turn, when a caller waits for
-    /// them but the core has other work. The next turn submits the remaining ones.
+    /// Submits the queued operations now, without waiting for the next turn. Use this when a client
+    /// waits for a device operation but the core has other work to do first.
     pub fn kick(&mut self) {
         self.urgent = false;
         self.pump();
@@ -275,7 +282,7 @@ impl Reactor {
         }
     }
 
-    /// Pushes all runnable operations, and enters the kernel whenever the submission queue is full.
+    /// Submits all queued operations, and enters the kernel whenever the submission queue is full.
     fn submit_all(&mut self) -> Result<(), TurnError> {
         loop {
             self.pump();
@@ -285,7 +292,8 @@ impl Reactor {
             match self.ring.enter(0, None).map_err(TurnError::Enter)? {
                 Entered::Done => self.ring.reap(&mut self.cqes),
                 Entered::Busy => {
-                    // Completions must be taken first; the turn does that next.
+                    // The kernel accepts nothing more until completions are taken. Leave the
+                    // remaining operations queued; the turn takes the completions next.
                     self.stats.busy += 1;
                     return Ok(());
                 }
@@ -293,7 +301,7 @@ impl Reactor {
         }
     }
 
-    /// Moves runnable operations into the submission queue until it is full.
+    /// Moves queued operations into io_uring's submission queue until that queue is full.
     fn pump(&mut self) {
         while let Some(&key) = self.runnable.front() {
             let limit = self.limit_of(key);
@@ -360,7 +368,8 @@ impl Reactor {
             Some(Op::Recv(r)) => op::recv_entry(r, table),
             Some(Op::Send { conn: key }) => match self.conns.get_mut(*key) {
                 Some(conn) => send_entry(*key, conn, table),
-                // `must_cancel` excludes this case.
+                // This can't happen: `must_cancel` keeps a send on a missing connection from being
+                // submitted.
                 None => opcode::Nop::new().build(),
             },
             Some(Op::Accept { listener }) => op::accept_entry(*listener, table),
@@ -424,7 +433,8 @@ impl Reactor {
                 None
             }
             Op::ConnectLimit(l) => {
-                // If the limit expired (ETIME), the completion of the connect reports it.
+                // Ignore the timeout's own result. If it expired, the completion of its connect
+                // reports that.
                 self.end_conn_op(l.conn);
                 None
             }
@@ -483,11 +493,12 @@ impl Reactor {
                 std::process::abort();
             }
             if now >= cancel_at {
-                // Repeated, because a cancel can miss an operation that is changing its state.
+                // Repeat the cancel every 100 ms, because a cancel can miss an operation that is
+                // changing its state.
                 cancel_at = now + Duration::from_millis(100);
                 let _ = self.start(Op::Cancel(Cancel::All));
             }
-            // If an enter fails, the loop continues until the deadline.
+            // Ignore errors of `io_uring_enter` here: the loop keeps trying until the deadline.
             let _ = self.submit_all();
             if self.ops.len() == 0 {
                 break;

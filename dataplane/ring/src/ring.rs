@@ -9,10 +9,10 @@ use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, squeue};
 use nix::errno::Errno;
 
-/// The result of an enter.
+/// The result of a call of `io_uring_enter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entered {
-    /// Submitted, waited, or timed out.
+    /// The entries were submitted, and the wait, if any, has ended.
     Done,
     /// The kernel accepts no more until completions are taken.
     Busy,
@@ -28,13 +28,15 @@ pub(crate) struct Cqe {
 
 pub(crate) struct Ring {
     pub(crate) uring: IoUring,
-    /// Index of the ring in this thread's table, if it could be registered.
+    /// The index under which the io_uring's own descriptor is registered with this thread, if that
+    /// succeeded.
     pub(crate) registered_fd: Option<i32>,
-    /// Waiting doesn't count as iowait (needs Linux 6.15).
+    /// Whether the kernel can keep waits for completions from being accounted as iowait (Linux
+    /// 6.15).
     pub(crate) no_iowait: bool,
     /// WRITEV_FIXED is supported (Linux 6.15).
     pub(crate) has_writev_fixed: bool,
-    /// The arena is registered.
+    /// Whether the buffer arena is registered with io_uring as fixed buffers.
     pub(crate) fixed_buffers: bool,
 }
 
@@ -46,7 +48,8 @@ impl Ring {
     /// Every address in `entries` must stay valid, and unaliased as far as the kernel writes there,
     /// until the final completion of the operation its `user_data` names.
     pub(crate) unsafe fn push(&mut self, entries: &[squeue::Entry]) -> bool {
-        // SAFETY: the caller guarantees it.
+        // SAFETY: the caller guarantees that every address in `entries` stays valid until its
+        // operation completes.
         unsafe { self.uring.submission().push_multiple(entries).is_ok() }
     }
 

@@ -8,7 +8,7 @@ use crate::arena::{Arena, Buf};
 /// Bytes that an operation owns until it ends.
 #[derive(Debug)]
 pub enum Segment {
-    /// Heap bytes, such as an encoded header.
+    /// Bytes in a `Vec`, such as an encoded header.
     Bytes(Vec<u8>),
     /// Constant bytes, such as a zero page for a hole.
     Static(&'static [u8]),
@@ -40,7 +40,8 @@ impl Segment {
         self.bytes().is_empty()
     }
 
-    /// Index of the registered-buffer entry that contains the segment, if it is in `arena`.
+    /// Returns the index of the io_uring fixed buffer that contains the segment. `None` if the
+    /// segment is not in `arena`.
     pub(crate) fn fixed_entry(&self, arena: &Arena) -> Option<u16> {
         match self {
             Segment::Buf(b, _) => b.fixed_entry(arena),
@@ -59,9 +60,9 @@ impl From<Vec<u8>> for Segment {
 /// One or more segments; a single one needs no allocation.
 #[derive(Debug)]
 pub enum Segments {
-    /// Exactly one.
+    /// Exactly one segment.
     One(Segment),
-    /// Any number.
+    /// Any number of segments, in order.
     Many(Vec<Segment>),
 }
 
@@ -93,7 +94,7 @@ impl Segments {
             .collect()
     }
 
-    /// Sum of the lengths.
+    /// Returns the total length of all segments in bytes.
     pub fn total(&self) -> usize {
         self.as_slice().iter().map(Segment::len).sum()
     }
@@ -117,8 +118,8 @@ impl From<Vec<u8>> for Segments {
     }
 }
 
-/// Appends the part of `segments` from byte `skip` on to `out`, at most `iov_max` pieces and
-/// `bytes_max` bytes. Returns the number of bytes.
+/// Appends iovecs for the bytes of `segments` to `out`, leaving out the first `skip` bytes. Stops
+/// at `iov_max` iovecs or `bytes_max` bytes. Returns the number of bytes that the new iovecs cover.
 pub(crate) fn gather(
     segments: &[Segment],
     mut skip: usize,

@@ -19,11 +19,11 @@ use crate::reactor::Reactor;
 use crate::segment::{Segment, Segments, gather};
 use crate::slab::Key;
 
-/// Most pieces in one sendmsg (the kernel's limit).
+/// Maximum number of iovecs in one sendmsg (the kernel's limit).
 const IOV_MAX: usize = 1024;
-/// Bytes in one sendmsg. The kernel copies them during the turn: 1 MiB in a quarter of a
-/// millisecond. With more, the device has no requests in the meantime (reads of 1 MiB were a third
-/// slower with 8 MiB).
+/// Maximum number of bytes in one sendmsg. The kernel copies them during the reactor's turn, 1 MiB
+/// in a quarter of a millisecond, and the device gets no new requests meanwhile. With 8 MiB, reads
+/// of 1 MiB were a third slower.
 const BYTES_MAX: usize = 1 << 20;
 /// One queued message.
 pub(crate) struct Message {
@@ -38,9 +38,10 @@ pub(crate) struct Sending {
     pub(crate) queue: VecDeque<Message>,
     /// Bytes of the front message that were already sent.
     front_sent: usize,
-    /// A send operation includes the front of the queue; until it ends, nothing leaves the queue.
+    /// Whether a sendmsg is in flight. It points into the messages at the front of the queue, so no
+    /// message may be removed until it ends.
     pub(crate) in_flight: bool,
-    /// Bytes that this operation includes.
+    /// Number of bytes that the sendmsg in flight covers.
     covered: usize,
     /// The connection is in the reactor's list of connections to send on.
     listed: bool,
@@ -55,7 +56,8 @@ impl Sending {
     }
 }
 
-/// The kernel reads this while a send is in flight; boxed so that it doesn't move.
+/// The msghdr and iovecs of a sendmsg. The kernel reads them while the send is in flight, so they
+/// are boxed to keep them from moving.
 struct Scratch {
     header: libc::msghdr,
     iov: Vec<libc::iovec>,
@@ -124,7 +126,8 @@ impl Reactor {
                 continue;
             }
             if self.start(Op::Send { conn: key }).is_err() {
-                // The slab has room for one send per connection. If it is full anyway, retry later.
+                // This shouldn't happen, since the table of operations has room for one send per
+                // connection. If it does, retry in the next turn.
                 self.list_for_sending(key);
                 continue;
             }

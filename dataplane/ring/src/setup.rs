@@ -14,7 +14,8 @@ use crate::layout;
 use crate::ring::Ring;
 use crate::sys;
 
-/// One set of ring flags: `lost` names what is missing compared with the best set.
+/// One combination of io_uring setup flags to try. `missing_flags` names what it lacks compared
+/// with the best combination.
 struct FlagSet {
     lost: &'static str,
     no_sqarray: bool,
@@ -35,7 +36,8 @@ pub(crate) struct Built {
     pub(crate) warnings: Vec<SetupWarning>,
 }
 
-/// Creates everything, starting with set `first` of the ladder (0: the best; others are for tests).
+/// Creates the io_uring and the buffer arena, and registers them. Tries the flag combinations in
+/// `FLAG_SETS` from index `first` on, which is 0 except in tests.
 pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
     cfg.check().map_err(SetupError::Config)?;
     let plan = layout::plan(cfg)
@@ -57,7 +59,8 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
     }
     let fixed_buffers = cfg.register_arena && register_arena(&uring, &arena, &mut warnings);
 
-    // Two kinds of kernel workers: bounded (regular files, fdatasync) and unbounded (sockets).
+    // Limit io_uring's kernel worker threads: four for regular files and fdatasync (bounded work),
+    // and one for sockets (unbounded work).
     optional(
         "bounding the io-wq workers",
         uring.submitter().register_iowq_max_workers(&mut [4, 1]),
@@ -87,7 +90,8 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
     Ok(Built { ring, arena, warnings })
 }
 
-/// Checks that a reactor of this configuration could get its ring, without its buffers.
+/// Checks that the io_uring for this configuration can be created, without allocating the buffer
+/// arena.
 pub fn check_setup(cfg: &Config) -> Result<(), SetupError> {
     cfg.check().map_err(SetupError::Config)?;
     layout::plan(cfg).map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
@@ -116,7 +120,7 @@ fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static s
     Err(explain("setting up the ring", last, cfg))
 }
 
-/// The settings that every ring has.
+/// Returns an io_uring builder with the settings that all flag combinations share.
 fn builder(cfg: &Config) -> io_uring::Builder {
     let mut builder = IoUring::builder();
     builder.dontfork().setup_clamp().setup_submit_all().setup_cqsize(cfg.entries * 4);
@@ -137,7 +141,8 @@ fn finish(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errno> {
 
 fn register_files(uring: &IoUring, cfg: &Config) -> Result<(), SetupError> {
     let wanted = cfg.fixed_files();
-    // The open-files limit applies to the table, and each entry also has a descriptor here.
+    // Raise the open-files limit first: the kernel applies it to the size of the fixed-file table,
+    // and each entry also has an ordinary descriptor in this process.
     let limit = sys::raise_open_files(u64::from(wanted) + 128);
     match uring.submitter().register_files_sparse(wanted) {
         Ok(()) => Ok(()),
@@ -186,7 +191,8 @@ fn errno_of(e: &io::Error) -> Errno {
 pub(crate) fn explain(what: &'static str, errno: Errno, cfg: &Config) -> SetupError {
     match errno {
         Errno::ENOMEM => {
-            // 64 bytes per submission entry, 16 per completion (four times as many), and the arena.
+            // Estimate the locked memory needed: 64 bytes per submission entry, 16 per completion
+            // entry (four times as many), and the buffer arena.
             let ring = u64::from(cfg.entries) * (64 + 4 * 16) + 8192;
             let arena = if cfg.register_arena { cfg.arena_bytes as u64 } else { 0 };
             let need = (ring + arena).div_ceil(1024);

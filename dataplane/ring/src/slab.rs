@@ -1,6 +1,8 @@
-//! A fixed slab. Its keys have a generation, so that an old key never finds a newer value.
+//! A table of fixed capacity. Its keys include a reuse counter (generation), so that an old key
+//! never finds a newer value.
 
-/// Index and generation.
+/// Identifies a value in a [`Slab`]: the index of its slot, and a counter of how often that slot
+/// was reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Key {
     pub(crate) index: u32,
@@ -23,7 +25,8 @@ struct Entry<T> {
     value: Option<T>,
 }
 
-/// At most `capacity` values; the memory is allocated once.
+/// A table with a fixed capacity that gives each inserted value a [`Key`]. Its memory is allocated
+/// once.
 pub(crate) struct Slab<T> {
     entries: Vec<Entry<T>>,
     free: Vec<u32>,
@@ -48,7 +51,7 @@ impl<T> Slab<T> {
         self.free.is_empty()
     }
 
-    /// `Err(value)`: the slab is full.
+    /// Inserts a value and returns its key. If the slab is full, returns the value as the error.
     pub(crate) fn insert(&mut self, value: T) -> Result<Key, T> {
         let Some(index) = self.free.pop() else { return Err(value) };
         let entry = &mut self.entries[index as usize];

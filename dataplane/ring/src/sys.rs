@@ -148,7 +148,8 @@ pub(crate) struct Mapping {
 // SAFETY: a mapping is plain memory owned by this value. `Arena` controls the access to its parts:
 // it hands each slot to one `Buf` at a time.
 unsafe impl Send for Mapping {}
-// SAFETY: as above; `&Mapping` gives out only addresses.
+// SAFETY: a shared reference to a `Mapping` gives out only addresses, and never accesses the
+// memory.
 unsafe impl Sync for Mapping {}
 
 #[cfg(not(miri))]

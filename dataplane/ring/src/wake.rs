@@ -51,17 +51,18 @@ impl Waker {
         }
     }
 
-    /// Announces a sleep; `false` if the core must not sleep, because a wake-up is pending.
+    /// Announces that the core is about to sleep. Returns `false` if the core must not sleep,
+    /// because a wake-up is pending.
     pub(crate) fn park(&self) -> bool {
         self.shared.flags.park()
     }
 
-    /// Ends the sleep.
+    /// Records that the core is awake again, so that senders need not write the eventfd.
     pub(crate) fn unpark(&self) {
         self.shared.flags.unpark();
     }
 
-    /// Clears the pending flag; returns whether it was set.
+    /// Returns whether a wake-up is pending, and clears it.
     pub(crate) fn take(&self) -> bool {
         self.shared.flags.take()
     }

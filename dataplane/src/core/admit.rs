@@ -1,8 +1,9 @@
 //! Decides which reads and writes the core may serve (PROTOCOL §2–6, §9).
 //!
-//! Placement is checked before grants (another node may know better), and grants before layouts (a
-//! layout without a grant means nothing). The store also checks the minimum generation, the freeze
-//! and the deduplication window.
+//! Placement is checked before the grant, because another node may be the right one to ask. The
+//! grant is checked before the file layout, because a layout without a grant permits nothing. The
+//! store itself checks the minimum write generation, whether the placement group is frozen, and
+//! whether the write is a duplicate.
 
 use super::placement::{Claim, Refusal};
 use super::{Buffer, Core, PeerInfo};
@@ -12,7 +13,7 @@ use ebb_dataplane_protocol::{
 };
 use std::sync::Arc;
 
-/// A request that passed the checks.
+/// A client's read or write that passed the checks of placement, grant and file layout.
 pub(crate) struct Admitted {
     pub(crate) context: DataContext,
     pub(crate) claim: Claim,
@@ -20,7 +21,7 @@ pub(crate) struct Admitted {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Checks all of a read or write that the store does not check.
+    /// Checks a client's read or write: its range, session, placement, grant and file layout.
     pub(crate) fn admit(
         &mut self,
         header: &Header,
@@ -53,8 +54,9 @@ impl<B: Buffer> Core<B> {
         let Some(held) = self.grants.grant(header.inode, context.session) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        // A grant from before this primary term is refused here, because the store may lack the
-        // minimum generations that would refuse it (R26, R96).
+        // Refuse a grant that was issued before this core became the placement group's primary. The
+        // grant may have been revoked, and the store may lack the minimum write generation that
+        // would reveal this (R26, R96).
         if held.min_map_version < since {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleEpoch));
@@ -82,9 +84,9 @@ impl<B: Buffer> Core<B> {
         context: &DataContext,
         end: u64,
     ) -> Result<(), Refusal> {
-        // A generation below the grant's was fenced; one above it needs its own grant. A write past
-        // the limit needs a grant with a larger limit, because seals and truncates would not reach
-        // it (I2).
+        // A write generation below the grant's has been fenced off; a higher one needs its own
+        // grant. A write past the grant's allocation limit needs a grant with a larger limit,
+        // because seals and truncates reach only the data below the limit (I2).
         if context.generation < held.generation {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleGeneration));

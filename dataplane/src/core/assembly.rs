@@ -1,10 +1,11 @@
-//! Assembles a range of blocks from the device, from S3 and from known zeros.
+//! Assembles a range of blocks in one buffer, from the device, from S3 and from known zeros. One
+//! such task is called an *assembly*.
 //!
-//! An assembly has one target buffer. While the kernel reads into a buffer, no other operation may
-//! use it. So one device piece at a time is read into the target, and the others are read in
-//! parallel into temporary buffers and copied later. Without a free temporary buffer the pieces are
-//! read one after another. That is slower but never stuck, because an assembly waits for its target
-//! only. A client's read that S3 must answer takes its target buffer only when the bytes have
+//! The blocks are collected in one result buffer. While the kernel reads into a buffer, no other
+//! operation may use it. So one device read at a time goes into the result buffer, and the others
+//! go in parallel into temporary buffers and are copied later. Without a free temporary buffer the
+//! reads run one after another. That is slower but never stuck, because only the result buffer is
+//! waited for. A client's read that S3 must answer takes its result buffer only when the bytes have
 //! arrived. So a slow S3 holds up no read of cached data.
 //!
 //! Every device block is checked against the index (I10). After a mismatch it is read once more.
@@ -24,33 +25,37 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Larger pieces are read into the target only.
+/// Maximum size of a device read into a temporary buffer. Larger reads go only directly into the
+/// buffer for the result.
 const TEMPORARY_BYTES_MAX: usize = 64 << 10;
-/// Temporary buffers of one assembly at most.
+/// Maximum number of temporary buffers that the read of one block range may hold at a time.
 const TEMPORARIES_MAX: usize = 32;
-/// Attempts to read a range, the repair included.
+/// Maximum number of attempts to read a block range that fails its checksums, including the attempt
+/// after a repair.
 const ATTEMPTS_MAX: u8 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct AsmId(pub(crate) u64);
 
-/// The range to assemble.
+/// A request to read a range of blocks of one chunk, from wherever the blocks are.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) blocks: Range<u32>,
     pub(crate) layout: Arc<FileLayout>,
-    /// A sealed generation; `None`: the current data.
+    /// The sealed write generation whose data to read, for a flush. `None`: read the current data.
     pub(crate) pinned: Option<Generation>,
-    /// Read from the handover cache: the range is in a group that this core has released.
+    /// Whether to read from the handover cache, which keeps the clean data of placement groups that
+    /// have moved from this core to other nodes.
     pub(crate) from_handover_cache: bool,
     pub(crate) purpose: Purpose,
-    /// The client reads sequentially: fetch ahead.
+    /// Whether the caller reads sequentially. If so, a cache miss also starts read-ahead from S3.
     pub(crate) sequential: bool,
 }
 
-/// The task that gets the result of an assembly.
+/// The task that gets the blocks of a range once all are read: a client's read, an upload, or
+/// another node's read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Consumer {
     Read(u64),
@@ -58,21 +63,22 @@ pub(crate) enum Consumer {
     Peer(u64),
 }
 
-/// The result of an assembly.
+/// The data and checksums of a block range that was read completely.
 #[derive(Debug)]
 pub(crate) struct Assembled<B> {
-    /// `None`: the data is in `copies`, or, if that is empty, it is all zeros.
+    /// The buffer with the data. `None`: the data is in `dram_blocks`, or, if that list is empty,
+    /// the data is all zeros.
     pub(crate) buf: Option<B>,
-    /// The data as blocks in memory, in place of the buffer.
+    /// The data as shared blocks of the `dram` tier, if that tier had the whole range. Else empty.
     pub(crate) copies: Vec<Piece<B>>,
     /// One checksum per block.
     pub(crate) crcs: Vec<u32>,
-    /// Some of it came from S3.
+    /// Whether some of the blocks were not on the device and had to be fetched.
     pub(crate) missed: bool,
 }
 
 impl<B> Assembled<B> {
-    /// The data as pieces with `bytes` bytes in all.
+    /// Converts the data to the pieces of a reply's payload, `bytes` bytes in all.
     pub(crate) fn into_pieces(self, bytes: usize) -> Vec<Piece<B>> {
         match self.buf {
             Some(buf) => vec![Piece::Buf(buf, 0..bytes)],
@@ -85,7 +91,7 @@ impl<B> Assembled<B> {
 #[derive(Clone, Debug)]
 pub(crate) struct DevicePiece {
     offset: u64,
-    /// First block, relative to the assembly's range.
+    /// The first block of this device read, counted from the start of the requested block range.
     at: u32,
     crcs: Vec<u32>,
     tail_valid: u32,
@@ -108,16 +114,19 @@ pub(crate) struct Assembly<B> {
     then: Consumer,
     guard: Option<ReadGuard>,
     has_target: bool,
-    /// No target buffer was free when a fill's bytes arrived. The assembly must begin again.
+    /// Whether fetched blocks were dropped because no result buffer was free when they arrived. The
+    /// whole range must then be read again.
     has_skipped: bool,
-    /// The target, unless the kernel reads into it.
+    /// The buffer for the result. `None` before it is allocated, and while the kernel reads into
+    /// it.
     buf: Option<B>,
-    /// Blocks in memory, in place of a target.
+    /// Shared blocks of the `dram` tier, which replace the result buffer if that tier has the whole
+    /// range.
     copies: Vec<Piece<B>>,
     crcs: Vec<u32>,
     todo: VecDeque<DevicePiece>,
-    /// Data that arrived while the kernel was reading into the target: (buffer, source range,
-    /// offset in the target).
+    /// Data to copy into the result buffer once the kernel has finished reading into that buffer:
+    /// (source buffer, source range, offset in the result buffer).
     parked: Vec<(Source<B>, Range<usize>, usize)>,
     device_reads: usize,
     temporaries: usize,
@@ -137,7 +146,8 @@ enum Source<B> {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Starts to assemble a range. The result goes to the function for `then`.
+    /// Starts reading a range of blocks from memory, the device or S3. The result is passed to the
+    /// task that `then` names.
     pub(crate) fn assemble(&mut self, wanted: Wanted, then: Consumer) {
         assert!(wanted.blocks.start < wanted.blocks.end);
         let id = AsmId(self.io.next_id());
@@ -179,7 +189,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Plans the reads and starts them. `false`: no buffer is free; try again later.
+    /// Looks up where each block of the requested range is, and starts the reads. Returns `false`
+    /// if no buffer is free; the caller must then try again later.
     pub(crate) fn start_assembly(&mut self, id: AsmId) -> bool {
         let Some(a) = self.assemblies.get(&id) else { return true };
         let (wanted, then) = (a.wanted.clone(), a.then);
@@ -205,7 +216,8 @@ impl<B: Buffer> Core<B> {
         let takes_later = is_cold && wanted.purpose == Purpose::Reply && !a.missed;
         if !all_zero && !a.has_target && !takes_later {
             let Some(buf) = self.buffers.take(wanted.blocks.len() * BLOCK, wanted.purpose) else {
-                // The next try plans again, so that nothing is held back meanwhile.
+                // No buffer is free. Release the read guard, so that waiting doesn't keep freed
+                // blocks from being reused; the next attempt plans the read again.
                 if let Some(guard) = plan.guard {
                     self.store.release(guard);
                 }
@@ -255,8 +267,8 @@ impl<B: Buffer> Core<B> {
             }
         }
         assert_eq!(at, wanted.blocks.end, "the plan's pieces end too early");
-        // Holds one extra count during the loop, so that fills that complete at once don't end the
-        // assembly.
+        // Count one extra awaited fetch during the loop. Otherwise a fetch that completes at once
+        // could finish the read before the remaining fetches are requested.
         a.fills += 1;
         for blocks in misses {
             let to = Target::Assembly(id, matches!(then, Consumer::Read(_)));
@@ -272,13 +284,15 @@ impl<B: Buffer> Core<B> {
         true
     }
 
-    /// Serves the range from copies in memory, if all blocks are there and whole.
+    /// Serves the block range from the `dram` tier, if that tier has all blocks and all are fully
+    /// valid. Returns whether it did.
     fn copies_serve(&mut self, id: AsmId, plan: &ReadPlan) -> bool {
         let dram = &mut self.dram;
         let served = plan.pieces.iter().all(|p| match &p.source {
             PieceSource::Zero => true,
             PieceSource::Device { offset, crcs, tail_valid, .. } => {
-                // A single block is looked up only once, below.
+                // Skip the presence check for a single block: the loop below looks that block up
+                // anyway.
                 let alone = plan.pieces.len() == 1 && crcs.len() == 1;
                 *tail_valid as usize == BLOCK && (alone || dram.has_all(*offset, crcs))
             }
@@ -312,14 +326,15 @@ impl<B: Buffer> Core<B> {
         true
     }
 
-    /// Notes that the assembly waits for one more fill.
+    /// Records that the read of a block range waits for one more fetch of missing blocks.
     pub(crate) fn assembly_waits(&mut self, id: AsmId) {
         if let Some(a) = self.assemblies.get_mut(&id) {
             a.fills += 1;
         }
     }
 
-    /// A fill brought blocks of the chunk. Their first byte in the fill's buffer is `from`.
+    /// Copies fetched `blocks` into the result buffer of the range read that waited for them. The
+    /// blocks start at byte `from` of `buf`.
     pub(crate) fn assembly_filled(
         &mut self,
         id: AsmId,
@@ -356,7 +371,8 @@ impl<B: Buffer> Core<B> {
         self.pump_assembly(id);
     }
 
-    /// Starts the reads that can start, and ends the assembly when everything is there.
+    /// Starts those device reads of a block range for which a buffer is free, and delivers the
+    /// result once all blocks have arrived.
     fn pump_assembly(&mut self, id: AsmId) {
         let Some(a) = self.assemblies.get_mut(&id) else { return };
         if let Some(target) = a.buf.as_mut() {
@@ -398,7 +414,8 @@ impl<B: Buffer> Core<B> {
         if a.device_reads == 0 && a.todo.is_empty() {
             if let Some(guard) = a.guard.take() {
                 self.store.release(guard);
-                // A writer may wait for the blocks that the guard held.
+                // Retry waiting writes: they may need the freed blocks that this read's guard kept
+                // from being reused.
                 self.retry_waiting = true;
             }
             if a.fills == 0 {
@@ -451,8 +468,8 @@ impl<B: Buffer> Core<B> {
             a.attempts += 1;
             let (attempts, inode, chunk) = (a.attempts, a.wanted.inode, a.wanted.chunk);
             let from_handover_cache = a.wanted.from_handover_cache;
-            // The guard keeps the blocks from being reused between plan and read. So a second read
-            // tells a failed transfer from damaged data.
+            // After the first checksum mismatch, just read again. The read guard kept the blocks
+            // from being reused, so a second mismatch means damaged data, not a failed transfer.
             if attempts == 2 {
                 return self.replan(id);
             }
@@ -487,7 +504,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Reads the whole range again.
+    /// Starts the read of a block range again from the beginning, or queues it if no buffer is
+    /// free.
     pub(crate) fn replan(&mut self, id: AsmId) {
         if !self.start_assembly(id) {
             self.starve(Starved::Assembly(id));
@@ -501,8 +519,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Fails an assembly that waited too long for a buffer. Uploads keep waiting, because the
-    /// leader's timeout is longer.
+    /// Fails the read of a block range with `Busy`, after it waited too long for a buffer. Returns
+    /// `false` for a read for an upload, which keeps waiting because the metadata leader's timeout
+    /// is longer.
     pub(crate) fn give_up_assembly(&mut self, id: AsmId) -> bool {
         match self.assemblies.get(&id).map(|a| a.then) {
             Some(Consumer::Upload(..)) => false,
@@ -520,7 +539,8 @@ fn is_sound(piece: &DevicePiece, bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK).zip(&piece.crcs).all(|(block, crc)| crc32c(block) == *crc)
 }
 
-/// Zeroes the bytes past the valid end, and sets the checksums of the result.
+/// Zeroes the bytes of the last block that lie past its valid length, and stores the checksums of
+/// the resulting blocks in `crcs`.
 fn finish_piece(piece: &DevicePiece, bytes: &mut [u8], crcs: &mut [u32]) {
     crcs.copy_from_slice(&piece.crcs);
     let valid = piece.tail_valid as usize;
@@ -534,7 +554,8 @@ fn finish_piece(piece: &DevicePiece, bytes: &mut [u8], crcs: &mut [u32]) {
     }
 }
 
-/// Checks a piece that was read from the device, and passes its blocks to `dram`.
+/// Verifies the checksums of blocks that were read from the device, and offers the blocks to the
+/// `dram` tier. Returns `false` on a mismatch.
 fn take_piece<B: Buffer>(
     piece: &DevicePiece,
     bytes: &mut [u8],
@@ -555,7 +576,8 @@ fn take_piece<B: Buffer>(
     true
 }
 
-/// Copies a piece from memory, if all its blocks are there.
+/// Copies the blocks of a planned device read from the `dram` tier into `to`. Returns `false` if
+/// the tier lacks any of the blocks.
 fn copy_all<B: Buffer>(dram: &mut Dram<B>, piece: &DevicePiece, to: &mut [u8]) -> bool {
     if !dram.has_all(piece.offset, &piece.crcs) {
         return false;

@@ -1,34 +1,36 @@
-//! A cache of journal batches. They stay in memory until their in-journal data has been relocated
-//! to data blocks.
+//! A cache of journal batches. A batch stays in memory until the file data in it has been moved to
+//! data blocks.
 //!
-//! A small write is journaled together with its bytes, and a checkpoint moves these to their blocks
-//! later. Reading them from the device would cost one read per write, and other clients' writes
-//! would wait for these reads. So batches stay in memory up to a limit. The oldest are kept,
-//! because they are moved first; the others are read from the device.
+//! A small write is journaled together with its bytes, and a checkpoint later moves these bytes to
+//! data blocks. Reading them back from the device would cost one read per write, and other clients'
+//! writes would wait for these reads. So journal batches stay in memory up to a limit. The oldest
+//! are kept, because their data is moved first; the others are read from the device.
 
 use ebb_store::AlignedBuf;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Limit of the cached batches of a core.
+/// Maximum number of bytes of journal batches that one core keeps in memory.
 const BATCH_CACHE_BYTES_MAX: usize = 32 << 20;
-/// A relocation should start when the cache has this many bytes.
+/// When the cached journal batches reach this many bytes, the core starts moving their file data
+/// from the journal to data blocks.
 const MOVE_AT_BYTES: usize = BATCH_CACHE_BYTES_MAX / 2;
 
-/// Batches by their device offset.
+/// Recently written journal batches, kept in memory and indexed by their device offset.
 #[derive(Debug, Default)]
 pub(crate) struct BatchCache {
-    /// Batches that are not being relocated yet.
+    /// Journal batches whose file data is not being moved to data blocks yet, by device offset.
     fresh: BTreeMap<u64, Arc<AlignedBuf>>,
-    /// Batches that the running relocation covers.
+    /// Journal batches whose file data is being moved to data blocks now, by device offset.
     moving: BTreeMap<u64, Arc<AlignedBuf>>,
     bytes: usize,
 }
 
 impl BatchCache {
-    /// Keeps a durable batch, if there is room.
+    /// Adds a durable journal batch to the cache, unless that would exceed the cache's size limit.
     pub(crate) fn keep(&mut self, offset: u64, bytes: Arc<AlignedBuf>) {
-        // The journal is a ring: this batch overwrites older ones on the device.
+        // The journal is circular, so this batch has overwritten older batches on the device. Drop
+        // their stale copies from the cache.
         let end = offset + bytes.len() as u64;
         for map in [&mut self.fresh, &mut self.moving] {
             while let Some((at, old)) = map.range(..end).next_back()
@@ -45,24 +47,27 @@ impl BatchCache {
         }
     }
 
-    /// Whether the cache is full enough to start a relocation.
+    /// Whether the cache is full enough that file data should now be moved from the journal to data
+    /// blocks.
     pub(crate) fn needs_relocation(&self) -> bool {
         self.moving.is_empty() && self.bytes >= MOVE_AT_BYTES
     }
 
-    /// Notes that a relocation begins. It covers all batches that are durable now.
+    /// Records that file data starts moving from the journal to data blocks. The relocation covers
+    /// all batches that are cached now.
     pub(crate) fn relocation_began(&mut self) {
         self.moving.append(&mut self.fresh);
     }
 
-    /// Drops the batches of the relocation that has ended.
+    /// Drops the cached journal batches whose file data has now been moved to data blocks.
     pub(crate) fn relocation_ended(&mut self) {
         let gone: usize = self.moving.values().map(|b| b.len()).sum();
         self.moving.clear();
         self.bytes -= gone;
     }
 
-    /// The bytes at a device offset, if all of them are kept.
+    /// Returns `len` journal bytes at device offset `offset`, if one cached batch contains all of
+    /// them.
     pub(crate) fn get(&self, offset: u64, len: usize) -> Option<&[u8]> {
         [&self.moving, &self.fresh].into_iter().find_map(|map| {
             let (at, batch) = map.range(..=offset).next_back()?;

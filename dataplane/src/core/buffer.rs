@@ -1,10 +1,11 @@
-//! What the core needs of a buffer. The reactor passes registered arena slots, tests plain memory.
+//! The trait for the core's I/O buffers. In production they come from the arena that is registered
+//! with io_uring; tests use plain memory.
 
 /// Block-aligned memory. The owner of the value owns the memory.
 pub trait Buffer: std::fmt::Debug + Send + Sync + 'static {
-    /// All bytes.
+    /// Returns the whole buffer for reading.
     fn bytes(&self) -> &[u8];
-    /// All bytes, to change.
+    /// Returns the whole buffer for writing.
     fn bytes_mut(&mut self) -> &mut [u8];
 }
 

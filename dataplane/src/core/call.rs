@@ -12,7 +12,8 @@ use ebb_dataplane_protocol::{CoreRef, Header};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// One connection to another core. The id is never reused in the life of a process.
+/// Identifies one connection to a core of another node. The id is never reused in the life of a
+/// process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LinkId(pub u64);
 
@@ -20,65 +21,70 @@ pub struct LinkId(pub u64);
 /// the other's data nor breaks with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Channel {
-    /// Small, ordered requests for which a client waits, and their data.
+    /// The connection for the replication stream: ordered requests, with their data, for which
+    /// clients wait.
     Stream = 0,
-    /// Bulk data that can also be read elsewhere.
+    /// The connection for bulk reads of cached data, which S3 could serve too.
     Bulk = 1,
 }
 
 /// A request to another node's core.
 #[derive(Debug)]
 pub struct Call<B> {
-    /// Comes back in the answer.
+    /// The id of this call, which is returned in its [`Answer`].
     pub token: Token,
     /// The core to call.
     pub peer: CoreRef,
-    /// Which of the connections to it.
+    /// Which of the connections to the called core to use.
     pub channel: Channel,
-    /// Use only this link; `None`: any link, connected if there is none.
+    /// The connection that the call must use, to stay in order with earlier calls. `None`: any
+    /// connection, and a new one is opened if needed.
     pub link: Option<LinkId>,
     /// The request's header; its id, lengths and checksum are set when it is sent.
     pub header: Header,
-    /// Its body.
+    /// The request's encoded body.
     pub body: Vec<u8>,
-    /// Its payload, sent without a copy; others may read the buffers too.
+    /// The request's payload, as ranges of shared buffers, which are sent without copying.
     pub payload: Vec<(Arc<B>, Range<usize>)>,
-    /// Where the answer's payload goes. If `None`, an answer with a payload breaks the link.
+    /// The buffer for the reply's payload. If `None`, a reply with a payload is an error that
+    /// closes the connection.
     pub want: Option<Want<B>>,
-    /// An answer that takes longer breaks the link. Waiting behind other payloads doesn't count.
+    /// How long to wait for the reply before the connection is closed, in ms. Time spent waiting
+    /// behind the payloads of earlier calls doesn't count.
     pub timeout_ms: u32,
 }
 
 /// A buffer for an answer's payload.
 #[derive(Debug)]
 pub struct Want<B> {
-    /// The target.
+    /// The buffer that receives the reply's payload.
     pub buf: B,
-    /// The part of it for the payload; a longer payload breaks the link.
+    /// The bytes of `buf` that the payload may fill. A longer payload closes the connection.
     pub range: Range<usize>,
 }
 
-/// The end of a call.
+/// The result of a [`Call`] to another node's core: the reply or an error.
 #[derive(Debug)]
 pub struct Answer<B> {
     /// The call's token.
     pub token: Token,
-    /// The link that carried the call.
+    /// The connection on which the call was sent.
     pub link: LinkId,
     /// The reply's header and body. The payload, `header.payload_bytes` long, is at the start of
     /// the range in [`Want`].
     pub outcome: Result<(Header, Vec<u8>), PeerError>,
-    /// The buffer from [`Want`], returned.
+    /// The payload buffer that the call provided in [`Want`], handed back to the caller.
     pub buf: Option<B>,
 }
 
 /// Why a call has no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// Not sent: there is no connection. Calls before `retry_after_ms` is over end the same way.
+    /// The call was not sent, because there is no connection to the other core. Further calls fail
+    /// the same way until `retry_after_ms` has passed.
     #[error("the other core cannot be reached; retry in {retry_after_ms} ms")]
     Unreachable {
-        /// When the next attempt to connect starts.
+        /// The time until the next attempt to connect, in ms.
         retry_after_ms: u32,
     },
     /// Not sent: too many calls to this core, or to too many cores, are in flight.
@@ -87,7 +93,8 @@ pub enum PeerError {
     /// The link ended before the reply. The other core may or may not have done the call.
     #[error("the connection to the other core ended")]
     Broken,
-    /// The call timed out, which ended the link. The other core may or may not have done it.
+    /// The call timed out, so its connection was closed. The other core may or may not have
+    /// executed the call.
     #[error("the other core did not answer in time")]
     TimedOut,
 }

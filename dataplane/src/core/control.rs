@@ -1,9 +1,9 @@
 //! Requests of the metadata plane, and other requests that are journaled in steps.
 //!
 //! A control request becomes a list of [`Step`]s, which run in order. If the store makes a step
-//! wait, the task is parked until the next batch. The task is answered when its last ticket is
-//! durable; tickets become durable in order, so that one covers all. All steps are idempotent, so a
-//! repeated request simply runs again.
+//! wait, the task is parked until the next journal batch. The task is answered when its last
+//! journal record is durable; records become durable in order, so the earlier ones are durable too.
+//! All steps are idempotent, so a repeated request simply runs again.
 
 use super::placement::Refusal;
 use super::replica::lead::Barrier;
@@ -23,16 +23,18 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ControlId(u64);
 
-/// A record to journal, or an action between two records.
+/// One step of a control request: a record to journal, or an action between two records.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Seal(Scope, Generation),
     FlushDone(PgId, FlushDone),
     FlushAborted(Scope, Generation),
     Layout(LayoutUpdate),
-    /// Starts to serve requests under the layout. Runs when all steps before it are durable.
+    /// Makes this the file layout under which the inode's reads and writes are served. Runs when
+    /// all earlier steps are durable.
     Install(InodeId, Arc<FileLayout>),
-    /// The inode is removed: none of its grants and layouts serves any more.
+    /// Forgets the grants and the file layout of a deleted inode, so that no further request for it
+    /// is served.
     Forget(InodeId),
     Drop(Scope),
     EvictClean(Vec<InodeId>),
@@ -43,7 +45,7 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// The inode and group that the step changes.
+    /// The inode and placement group that the step changes.
     fn scope(&self) -> Option<Scope> {
         match self {
             Step::Seal(scope, _) | Step::FlushAborted(scope, _) | Step::Drop(scope) => Some(*scope),
@@ -53,7 +55,8 @@ impl Step {
         }
     }
 
-    /// The message for the other members of the step's group.
+    /// Returns the message that replicates this step to the other members of its placement group,
+    /// if the step is replicated.
     fn ship(&self) -> Option<(PgId, Ship)> {
         Some(match self {
             Step::Seal(scope, g) => (scope.pg, Ship::Seal(scope.inode, *g)),
@@ -75,14 +78,15 @@ impl Step {
             Step::Install(..)
             | Step::Forget(_)
             | Step::EvictClean(_)
-            // A member that gives a group away sends nothing: the others learn it from the map.
+            // Releasing or discarding a placement group is not replicated: the other members learn
+            // of it from the cluster map.
             | Step::ReleasePg(..)
             | Step::DiscardPg(..) => return None,
         })
     }
 }
 
-/// What the reply contains.
+/// What to do and reply once all steps of a control request are durable.
 #[derive(Debug)]
 pub(crate) enum Finish {
     Done,
@@ -96,20 +100,24 @@ pub(crate) struct ControlTask {
     reply_to: ReplyTo,
     steps: Vec<Step>,
     next: usize,
-    /// The value of `Core::terms_begun` when the task began.
+    /// The value of `Core::primary_terms_begun` when the task began. A different value later means
+    /// that this core has since become primary of a placement group.
     terms_begun: u64,
-    /// The map by which the metadata plane chose this core for the request.
+    /// The version of the cluster map that the metadata plane used to route the request to this
+    /// core.
     by_map: Option<MapVersion>,
-    /// The newest ticket of the steps that ran.
+    /// The journal ticket of the newest record that the task's steps appended.
     ticket: Option<Ticket>,
     finish: Finish,
-    /// Whether every ticket is durable.
+    /// Whether all journal records that the task appended so far are durable.
     durable: bool,
-    /// Mutations that all members must have before the reply (R42).
+    /// The mutations that all members of their placement groups must have before the reply is sent
+    /// (R42).
     barriers: Vec<Awaited>,
 }
 
-/// The mutations that a reply waits for in one group, within one primary term.
+/// The mutations of one placement group that its other members must have before a reply is sent.
+/// Valid only while the primary term `term` lasts.
 #[derive(Clone, Copy, Debug)]
 struct Awaited {
     pg: PgId,
@@ -117,12 +125,12 @@ struct Awaited {
     barrier: Barrier,
 }
 
-/// A request that waits for a newer map.
+/// A request that waits for a newer cluster map.
 #[derive(Debug)]
 pub(crate) struct AwaitsMap {
     version: MapVersion,
     reply_to: ReplyTo,
-    /// The client that presents a grant; `None`: this is a control request.
+    /// The client, if the request presents a grant. `None`: the request is a control request.
     peer: Option<PeerInfo>,
     body: Vec<u8>,
     since_ms: u64,
@@ -161,24 +169,27 @@ impl<B: Buffer> Core<B> {
         if let Some(v) = by_map.filter(|v| self.placement.version() < *v) {
             return self.await_map(v, reply_to, None, body);
         }
-        // After a restart, a core drops a group only when it has a map. The order may be older than
-        // the epoch in which this core became a member again, even an in-sync one (R45).
+        // Don't drop a placement group's data before this core has a cluster map, as after a
+        // restart. The request may be outdated: this core may have become a member again since,
+        // even an in-sync one (R45).
         if let Control::ReleasePg(pg, epoch) | Control::DiscardPg(pg, epoch, _) = &control {
             let followed = self.placement.followed(*pg).map(|(known, ..)| known);
             let known = followed.or_else(|| self.replication.primary_epoch(*pg));
             if self.placement.map().is_none() {
                 return self.await_map(MapVersion(1), reply_to, None, body);
             }
-            // The request also waits if this core is a member by an older map. As a backup, it gets
-            // a stream that still builds upon this data. As primary, it would copy its state to
-            // members that know no newer map either, and they would drop the data too.
+            // Also wait for a newer cluster map if this core's map is older than the request and
+            // still lists this core as a member. A backup would go on getting mutations that build
+            // upon the dropped data. A primary would copy its empty state to members with the same
+            // old map, and they would drop the data too.
             if known.is_some_and(|known| known < *epoch) {
                 let next = MapVersion(self.placement.version().0 + 1);
                 return self.await_map(next, reply_to, None, body);
             }
         }
-        // A freeze lasts as long as its epoch. If the epochs differ, the move was given up, or this
-        // core does not know its epoch yet.
+        // A freeze or yield is valid only in the placement group's epoch that it names. If this
+        // core's epoch is older, wait for a newer cluster map. If it is newer, the placement
+        // group's move to other nodes was given up, so refuse.
         if let Control::Freeze(pg, epoch) | Control::Yield(pg, epoch) = &control {
             let known = self.placement.epoch(*pg).unwrap_or_default();
             if known < *epoch {
@@ -231,8 +242,9 @@ impl<B: Buffer> Core<B> {
                 });
                 let steps = steps.collect();
                 let id = self.begin_control(by_map, reply_to, steps, Finish::Done);
-                // The inode may be gone here but not yet on all members. The core no longer knows
-                // its groups, so it waits in all groups.
+                // An earlier attempt may have dropped the inode here but not yet on all members.
+                // The core then no longer knows the inode's placement groups, so the reply waits
+                // for the members of all placement groups that this core leads.
                 self.await_earlier_terms(id);
                 if again {
                     self.await_all_since(id);
@@ -331,8 +343,8 @@ impl<B: Buffer> Core<B> {
         self.io.reply(reply_to, Status::Ok, codec::encode(reply));
     }
 
-    /// Refuses a request that was routed by an old map, because one of its groups may have another
-    /// primary by now. The metadata plane sends it again, by a newer map.
+    /// Refuses a request that was routed by an old cluster map, because one of its placement groups
+    /// may have another primary by now. The metadata plane sends it again, by a newer map.
     fn refuse_old_map(&mut self, reply_to: ReplyTo) {
         let text = "a group has changed its primary since that map".to_owned();
         self.control_reply(reply_to, &ControlReply::Refused(text));
@@ -376,9 +388,9 @@ impl<B: Buffer> Core<B> {
         id
     }
 
-    /// Makes the reply wait until all members have the mutations from before this core's primary
-    /// terms. The core may have carried out the request before a restart or in an earlier term, and
-    /// not remember it.
+    /// Makes a control request's reply wait until all members of the placement groups led here have
+    /// the mutations from before this core became primary. The core may have carried out the
+    /// request before a restart or in an earlier primary term, and not remember it.
     fn await_earlier_terms(&mut self, id: ControlId) {
         let all = self.replication.led_groups().into_iter().filter_map(|pg| {
             let barrier = Barrier::All(0);
@@ -392,8 +404,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Before the reply, all members must have every mutation so far, in each group that this core
-    /// leads.
+    /// Makes a control request's reply wait, in each placement group that this core leads, until
+    /// all members have every mutation of the current primary term so far.
     fn await_all_since(&mut self, id: ControlId) {
         let all = self.replication.led_groups().into_iter().filter_map(|pg| {
             let (term, newest) = self.replication.op_newest(pg)?;
@@ -406,7 +418,8 @@ impl<B: Buffer> Core<B> {
     }
 
     fn run_steps(&mut self, id: ControlId) {
-        // The map may have changed while a step waited.
+        // Check again that the request was routed to the right core: the cluster map may have
+        // changed while a step waited.
         let by_map = self.controls.get(&id).and_then(|task| task.by_map);
         if by_map.is_some_and(|v| self.placement.any_term_began_after(v)) {
             let Some(task) = self.controls.remove(&id) else { return };
@@ -417,12 +430,13 @@ impl<B: Buffer> Core<B> {
             let Some(step) = task.steps.get(task.next).cloned() else { break };
             if let Step::Install(inode, layout) = step {
                 if !task.durable {
-                    // The task continues here when the ticket is durable.
+                    // Install the file layout only after the earlier steps are durable. The task
+                    // resumes at this step when they are.
                     return self.await_ticket(id);
                 }
                 if task.terms_begun != self.terms_begun {
-                    // The steps were journaled only in the groups that this core led when the task
-                    // began.
+                    // This core became primary of a placement group after the task began, and the
+                    // layout was not journaled in that group. Make the caller retry.
                     let Some(task) = self.controls.remove(&id) else { return };
                     return self
                         .io
@@ -484,11 +498,13 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Waits for the newest ticket, or finishes if all are durable.
+    /// Makes a control task wait until its newest journal record is durable, or finishes the task
+    /// if nothing is pending.
     fn await_ticket(&mut self, id: ControlId) {
         let Some(task) = self.controls.get_mut(&id) else { return };
         match task.ticket {
-            // The ticket may have become durable while a later step was parked.
+            // The task's newest journal record may have become durable while a later step was
+            // parked. No notification would come then, so continue now.
             Some(ticket) if !task.durable && self.store.is_durable(ticket) => {
                 self.control_durable(id);
             }
@@ -522,7 +538,7 @@ impl<B: Buffer> Core<B> {
             Step::Drop(scope) => self.store.drop_inode(*scope),
             Step::EvictClean(inodes) => self.store.evict_clean(inodes),
             Step::TakeWindows(pg, epoch, entries) => self.store.take_windows(*pg, *epoch, entries),
-            // The map may have changed while the step waited.
+            // Check the epoch again: the cluster map may have changed while the step waited.
             Step::Freeze(pg, epoch) if self.placement.epoch(*pg) != Some(*epoch) => {
                 Err(ControlError::Malformed("the group is in another epoch"))
             }
@@ -533,7 +549,7 @@ impl<B: Buffer> Core<B> {
                 self.note_released(*pg);
                 Ok(ticket)
             }
-            // The map may have changed while the step waited.
+            // Check the membership again: the cluster map may have changed while the step waited.
             Step::DiscardPg(pg, epoch, _) if self.placement.holds_since(*pg, *epoch) => {
                 Err(ControlError::Malformed("the group came back"))
             }
@@ -546,7 +562,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Sends a completed step to the other members of its group.
+    /// Sends a completed step of a control request to the other members of its placement group, and
+    /// makes the reply wait for them.
     fn ship_step(&mut self, id: ControlId, step: &Step, ticket: Option<Ticket>) {
         let Some((pg, ship)) = step.ship() else { return };
         if let Some(ticket) = ticket.filter(|_| self.replication.leads(pg)) {
@@ -556,8 +573,9 @@ impl<B: Buffer> Core<B> {
         // from an earlier attempt.
         let Some((term, newest)) = self.replication.op_newest(pg) else { return };
         let barrier = match step {
-            // A layout waits only for itself, and for its own inode's mutations from before this
-            // primary term. So an open of a file does not wait until the whole group is copied.
+            // A file layout update waits only for this term's mutations up to itself, and for its
+            // own inode's mutations from earlier primary terms. So opening a file does not wait
+            // until the whole placement group is copied to a member.
             Step::Layout(update) => Barrier::Inode(newest, update.scope.inode),
             _ => Barrier::All(newest),
         };
@@ -567,7 +585,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Ends a task with a refusal.
+    /// Ends a control task, and sends `refusal` as its reply.
     pub(crate) fn refuse_control(&mut self, id: ControlId, refusal: Refusal) {
         if let Some(task) = self.controls.remove(&id) {
             self.io.refuse(task.reply_to, refusal);
@@ -579,8 +597,8 @@ impl<B: Buffer> Core<B> {
             let mut barriers = task.barriers.clone();
             while let Some(Awaited { pg, term, barrier }) = barriers.last().copied() {
                 if self.replication.op_newest(pg).is_none_or(|(now, _)| now != term) {
-                    // The group has or had another primary, so it is unknown whether all members
-                    // have the steps.
+                    // The primary term in which the steps ran has ended, so it is unknown whether
+                    // all members have the steps. Make the caller retry with a newer cluster map.
                     let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
                     return self.refuse_control(id, stale);
                 }
@@ -590,7 +608,8 @@ impl<B: Buffer> Core<B> {
                     }
                     return self.wait_op(pg, number, vec![Waiter::Control(id)]);
                 }
-                // Members keep the mutations that they have, so this barrier stays passed.
+                // All members have these mutations and will keep them, so this condition need not
+                // be checked again.
                 barriers.pop();
             }
         }
@@ -610,18 +629,19 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// The inode's scopes in the groups that this core leads. Groups in which it is a backup are
-    /// left out, because their mutations come in order in the primary's stream (R41). Leftover data
-    /// of other groups is left out too: a flush's result would mark data as clean that other cores
-    /// have overwritten.
+    /// Returns the (inode, placement group) pairs for which the store has state and this core is
+    /// the primary. Groups in which this core is a backup are left out, because their mutations
+    /// come in order from their primary (R41). Leftover data of other groups is left out too: a
+    /// flush's result would mark data as clean that other cores have overwritten.
     pub(crate) fn own_scopes(&self, inode: InodeId) -> Vec<Scope> {
         let mut scopes = self.store.scopes(inode);
         scopes.retain(|s| self.placement.own_epoch(s.pg).is_some());
         scopes
     }
 
-    /// Where a fence of an inode must be journaled: in every group led here that may get data below
-    /// `limit`, and in those that know the inode.
+    /// Returns the (inode, placement group) pairs in which a seal or truncate must be journaled:
+    /// each group led here that already knows the inode, or that may get the file's data below byte
+    /// `limit`.
     pub(crate) fn scopes_below(&self, inode: InodeId, limit: u64) -> Vec<Scope> {
         let mut scopes = self.own_scopes(inode);
         let held = self.placement.groups_below(inode, limit);
@@ -631,8 +651,8 @@ impl<B: Buffer> Core<B> {
         scopes
     }
 
-    /// Parks a request that names a newer map than this core has: only that map tells which groups
-    /// it means.
+    /// Parks a request until this core has cluster map `version`. Only that map tells which
+    /// placement groups the request applies to.
     pub(crate) fn await_map(
         &mut self,
         version: MapVersion,
@@ -645,7 +665,7 @@ impl<B: Buffer> Core<B> {
         self.await_map.push_back(AwaitsMap { version, reply_to, peer, body, since_ms });
     }
 
-    /// Continues the requests that waited for this map.
+    /// Resumes the parked requests whose required cluster map has now arrived.
     pub(crate) fn resume_map_waiters(&mut self) {
         for waiting in std::mem::take(&mut self.await_map) {
             if self.placement.version() < waiting.version {
@@ -670,7 +690,8 @@ impl<B: Buffer> Core<B> {
     }
 
     fn sealed_item(&self, item: &SealItem) -> SealedItem {
-        // If the leader repeats a seal after its FlushDone, the seal is gone, and nothing is dirty.
+        // If the metadata leader repeats a seal after the flush is done, the store no longer has
+        // the seal, and the result lists no dirty data.
         let scopes = self.own_scopes(item.inode).into_iter();
         let (mut extents, mut high_water) = (Vec::new(), 0);
         for sealed in scopes.filter_map(|scope| self.store.sealed(scope, item.generation)) {
@@ -681,7 +702,7 @@ impl<B: Buffer> Core<B> {
         SealedItem { inode: item.inode, generation: item.generation, extents, high_water }
     }
 
-    /// Tries each parked task once.
+    /// Retries once each control task whose current step had to wait.
     pub(crate) fn retry_controls(&mut self) {
         for _ in 0..self.parked_controls.len() {
             let Some(id) = self.parked_controls.pop_front() else { break };
@@ -689,7 +710,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// The store failed: refuses all tasks, because nothing becomes durable any more.
+    /// Refuses all control tasks with `Io`. Called after the store has failed, when nothing can
+    /// become durable any more.
     pub(crate) fn fail_controls(&mut self) {
         self.parked_controls.clear();
         let mut ids: Vec<ControlId> = self.controls.keys().copied().collect();

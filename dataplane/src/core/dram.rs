@@ -18,10 +18,11 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Recent reads that are remembered per slot of `seen`. That table has about as many slots as there
-/// are copies.
+/// Number of recently read block numbers that each slot of the `recent_reads` table holds. That
+/// table has about as many slots as the tier has blocks.
 const SEEN_WAYS: usize = 4;
-/// Limit of an entry's use counter.
+/// Maximum value of a cached block's use counter: the number of times that the block can escape
+/// eviction without a new use.
 const USES_MAX: u8 = 3;
 
 /// Hashes block numbers.
@@ -47,11 +48,11 @@ struct Entry<B> {
     block: u32,
     crc: u32,
     uses: u8,
-    /// `None`: the entry is free.
+    /// The cached copy of the block. `None`: the entry is free.
     data: Option<Arc<B>>,
 }
 
-/// Copies of blocks.
+/// An in-memory cache of device blocks that are read often.
 pub(crate) struct Dram<B> {
     entries: Vec<Entry<B>>,
     #[expect(clippy::disallowed_types, reason = "`BlockHasher` has no seed")]
@@ -59,18 +60,18 @@ pub(crate) struct Dram<B> {
     free: Vec<u32>,
     hand: usize,
     max: usize,
-    /// Blocks that were read recently, newest first, by the low bits of their number. 0: none; else
-    /// the block's number + 1.
+    /// The table of recently read blocks, indexed by the low bits of the block number; each slot
+    /// has the newest first. A value is the block number + 1, or 0 if unused.
     seen: Vec<[u32; SEEN_WAYS]>,
 }
 
-/// The block at a device offset.
+/// Returns the number of the block at a device offset.
 fn number(offset: u64) -> u32 {
     (offset / BLOCK as u64) as u32
 }
 
 impl<B: Buffer> Dram<B> {
-    /// Makes a tier with `bytes` of memory; less than one block: it holds nothing.
+    /// Creates a block cache of `bytes` bytes. With less than one block, the cache is disabled.
     pub(crate) fn new(bytes: u64) -> Self {
         let max = (bytes / BLOCK as u64).min(u64::from(u32::MAX / 4)) as usize;
         let seen = if max == 0 { 0 } else { max.next_power_of_two() };
@@ -84,12 +85,13 @@ impl<B: Buffer> Dram<B> {
         }
     }
 
-    /// Bytes of all copies.
+    /// Returns the number of bytes that the cached blocks take.
     pub(crate) fn bytes(&self) -> u64 {
         self.index.len() as u64 * BLOCK as u64
     }
 
-    /// The copy of the block at `offset`, if it has this checksum.
+    /// Returns the cached copy of the block at device offset `offset`, if the copy has checksum
+    /// `crc`.
     pub(crate) fn get(&mut self, offset: u64, crc: u32) -> Option<&Arc<B>> {
         let at = *self.index.get(&number(offset))?;
         let entry = &mut self.entries[at as usize];
@@ -101,7 +103,8 @@ impl<B: Buffer> Dram<B> {
         entry.data.as_ref()
     }
 
-    /// Whether all these blocks have a copy.
+    /// Whether the cache has all consecutive blocks from device offset `offset` on, one for each
+    /// checksum in `crcs`.
     pub(crate) fn has_all(&self, offset: u64, crcs: &[u32]) -> bool {
         let first = number(offset);
         !self.index.is_empty()
@@ -113,7 +116,8 @@ impl<B: Buffer> Dram<B> {
             })
     }
 
-    /// A block was read from the device and matches its checksum. Copies it if it was read before.
+    /// Records that a block was read from the device and verified. Caches the block if it was also
+    /// read recently before.
     pub(crate) fn read(&mut self, offset: u64, crc: u32, bytes: &[u8], from: &mut dyn Buffers<B>) {
         if self.max == 0 {
             return;
@@ -141,7 +145,8 @@ impl<B: Buffer> Dram<B> {
             }
             None => self.make_room(),
         };
-        // An evicted copy's buffer is still used if a reply is being sent from it.
+        // Getting a buffer can fail even after an eviction, because a reply may still be sent from
+        // the evicted block's buffer. The block is then not cached.
         let Some(mut buf) = from.take(BLOCK, Purpose::Dram) else {
             self.free.push(at);
             return;
@@ -151,8 +156,8 @@ impl<B: Buffer> Dram<B> {
         self.index.insert(block, at);
     }
 
-    /// Evicts the entry that was used least, and returns its place. Call this only when no entry is
-    /// free.
+    /// Evicts one rarely used block by the clock algorithm, and returns the index of its entry.
+    /// Call this only when no entry is free.
     fn make_room(&mut self) -> u32 {
         loop {
             let at = self.hand;
@@ -167,7 +172,8 @@ impl<B: Buffer> Dram<B> {
         }
     }
 
-    /// Drops the copies of these bytes, which are about to be written on the device.
+    /// Drops the cached blocks that overlap a byte range of the device, because the range is about
+    /// to be overwritten.
     pub(crate) fn forget(&mut self, offset: u64, bytes: usize) {
         if self.index.is_empty() {
             return;

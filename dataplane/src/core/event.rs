@@ -20,14 +20,14 @@ pub struct ConnRef(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// The identity that a peer gave in its handshake.
+/// The identity that the other side of a connection gave in its handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
-    /// Its role.
+    /// The peer's role, such as client, data node or metadata server.
     pub role: Role,
-    /// Its session; 0: none.
+    /// The peer's client session; 0 if the peer has none.
     pub session: SessionId,
-    /// Which core it is, if its role is [`Role::Node`].
+    /// The identity of the calling core, if the peer's role is [`Role::Node`].
     pub node: Option<PeerHello>,
 }
 
@@ -46,26 +46,29 @@ pub struct Request<B> {
     pub payload: Option<B>,
 }
 
-/// What a buffer is for. Each purpose has a reserve of its own, so none can starve another.
+/// What a buffer is needed for. The purpose selects the memory that the buffer comes from, so that
+/// background work cannot starve clients' requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Purpose {
     /// The reply to a client's read.
     Reply,
-    /// One block, for the edge of a write or a piece of a fragmented read.
+    /// A small temporary read: the old data of a partly overwritten block, or a piece of a
+    /// fragmented read.
     Edge,
     /// Data that comes from S3.
     Fill,
     /// Bodies of uploads to S3. The core itself bounds their bytes.
     Flush,
-    /// Blocks that are copied to another member of a group.
+    /// Blocks that are copied to another member of a placement group.
     Copy,
-    /// A copy of a block that is read often.
+    /// A block in the `dram` tier, the in-memory cache of blocks that are read often.
     Dram,
 }
 
-/// The source of buffers. `None`: no buffer is free now; try again later.
+/// The allocator from which a core gets its buffers.
 pub trait Buffers<B> {
-    /// A block-aligned buffer of at least `bytes` bytes.
+    /// Returns a block-aligned buffer of at least `bytes` bytes. `None`: no buffer is free now; try
+    /// again later.
     fn take(&mut self, bytes: usize, purpose: Purpose) -> Option<B>;
 }
 
@@ -76,48 +79,49 @@ pub enum Event<B> {
     Request(Request<B>),
     /// A read of the device ended. `ok` is false if any byte is missing.
     Read {
-        /// The command's token.
+        /// The token of the [`Command::Read`] that has ended.
         token: Token,
-        /// The buffer, returned.
+        /// The buffer that was read into, handed back to the core.
         buf: B,
         /// Whether all bytes were read.
         ok: bool,
     },
     /// A write of the device, or a sync, ended.
     Written {
-        /// The command's token.
+        /// The token of the write or sync command that has ended.
         token: Token,
         /// Whether all bytes were written. A failure is fatal for the core.
         ok: bool,
     },
-    /// An S3 job ended.
+    /// A request to S3 ([`Command::Job`]) ended.
     Job(JobDone<B>),
-    /// A new cluster map or a new lease.
+    /// A heartbeat brought a new cluster map, or renewed the node's lease.
     Placement {
-        /// This core.
+        /// This core's own id in the cluster map.
         me: CoreRef,
-        /// The map.
+        /// The newest cluster map.
         map: Arc<ClusterMap>,
-        /// When the lease ends, on the clock of `now_ms`.
+        /// When the node's lease to serve requests expires, on the clock that the caller passes as
+        /// `now_ms`.
         lease_until_ms: u64,
     },
-    /// A [`Command::Call`] ended.
+    /// A [`Command::Call`] to another node's core ended, with a reply or an error.
     Answer(Answer<B>),
 }
 
 /// A part of a reply's payload.
 #[derive(Debug)]
 pub enum Piece<B> {
-    /// A part of a buffer.
+    /// A byte range of a buffer that this piece owns.
     Buf(B, Range<usize>),
-    /// A part of a buffer that others use too.
+    /// A byte range of a buffer that is shared with other readers.
     Shared(Arc<B>, Range<usize>),
     /// This many zero bytes.
     Zeros(usize),
 }
 
 impl<B> Piece<B> {
-    /// The number of bytes.
+    /// Returns the length of the piece in bytes.
     pub fn len(&self) -> usize {
         match self {
             Piece::Buf(_, r) | Piece::Shared(_, r) => r.len(),
@@ -135,31 +139,32 @@ impl<B> Piece<B> {
 pub enum Command<B> {
     /// Read `range.len()` bytes at `offset` of the device into `buf[range]`.
     Read {
-        /// Comes back in the completion.
+        /// Identifies the command; returned in its [`Event::Read`].
         token: Token,
-        /// Device offset.
+        /// The byte offset on the device.
         offset: u64,
-        /// The target buffer.
+        /// The buffer to read into.
         buf: B,
-        /// The part of it to fill.
+        /// The byte range of `buf` to read into.
         range: Range<usize>,
     },
     /// Write `buf[range]` at `offset` of the device. The bytes are not durable before a sync.
     Write {
-        /// Comes back in the completion.
+        /// Identifies the command; returned in its [`Event::Written`].
         token: Token,
-        /// Device offset.
+        /// The byte offset on the device.
         offset: u64,
-        /// The source, which other writes may share.
+        /// The buffer with the data, which other writes may share.
         buf: Arc<B>,
-        /// The part of it to write.
+        /// The byte range of `buf` to write.
         range: Range<usize>,
     },
-    /// Write bytes of the store itself.
+    /// Write the store's own metadata to the device: a journal batch, a part of a checkpoint, or a
+    /// superblock.
     WriteMeta {
-        /// Comes back in the completion.
+        /// Identifies the command; returned in its [`Event::Written`].
         token: Token,
-        /// Device offset.
+        /// The byte offset on the device.
         offset: u64,
         /// Journal, checkpoint or superblock bytes.
         bytes: Arc<AlignedBuf>,
@@ -168,40 +173,42 @@ pub enum Command<B> {
     },
     /// Call fdatasync on the device.
     Sync {
-        /// Comes back in the completion.
+        /// Identifies the command; returned in its [`Event::Written`].
         token: Token,
     },
     /// Answer a request.
     Reply(Reply<B>),
-    /// Call S3.
+    /// Send a request to S3. Ends with an [`Event::Job`].
     Job(Job<B>),
     /// Call a core of another node. Ends with exactly one [`Event::Answer`].
     Call(Call<B>),
     /// There may be a newer cluster map: send a heartbeat now, to get it.
     RefreshMap,
-    /// The device failed, and the core serves nothing any more. Sent once.
+    /// Reports that the device failed, and why; the core serves nothing any more. Emitted only
+    /// once.
     Failed(&'static str),
 }
 
-/// A reply. Lengths and the body's checksum are set from `body` and `payload`.
+/// A core's reply to a request. The lengths and the body checksum in the header are computed from
+/// `body` and `payload`.
 #[derive(Debug)]
 pub struct Reply<B> {
     /// The connection of the request.
     pub conn: ConnRef,
     /// The reply's header, complete.
     pub header: Header,
-    /// Its body.
+    /// The reply's encoded body.
     pub body: Vec<u8>,
-    /// Its payload.
+    /// The file data that follows the body, in pieces.
     pub payload: Vec<Piece<B>>,
 }
 
 /// An S3 call for `crate::mover`, which runs it on another thread.
 #[derive(Debug)]
 pub struct Job<B> {
-    /// Comes back in the completion.
+    /// Identifies the job; returned in its [`JobDone`].
     pub token: Token,
-    /// The call.
+    /// The S3 request to make.
     pub work: Work<B>,
 }
 
@@ -210,41 +217,41 @@ pub struct Job<B> {
 pub enum Work<B> {
     /// GET a range of an object, under If-Match, into `buf[at..]`.
     Fetch {
-        /// Key relative to the space's prefix.
+        /// The object's key, relative to the file system's prefix in the bucket.
         key: String,
-        /// If-Match.
+        /// The etag that the object must have, sent as `If-Match`.
         etag: String,
         /// Length of the whole object.
         size: u64,
-        /// The bytes to fetch.
+        /// The byte range of the object to fetch.
         range: Range<u64>,
-        /// The target buffer.
+        /// The buffer that receives the fetched bytes.
         buf: B,
-        /// Where in it the bytes go.
+        /// The offset in `buf` for the first fetched byte.
         at: usize,
     },
     /// PUT a whole object.
     Put {
-        /// The key.
+        /// The object's key.
         key: String,
-        /// The bytes.
+        /// The object's content, in pieces.
         body: Vec<Piece<B>>,
-        /// User metadata.
+        /// The object's user-defined S3 metadata, as names and values.
         metadata: Vec<(String, String)>,
-        /// The condition.
+        /// The precondition under which S3 may store the object.
         condition: PutCondition,
-        /// When S3 must refuse the request: seconds since 1970 by its clock.
+        /// The time from which S3 must refuse the request, in seconds since 1970 by S3's clock.
         expires_s: Option<u64>,
     },
     /// Upload one part of a multipart upload.
     UploadPart {
-        /// The key.
+        /// The object's key.
         key: String,
-        /// The upload's id.
+        /// The id that S3 gave the multipart upload.
         upload_id: String,
         /// Number of the part, from 1.
         part_number: u32,
-        /// The bytes.
+        /// The part's content, in pieces.
         body: Vec<Piece<B>>,
     },
 }
@@ -254,31 +261,31 @@ pub enum Work<B> {
 pub enum FetchError {
     /// The object is not the one that the layout names: 404, 412, another etag, or too short.
     Changed,
-    /// S3 does not answer, or not with these bytes.
+    /// S3 did not answer in time, or failed with an error that may pass.
     Unavailable,
     /// The bytes do not match the object's checksums, after several tries.
     Damaged,
-    /// S3 refuses the read until a person changes something.
+    /// S3 refuses the read, and will go on refusing until an operator intervenes.
     Refused,
-    /// The object is in an archive.
+    /// The object is in an archive storage class, and cannot be read directly.
     Archived,
 }
 
-/// The end of a job.
+/// The result of a request to S3.
 #[derive(Debug)]
 pub enum JobDone<B> {
-    /// The end of a [`Work::Fetch`].
+    /// The result of a [`Work::Fetch`].
     Fetched {
-        /// The job's token.
+        /// The token of the [`Job`] that has ended.
         token: Token,
-        /// The buffer, returned.
+        /// The buffer that was fetched into, handed back to the core.
         buf: B,
         /// Whether all bytes were fetched.
         result: Result<(), FetchError>,
     },
-    /// The end of any other job. The buffers of its body are free.
+    /// The result of a PUT or of a part upload. The buffers of the uploaded body are free again.
     Stored {
-        /// The job's token.
+        /// The token of the [`Job`] that has ended.
         token: Token,
         /// The outcome of the upload, as far as it is known.
         outcome: StoreOutcome,

@@ -1,6 +1,7 @@
-//! Fills fetch missing blocks from S3, with one GET for all requests of the same blocks (PROTOCOL
-//! §9, I4, I10). The group's former primary (`peer_read.rs`) comes first. A small file without an
-//! object has its bytes in its layout, as inline data (R142).
+//! Cache fills: fetch blocks that are not on the device, with one GET from S3 for all requests of
+//! the same blocks (PROTOCOL §9, I4, I10). If the placement group has just moved, its former
+//! primary is asked first (`peer_read.rs`). A small file without an S3 object has its bytes in its
+//! layout, as inline data (R142).
 //!
 //! A fill covers adjacent granules (256 KiB each) of one chunk under one content id, at most 1 MiB.
 //! No second fill covers the same granules: later misses join the first. When the bytes arrive,
@@ -29,21 +30,23 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Blocks of a granule (256 KiB).
+/// Number of blocks in a granule (256 KiB), the smallest unit that is fetched from S3.
 const GRANULE_BLOCKS: u32 = 64;
-/// Granules of a chunk.
+/// Number of granules (fetch units of 256 KiB) in a chunk.
 pub(crate) const GRANULES: usize = CHUNK_BYTES as usize / BLOCK / GRANULE_BLOCKS as usize;
-/// Granules of a fill, at most (1 MiB).
+/// Maximum number of granules (256 KiB each) that one fetch from S3 covers: 1 MiB.
 const FILL_GRANULES_MAX: u32 = 4;
-/// Fills that exist at once; a request that needs one more is answered `Busy`.
+/// Maximum number of cache fills (fetches of missing blocks) in progress on a core. A request that
+/// needs one more is answered `Busy`.
 const FILLS_MAX: usize = 4096;
-/// Read-ahead fills that no request waits for yet, at most.
+/// Maximum number of read-ahead fetches in progress that no request waits for yet.
 const AHEAD_MAX: usize = 4;
-/// Bytes fetched ahead of a sequential reader.
+/// Number of bytes that are fetched from S3 ahead of a sequential reader.
 const AHEAD_BYTES: u64 = 2 << 20;
-/// Sequential streams that are remembered.
+/// Maximum number of readers, each an (inode, session) pair, whose position is tracked to detect
+/// sequential reads.
 const STREAMS_MAX: usize = 256;
-/// The retry hint of `S3Unavailable`, in ms.
+/// How long a client should wait before it retries after `S3Unavailable`, in ms.
 const RETRY_S3_MS: u32 = 500;
 
 const _: () = assert!(GRANULES == 16 && InlineData::BYTES_MAX <= GRANULE_BLOCKS as usize * BLOCK);
@@ -53,10 +56,11 @@ pub(crate) struct FillNo(u64);
 
 pub(crate) type FillKey = (InodeId, ChunkIndex, ContentId);
 
-/// A task that waits for blocks of a fill.
+/// A task that waits for missing blocks to be fetched.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
-    /// An assembly. The flag says whether it is for a client's read.
+    /// The read of a block range. The flag is true if the range is read for a client's read
+    /// request.
     Assembly(AsmId, bool),
     Edge(WriteKey, usize),
     Warm(WarmId),
@@ -64,13 +68,13 @@ pub(crate) enum Target {
 
 #[derive(Debug)]
 enum FillState<B> {
-    /// The fill waits for a buffer, or for its GET.
+    /// The fetch waits for a free buffer, or for the bytes to arrive.
     Coming,
-    /// The bytes are here and are being cached.
+    /// The fetched bytes are in memory, and are being written to the device and journaled.
     Here { buf: Arc<B>, crcs: Vec<u32> },
-    /// The bytes are on the device but not in the index yet, and another fill has taken the buffer.
-    /// Clients' reads get `Busy` until the index has the bytes. Other tasks can't retry, so they
-    /// fetch the bytes again.
+    /// The fetched bytes are on the device but not in the index yet, and their buffer was given to
+    /// another fetch. Clients' reads get `Busy` until the index has the bytes. Other tasks can't
+    /// retry, so they fetch the bytes again.
     Written,
 }
 
@@ -78,24 +82,25 @@ enum FillState<B> {
 pub(crate) struct FillTask<B> {
     pub(crate) key: FillKey,
     pub(crate) layout: Arc<FileLayout>,
-    /// The fill's blocks in the chunk.
+    /// The block numbers, within the chunk, that are being fetched.
     pub(crate) blocks: Range<u32>,
-    /// How many bytes of these blocks the object has.
+    /// Number of bytes that the S3 object has within `blocks`. The rest of the last block is zeros.
     valid: u32,
     waiters: Vec<(Target, Range<u32>)>,
     state: FillState<B>,
     plan: Option<FillId>,
     writes: usize,
     ahead: bool,
-    /// Whether the group's former primary was asked.
+    /// Whether the blocks were already requested from the placement group's former primary, which
+    /// is tried once before S3.
     pub(crate) asked: bool,
 }
 
-/// The progress of a [`Target`].
+/// An update for a task ([`Target`]) that waits for missing blocks.
 pub(super) enum Progress<B> {
-    /// The target waits for one more fill.
+    /// The task now waits for one more fetch.
     Waits,
-    /// The blocks are in `buf`, from the byte `at`.
+    /// The requested blocks have arrived. They are in `buf`, starting at byte `at`.
     Served {
         blocks: Range<u32>,
         buf: Arc<B>,
@@ -106,7 +111,8 @@ pub(super) enum Progress<B> {
 }
 
 impl<B> FillTask<B> {
-    /// The answer for some of the fill's blocks. `None`: they are not here yet.
+    /// Returns the update for a task that waits for `blocks` of this fetch. `None`: the bytes have
+    /// not arrived yet.
     fn serve(&self, blocks: Range<u32>) -> Option<Progress<B>> {
         let (buf, crcs) = match &self.state {
             FillState::Coming => return None,
@@ -121,7 +127,7 @@ impl<B> FillTask<B> {
     }
 }
 
-/// All fills of a core.
+/// All cache fills (fetches of missing blocks) that are in progress on a core.
 pub(super) struct Fills<B> {
     pub(super) tasks: HashMap<FillNo, FillTask<B>>,
     granules: HashMap<FillKey, [Option<FillNo>; GRANULES]>,
@@ -135,17 +141,19 @@ impl<B> Fills<B> {
     }
 }
 
-/// Recognises sequential readers.
+/// Detects sequential readers, and counts the read-ahead fetches that are started for them.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
     streams: HashMap<(InodeId, SessionId), u64>,
     alive: usize,
-    /// Fills that wait only for their journal record, oldest first.
+    /// Fetches whose data is on the device and that wait only for their journal record to be
+    /// durable, oldest first.
     committed: VecDeque<FillNo>,
 }
 
 impl ReadAhead {
-    /// Whether a read of `[at, to)` continues (or nearly continues) the last one of its stream.
+    /// Records a read of bytes `[at, to)` of a file. Returns whether the read starts at 0, or at or
+    /// near the end of the same session's last read of the file.
     pub(crate) fn is_sequential(
         &mut self,
         inode: InodeId,
@@ -154,23 +162,25 @@ impl ReadAhead {
         to: u64,
     ) -> bool {
         if self.streams.len() >= STREAMS_MAX && !self.streams.contains_key(&(inode, session)) {
-            // Forgetting all streams costs each of them one fetch without read-ahead.
+            // The table of readers is full, so clear it. That costs each reader only one fetch
+            // without read-ahead.
             self.streams.clear();
         }
         let expected = self.streams.insert((inode, session), to);
-        // Several requests of one stream are in flight at once, so they arrive slightly out of
-        // order.
+        // A sequential reader has several reads in flight, which arrive slightly out of order. So
+        // allow a distance of up to one chunk from the expected offset.
         expected.is_some_and(|e| at.abs_diff(e) <= u64::from(CHUNK_BYTES)) || at == 0
     }
 }
 
-/// How many bytes of a chunk the object has.
+/// Returns how many bytes of the chunk lie within the valid part of the file's S3 object.
 fn valid_in_chunk(layout: &FileLayout, chunk: ChunkIndex) -> u32 {
     layout.valid_bytes().saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
 }
 
 impl<B: Buffer> Filler<'_, B> {
-    /// Requests missing blocks: joins the fills that cover them, or starts new ones.
+    /// Requests blocks that are not on the device, for the task `to`. Joins the fetches that
+    /// already cover the blocks, and starts new fetches for the rest.
     pub(crate) fn want_fill(
         &mut self,
         inode: InodeId,
@@ -208,7 +218,8 @@ impl<B: Buffer> Filler<'_, B> {
                     match self.new_fill(key, layout, granule, to_block, false) {
                         Ok(no) => no,
                         Err(refusal) => {
-                            // The rest of the range fails with this one.
+                            // No fetch can be started, so fail the task without requesting the rest
+                            // of its range.
                             self.attach_failed(to, refusal);
                             return;
                         }
@@ -220,8 +231,8 @@ impl<B: Buffer> Filler<'_, B> {
                 return;
             };
             if end <= at {
-                // The fill has a newer layout with fewer valid bytes, so the caller's layout is
-                // stale.
+                // The existing fetch ends before this block, because it uses a newer file layout
+                // with fewer valid bytes. So the caller's layout is stale.
                 return self.attach_failed(to, Refusal::of(Status::StaleLayout));
             }
             self.attach(no, to, at..end);
@@ -233,7 +244,8 @@ impl<B: Buffer> Filler<'_, B> {
         }
     }
 
-    /// Starts the fills that a sequential reader needs next, within its stripe.
+    /// Starts fetching the blocks after file offset `from` for a sequential reader. Stops at the
+    /// end of the stripe, since the next stripe may be on another core.
     fn fetch_ahead(&mut self, inode: InodeId, layout: &Arc<FileLayout>, from: u64) {
         let stripe_end =
             (ChunkIndex::of_offset(from.saturating_sub(1)).0 / STRIPE_CHUNKS + 1) * STRIPE_CHUNKS;
@@ -284,7 +296,8 @@ impl<B: Buffer> Filler<'_, B> {
         let first = granule * GRANULE_BLOCKS;
         let no = FillNo(self.io.next_id());
         let table = self.fills.granules.entry(key).or_insert([None; GRANULES]);
-        // The fill ends where another one begins.
+        // Claim granules (256 KiB units) for the new fetch up to the first one that another fetch
+        // already covers.
         let mut end = first;
         while end < to_block && table[(end / GRANULE_BLOCKS) as usize].is_none() {
             table[(end / GRANULE_BLOCKS) as usize] = Some(no);
@@ -293,7 +306,8 @@ impl<B: Buffer> Filler<'_, B> {
         let end = end.min(valid.div_ceil(BLOCK as u32));
         let start_byte = first * BLOCK as u32;
         if start_byte >= valid {
-            // The miss lies past the valid bytes: the index and the layout contradict each other.
+            // This is a bug: the store reported a miss past the end of the S3 object, where the
+            // file can have only holes or dirty data.
             self.forget_granules(key, no);
             debug_assert!(false, "a miss past the valid bytes");
             return Err(Refusal::of(Status::Internal));
@@ -320,7 +334,8 @@ impl<B: Buffer> Filler<'_, B> {
         Ok(no)
     }
 
-    /// Starts a fill. `false`: no buffer is free.
+    /// Gets a buffer for a cache fill, and starts fetching its blocks. Returns `false` if no buffer
+    /// is free.
     pub(crate) fn start_fill(&mut self, no: FillNo) -> bool {
         let Some(fill) = self.fills.tasks.get(&no) else { return true };
         let layout = Arc::clone(&fill.layout);
@@ -332,7 +347,8 @@ impl<B: Buffer> Filler<'_, B> {
         let mut buf = match self.buffers.take(bytes, Purpose::Fill) {
             Some(buf) => buf,
             None => {
-                // Takes the buffer of a fill that only waits for the journal.
+                // No buffer is free. Take the buffer from the oldest fetch whose data is already on
+                // the device and only waits for its journal record.
                 let Some(oldest) = self.fills.read_ahead.committed.pop_front() else {
                     return false;
                 };
@@ -346,7 +362,8 @@ impl<B: Buffer> Filler<'_, B> {
             }
         };
         if layout.backing.is_none() {
-            // Inline data is smaller than a granule, so this fill covers all of it.
+            // The file has no S3 object: its content is inline in its layout. Inline data is at
+            // most 256 KiB, so this one cache fill covers all of it.
             buf.bytes_mut()[..layout.inline_data.0.len()].copy_from_slice(&layout.inline_data.0);
             self.fetched(no, buf, Ok(()));
             self.arrived.push(no);
@@ -356,7 +373,7 @@ impl<B: Buffer> Filler<'_, B> {
         true
     }
 
-    /// Fetches a fill's bytes from S3.
+    /// Sends the GET for the blocks of a cache fill to S3.
     pub(crate) fn fetch(&mut self, no: FillNo, buf: B) {
         let Some(fill) = self.fills.tasks.get(&no) else { return };
         let Some(backing) = fill.layout.backing.as_ref() else { return };
@@ -373,7 +390,8 @@ impl<B: Buffer> Filler<'_, B> {
         self.io.out.push(Command::Job(Job { token, work }));
     }
 
-    /// Adds a waiter, or answers it immediately if the bytes are here.
+    /// Makes the task `to` wait for `blocks` of a fetch, or answers the task at once if the bytes
+    /// have arrived.
     fn attach(&mut self, no: FillNo, to: Target, blocks: Range<u32>) {
         self.progress.push((to, Progress::Waits));
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
@@ -411,7 +429,8 @@ impl<B: Buffer> Filler<'_, B> {
         }
     }
 
-    /// Writes the bytes of a fill to the device, if they have just arrived.
+    /// Writes the fetched bytes of a cache fill to the device. Does nothing if the bytes are not in
+    /// memory.
     pub(super) fn cache_fill(&mut self, no: FillNo) {
         let Some(fill) = self.fills.tasks.get(&no) else { return };
         let FillState::Here { buf, .. } = &fill.state else { return };
@@ -489,14 +508,16 @@ impl<B: Buffer> Filler<'_, B> {
     }
 
     pub(crate) fn fill_durable(&mut self, no: FillNo) {
-        // Tickets become durable in order, so this fill is one of the first.
+        // The index has the fetched blocks now. Journal records become durable in order, so this
+        // entry is near the front of the queue.
         self.fills.read_ahead.committed.retain(|other| *other != no);
         self.end_fill(no);
     }
 
     fn fill_failed(&mut self, no: FillNo, refusal: Refusal) {
         let waiters = self.fills.tasks.get_mut(&no).map(|f| std::mem::take(&mut f.waiters));
-        // Removes the fill first, so that a new request starts a new one.
+        // Remove the failed fetch before its waiters are told, so that a retry starts a new fetch
+        // instead of joining this one.
         self.end_fill(no);
         for (to, _) in waiters.unwrap_or_default() {
             self.progress.push((to, Progress::Failed(refusal)));

@@ -14,33 +14,38 @@ use ebb_store::BaseLayout;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Grants that a core remembers.
+/// Maximum number of presented grants that a core remembers by default.
 pub(crate) const GRANTS_MAX: usize = 65_536;
-/// Layouts that a core remembers. A layout holds a key of up to 1 KiB.
+/// Maximum number of file layouts that a core remembers by default. Each holds an S3 key of up to 1
+/// KiB.
 pub(crate) const LAYOUTS_MAX: usize = 32_768;
 
-/// Limit of the remembered layouts that carry inline data, which takes up to 128 KiB each.
+/// Maximum number of remembered file layouts that carry inline data, which takes up to 128 KiB
+/// each.
 const INLINE_LAYOUTS_MAX: usize = 512;
 
-/// How a presented layout relates to the known one.
+/// How the version of a file layout that a client presents compares with the version that the core
+/// has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
-    /// The core knows a newer layout.
+    /// The presented file layout is outdated: the core has a newer one.
     Stale,
-    /// The core has this layout.
+    /// The core already has the presented file layout.
     Same,
-    /// The layout must be installed. `lineage` is the lineage of the layout that it replaces, if
-    /// any, with the map version at which that layout was installed. The lineage says nothing about
+    /// The presented file layout must be installed. If it replaces a layout, `lineage` has that
+    /// layout's lineage, which changes when another writer replaces the S3 object, and the cluster
+    /// map version at which that layout was installed. The lineage says nothing about placement
     /// groups that this core took over later.
     Newer { lineage: Option<(Lineage, MapVersion)> },
 }
 
-/// The part of a layout that the store needs.
+/// Returns the part of a file layout that the store needs: the content id and the valid length of
+/// the S3 object.
 pub(crate) fn base_of(layout: &FileLayout) -> BaseLayout {
     BaseLayout { content: layout.content, valid_bytes: layout.valid_bytes() }
 }
 
-/// A layout, and the map version at which it was installed.
+/// A layout, and the cluster map version at which it was installed.
 struct Known {
     layout: Arc<FileLayout>,
     at: MapVersion,
@@ -48,12 +53,13 @@ struct Known {
 
 pub(crate) struct Grants {
     held: Lru<(InodeId, SessionId), GrantTag>,
-    /// The keys of `held` in order, to find all grants of an inode.
+    /// The keys of `presented_grants` in sorted order, to find all grants of an inode.
     by_inode: BTreeSet<(InodeId, SessionId)>,
     layouts: Lru<InodeId, Known>,
     /// The inodes whose layouts carry inline data, to limit their number.
     with_inline_data: Lru<InodeId, ()>,
-    /// Layouts installed before this map version must be presented again before they serve.
+    /// File layouts that were installed under an older cluster map version than this must be
+    /// presented again before they are used.
     served_from: MapVersion,
 }
 
@@ -86,7 +92,8 @@ impl Grants {
         }
     }
 
-    /// Installs a layout at map version `at`, unless a newer layout is there.
+    /// Installs a file layout under cluster map version `at`, unless a newer layout of the inode is
+    /// installed.
     pub(crate) fn install_layout(
         &mut self,
         inode: InodeId,
@@ -122,7 +129,8 @@ impl Grants {
         self.held.get(&(inode, session)).copied()
     }
 
-    /// Forgets everything of a removed inode. The work is proportional to its grants.
+    /// Forgets the grants and the file layout of a deleted inode. Takes time proportional to the
+    /// number of the inode's grants.
     pub(crate) fn forget(&mut self, inode: InodeId) {
         let all = (inode, SessionId(0))..=(inode, SessionId(u64::MAX));
         let keys: Vec<_> = self.by_inode.range(all).copied().collect();
@@ -133,8 +141,9 @@ impl Grants {
         self.layouts.remove(&inode);
     }
 
-    /// Every layout installed before map version `at` must be presented again. Its lineage stays
-    /// known.
+    /// Requires every file layout that was installed before cluster map version `at` to be
+    /// presented again. The old layouts stay in the table, so that their lineage can be compared
+    /// with the next layout's.
     pub(crate) fn present_again(&mut self, at: MapVersion) {
         self.served_from = at;
     }

@@ -1,5 +1,5 @@
-//! A core's unfinished work: commands for its caller, completions and tickets that it
-//! waits for, and requests without a reply. Every part of the core may use it.
+//! A core's unfinished work: commands for its caller, the I/O completions and journal records that
+//! it waits for, and requests without a reply. Every part of the core may use it.
 
 use super::placement::Refusal;
 use super::{Buffer, Command, Pending, Piece, Reply, ReplyTo, Token, Waiter};
@@ -12,9 +12,9 @@ pub(crate) struct Io<B> {
     pub(super) out: Vec<Command<B>>,
     pub(super) pending: HashMap<Token, Pending>,
     pub(super) tickets: BTreeMap<Ticket, Vec<Waiter>>,
-    /// Requests without a reply.
+    /// Number of received requests that have no reply yet.
     pub(super) requests: usize,
-    /// Requests that were refused as malformed.
+    /// Number of requests that were refused as malformed.
     pub(super) bad_requests: u64,
     last_id: u64,
 }
@@ -61,8 +61,8 @@ impl<B: Buffer> Io<B> {
         self.send(Reply { conn: reply_to.conn, header, body: Vec::new(), payload: Vec::new() });
     }
 
-    /// Refuses a client's read or write. A failure is a warning, so that the id in a user's error
-    /// is found in the log.
+    /// Refuses a client's read or write. An I/O, S3 or internal failure is logged as a warning, so
+    /// that an operator can find the request id from a user's error message in the log.
     pub(super) fn refuse_client(
         &mut self,
         reply_to: ReplyTo,

@@ -1,8 +1,9 @@
 //! Drives the store's journal and checkpoint, with one batch and one checkpoint step in flight.
 //!
-//! A batch has everything appended since the last one, so under load many writes share one sync and
-//! one journal write (group commit). The order for a batch: one fdatasync if data went to the
-//! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
+//! A journal batch has all records appended since the previous batch, so under load many writes
+//! share one sync and one journal write (group commit). The order for a batch: one fdatasync if
+//! file data went to the device, the journal write with RWF_DSYNC, then the waiting requests are
+//! answered in order (I1).
 
 use super::batch_cache::BatchCache;
 use super::io::Io;
@@ -13,28 +14,32 @@ use ebb_store::{
 };
 use std::sync::Arc;
 
-/// Limit of the moves that are read at once. Reading all moves of a step would occupy the device
-/// for milliseconds, and delay the next journal batch, for which writers wait.
+/// Maximum number of device reads in flight for moving file data from the journal to data blocks.
+/// Starting all reads at once would occupy the device for milliseconds, and delay the next journal
+/// batch, for which writers wait.
 const MOVES_READ_MAX: usize = 16;
 
-/// A completed part of the journal's or the checkpoint's work.
+/// Says which device operation of the journal or the checkpoint has completed.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// The data named by the batch is durable.
+    /// The sync before a journal batch is done, so the file data that the batch's records refer to
+    /// is durable.
     Synced,
-    /// The batch is durable.
+    /// The journal batch is durable.
     Batch(BatchId),
     /// A step of the checkpoint is done.
     Checkpoint(CheckpointToken),
-    /// The data of a move was read.
+    /// A range of file data that is being moved out of the journal was read.
     MoveRead(MoveTo),
-    /// A merged write of moves is done.
+    /// A write of file data that is being moved from the journal to data blocks is done.
     MergedWriteDone,
-    /// All moves of the step are durable.
+    /// The sync is done after which all file data that this checkpoint step moved out of the
+    /// journal is durable.
     MovesSynced(CheckpointToken),
 }
 
-/// A move, and the position of its bytes in the buffer of its merged write.
+/// One read of file data that is moved out of the journal, with the position of its bytes in the
+/// [`MergedWrite`] that stores them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MoveTo {
     from: u64,
@@ -43,37 +48,41 @@ pub(crate) struct MoveTo {
     at: usize,
 }
 
-/// Moves with adjacent targets: they are read one by one and written together.
+/// One device write that stores several ranges of file data from the journal in adjacent data
+/// blocks. The ranges are read one by one.
 #[derive(Debug)]
 struct MergedWrite {
     to: u64,
     bytes: AlignedBuf,
-    /// Moves not read yet.
+    /// Number of ranges that must still be read from the journal before this write can start.
     unread: usize,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Driver {
-    /// The batch that waits for its sync.
+    /// The journal batch that can be written only when the sync of its file data has completed.
     syncing: Option<JournalBatch>,
     in_flight: bool,
-    /// The batch that is durable, but whose mutations have not taken effect yet.
+    /// The journal batch that is durable, but whose mutations have not taken effect yet.
     written: Option<BatchId>,
-    /// The batch in flight, to be kept in memory once it is durable.
+    /// The device offset and bytes of the journal batch in flight, if it has file data. They go
+    /// into the batch cache once the batch is durable.
     to_cache: Option<(u64, Arc<AlignedBuf>)>,
     cache: BatchCache,
-    /// In-journal data is being moved.
+    /// Whether file data is being moved from the journal to data blocks.
     relocating: bool,
     step: Option<CheckpointToken>,
-    /// The merged writes of the step that have not started yet.
+    /// The writes that move file data out of the journal in the current checkpoint step. An entry
+    /// becomes `None` when its write starts.
     merged_writes: Vec<Option<MergedWrite>>,
     unwritten: usize,
-    /// Moves whose read has not started.
+    /// The ranges of file data in the journal whose read has not started yet.
     unread: Vec<MoveTo>,
     reading: usize,
 }
 
-/// Merges the moves with adjacent targets into one write each.
+/// Groups the relocation moves whose target blocks are adjacent into one write each. Returns the
+/// writes, and the reads that fill them.
 fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<MoveTo>) {
     moves.sort_unstable_by_key(|m| m.to);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
@@ -94,7 +103,8 @@ fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec
     (lengths.into_iter().map(merged).collect(), parts)
 }
 
-/// Copies a move's bytes into its merged write, and returns that write when it is complete.
+/// Copies bytes that were read from the journal into the write that relocates them. Returns that
+/// write once it has all its bytes.
 fn place(
     merged_writes: &mut [Option<MergedWrite>],
     m: MoveTo,
@@ -107,7 +117,7 @@ fn place(
     if merged.unread == 0 { slot.take() } else { None }
 }
 
-/// The error says why the store must stop.
+/// The result of a journal operation. An error is fatal for the store, and gives the reason.
 pub(super) type Result<T> = std::result::Result<T, &'static str>;
 
 fn out_of_order(error: impl std::fmt::Display) -> &'static str {
@@ -116,14 +126,16 @@ fn out_of_order(error: impl std::fmt::Display) -> &'static str {
     why
 }
 
-/// The parts of a core that the journal may touch. It knows no request: it returns the tickets that
-/// have become durable, and the core acts on them.
+/// Borrows the fields of a core that journal and checkpoint need. This code doesn't know about
+/// requests: it returns the tickets of the records that have become durable, and the core acts on
+/// them.
 pub(super) struct Journal<'a, B> {
     pub(super) driver: &'a mut Driver,
     pub(super) store: &'a mut Store,
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
-    /// Set when the store may have space for waiting writes.
+    /// Set to true when the store may have freed space, so that the core retries its waiting
+    /// writes.
     pub(super) has_room: &'a mut bool,
 }
 
@@ -143,7 +155,7 @@ impl<B: Buffer> Journal<'_, B> {
         }
     }
 
-    /// The batch is durable: starts the next one.
+    /// Records that journal batch `id` is durable, and starts writing the next batch.
     fn next_batch(&mut self, id: BatchId) -> Result<()> {
         self.store.batch_written(id).map_err(out_of_order)?;
         self.driver.in_flight = false;
@@ -168,7 +180,8 @@ impl<B: Buffer> Journal<'_, B> {
             && let Some(batch) = self.store.take_batch()
         {
             self.driver.in_flight = true;
-            // Taking a batch makes room in the backlog.
+            // Closing a batch shortens the queue of unwritten records, so writes that found the
+            // queue full may go on.
             *self.has_room = true;
             if batch.sync_data_first {
                 self.driver.syncing = Some(batch);
@@ -268,8 +281,9 @@ impl<B: Buffer> Journal<'_, B> {
         self.io.out.push(Command::WriteMeta { token, offset: merged.to, bytes, durable: false });
     }
 
-    /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
-    /// But if the device cannot be read at all, the core stops.
+    /// Handles a completed read of file data that is being moved out of the journal. The data is
+    /// not verified here: it keeps its checksum, so later readers will detect damage. A failed read
+    /// stops the core.
     pub(super) fn read_done(&mut self, step: Step, buf: B, ok: bool) -> Result<()> {
         let Step::MoveRead(m) = step else {
             debug_assert!(false, "only moves are read");
@@ -289,9 +303,10 @@ impl<B: Buffer> Journal<'_, B> {
         Ok(())
     }
 
-    /// A write or a sync has ended. Returns the tickets that are durable now, in order.
+    /// Handles a completed write or sync of the journal or the checkpoint. Returns the tickets of
+    /// the records that are durable now, in order.
     pub(super) fn step_done(&mut self, step: Step) -> Result<Vec<Ticket>> {
-        // A failed write has stopped the store.
+        // Ignore the completion: after a failed device write, nothing may be reported as durable.
         if self.store.failed() {
             return Ok(Vec::new());
         }
@@ -315,8 +330,8 @@ impl<B: Buffer> Journal<'_, B> {
                 if self.driver.unwritten == 0
                     && let Some(step) = self.driver.step
                 {
-                    // The sync is here and not in the batch that records the moves: all writes of
-                    // that batch would wait for it.
+                    // Sync the relocated data now. If the sync were left to the journal batch that
+                    // records the relocation, all client writes in that batch would wait for it.
                     let token = self.expect(Step::MovesSynced(step));
                     self.io.out.push(Command::Sync { token });
                 }

@@ -1,7 +1,8 @@
 //! A bounded map that forgets the entry that was unused for longest (I9).
 //!
-//! Each use puts a stamp into a queue. A stale stamp is skipped when it reaches the front. So every
-//! operation is O(1) amortised, and the queue has at most about twice as many entries as the map.
+//! Each use of an entry appends its key and a new stamp (a counter value) to a queue. An outdated
+//! stamp is skipped when it reaches the front. So every operation is O(1) amortised, and the queue
+//! has at most about twice as many entries as the table.
 
 use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::VecDeque;
@@ -15,7 +16,7 @@ pub(crate) struct Lru<K, V> {
 }
 
 impl<K: Copy + Eq + Hash, V> Lru<K, V> {
-    /// A map of at most `max` entries (at least one).
+    /// Creates a table that holds at most `max` entries, but at least one.
     pub(crate) fn new(max: usize) -> Self {
         Self { map: HashMap::default(), order: VecDeque::new(), stamp: 0, max: max.max(1) }
     }
@@ -61,7 +62,7 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
         self.map.remove(key).map(|(v, _)| v)
     }
 
-    /// Drops stale stamps once they are the majority.
+    /// Removes outdated entries from the use-order queue once they outnumber the live ones.
     fn compact(&mut self) {
         if self.order.len() > 2 * self.map.len() + 16 {
             let map = &self.map;

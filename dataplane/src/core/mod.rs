@@ -77,30 +77,32 @@ use upload::{PutTask, Upload, UploadId, UploadQueue};
 use warm::{WarmId, WarmTask};
 use write::{WriteKey, WriteTask};
 
-/// Requests in progress in a core at most; further ones are answered `Busy`.
+/// Maximum number of requests in progress on a core. Further requests are answered `Busy`.
 pub(crate) const REQUESTS_MAX: usize = 8192;
 /// How long a request waits for a buffer or for another request before it is answered `Busy`.
 const WAIT_TIMEOUT_MS: u64 = 1000;
-/// How many dropped inodes are remembered, so that a delayed write does not bring one back.
+/// Maximum number of deleted inodes that a core remembers, so that a delayed write does not
+/// recreate such an inode.
 const DROPPED_MAX: usize = 65_536;
-/// The default of [`CoreLimits::uploads`].
+/// The default for the maximum number of concurrent uploads to S3 ([`CoreLimits::uploads`]).
 const UPLOADS_MAX: usize = 16;
-/// The retry hint of a plain `Busy`, in ms.
+/// How long a client should wait before it retries after an ordinary `Busy`, in ms.
 const RETRY_BUSY_MS: u32 = 20;
 
 /// Limits of a core.
 #[derive(Clone, Copy, Debug)]
 pub struct CoreLimits {
-    /// Limit of the bytes of upload bodies in memory, not counting the reserve for small PUTs. One
-    /// upload is always allowed.
+    /// Maximum number of bytes of upload bodies in memory, not counting the reserve for small PUTs.
+    /// One upload is always allowed, whatever its size.
     pub flush_bytes: u64,
-    /// Limit of small PUTs in progress. Other uploads have a separate limit of the same size.
+    /// Maximum number of small PUTs in progress. Large PUTs and part uploads together have a
+    /// separate limit of the same number.
     pub uploads: usize,
-    /// Grants in memory at most.
+    /// Maximum number of presented grants that the core remembers.
     pub grants: usize,
-    /// Layouts in memory at most.
+    /// Maximum number of file layouts that the core remembers.
     pub layouts: usize,
-    /// Bytes for copies of blocks in memory; 0: no copies.
+    /// Size in bytes of the in-memory cache of blocks that are read often; 0 disables that cache.
     pub dram_bytes: u64,
     /// How many bytes per second the background scrub compares with their checksums; 0: no scrub.
     pub scrub_bytes_per_s: u64,
@@ -125,69 +127,76 @@ impl Default for CoreLimits {
 /// What a core reports to the heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Counters.
+    /// The core's counters of requests, bytes and space.
     pub stats: CoreStats,
     /// The version of the core's cluster map.
     pub map_version: MapVersion,
-    /// Groups with dirty data or pins.
+    /// The placement groups in which this core has dirty data, or data pinned for a flush.
     pub dirty_groups: Vec<PgId>,
-    /// The membership changes that the core requests from the metadata plane.
+    /// The changes to the members of placement groups that the core requests from the metadata
+    /// plane.
     pub requests: MembershipRequests,
 }
 
-/// A request that has no reply yet: what is needed to send the reply.
+/// What is needed to reply to a request: its connection and its header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplyTo {
     conn: ConnRef,
     header: Header,
 }
 
-/// The operation that a completion's token belongs to.
+/// What the core is waiting for under the token of a command: says how to handle that command's
+/// completion.
 #[derive(Debug)]
 enum Pending {
-    /// A device read into an assembly's target buffer.
+    /// A device read directly into the result buffer of a block range.
     Target(AsmId, assembly::DevicePiece),
-    /// A device read into a temporary buffer of an assembly.
+    /// A device read of a part of a block range into a temporary buffer.
     Temporary(AsmId, assembly::DevicePiece),
-    /// A read of the old block at a write's edge.
+    /// A device read of the old data of a block that a client's write covers only partly.
     Edge(WriteKey, usize),
-    /// One device write of a write.
+    /// One of the device writes that store the data of a client's write.
     WriteData(WriteKey),
-    /// One device write of a fill.
+    /// One of the device writes that cache fetched blocks.
     FillData(fill::FillNo),
-    /// A fill's GET from S3.
+    /// A GET of missing blocks from S3.
     Fetch(fill::FillNo),
-    /// A fill's request to the former primary of its group.
+    /// A request for missing blocks to the former primary of their placement group.
     Asked(fill::FillNo, PgId),
     /// An upload to S3.
     Upload(UploadId),
     /// A step of the journal or of a checkpoint.
     Journal(journal::Step),
-    /// A message in the stream to a member.
+    /// A replication request to another member of a placement group: the group, the member, the
+    /// stream's id, and the kind of request.
     Ship(PgId, ebb_dataplane_protocol::CoreRef, u64, replica::lead::RequestKind),
-    /// The device write of a mutation that another core sent.
+    /// A device write of data that a placement group's primary replicated to this core.
     ShippedData(ReplyTo),
-    /// A read of blocks that are copied to another core.
+    /// A device read of blocks that are being copied to another member of their placement group.
     CopyRead(u64, usize),
     /// A read of blocks that the scrub checks.
     Scrub(ebb_store::ScrubPiece),
 }
 
-/// A task that waits for a ticket to become durable.
+/// A task that waits for a journal record to become durable, or for the other members of a
+/// placement group to have the record.
 #[derive(Debug)]
 pub(crate) enum Waiter {
     Write(WriteKey),
     Control(ControlId),
     Fill(fill::FillNo),
-    /// An eviction: writes that wait for space try again.
+    /// Waits for the record of an eviction. Writes that lacked space are then retried.
     Space,
-    /// A read that found damaged clean data, which is now dropped.
+    /// A read that found damaged clean data. It starts again once the eviction of that data is
+    /// durable.
     Repair(AsmId),
-    /// A write that found a damaged clean block at its edge, which is now dropped.
+    /// A write that found the old data of a partly overwritten block damaged. It starts again once
+    /// the eviction of that clean data is durable.
     RepairWrite(WriteKey),
-    /// The reply to a mutation that the primary sent.
+    /// The ack of a replicated mutation, which is sent to the primary once the mutation is durable
+    /// here.
     Shipped(ReplyTo),
-    /// A read of data that not all members have yet.
+    /// A client's read whose reply waits until all members of the placement group have the data.
     Read(u64),
 }
 
@@ -210,19 +219,21 @@ pub struct Core<B> {
     grants: Grants,
     dropped: Lru<InodeId, ()>,
     placement: Placement,
-    /// Counts the maps in which this core began a new primary term of some group.
+    /// Number of cluster maps in which this core began a new term as primary of some placement
+    /// group.
     terms_begun: u64,
-    /// Counters; the glue adds those of connections and frames.
+    /// The core's counters. `reactor_glue` updates those that count connections and frames.
     pub stats: CoreStats,
     now_ms: u64,
     io: io::Io<B>,
     starved: VecDeque<(Starved, u64)>,
     assemblies: HashMap<AsmId, Assembly<B>>,
     reads: HashMap<u64, read::ReadTask>,
-    /// Reads of data that other members have not acked yet.
+    /// Completed reads whose reply waits until the other members of the placement group have acked
+    /// the data.
     parked_reads: HashMap<u64, (read::ReadTask, assembly::Assembled<B>)>,
     writes: HashMap<WriteKey, WriteTask<B>>,
-    /// Writes that the store made wait, by chunk, oldest first.
+    /// Writes that cannot start yet, in one queue per chunk, oldest first.
     waiting: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteKey>>,
     retry_waiting: bool,
     space: space::Space,
@@ -290,7 +301,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Takes one event. The commands are collected until [`Core::drain`].
+    /// Handles one event. The resulting commands are queued until the caller takes them with
+    /// [`Core::drain`].
     pub fn handle(&mut self, now_ms: u64, event: Event<B>) {
         self.now_ms = self.now_ms.max(now_ms);
         match event {
@@ -303,9 +315,9 @@ impl<B: Buffer> Core<B> {
                 let before = self.placement.map();
                 self.placement.update(me, map, lease_until_ms);
                 if self.placement.began_term_since(before.as_deref()) {
-                    // A remembered layout was journaled in the groups that this core led before,
-                    // but not in the new group. So clients must present every layout again,
-                    // including those being presented now.
+                    // This core has become primary of a placement group in which the remembered
+                    // file layouts were never journaled. So clients must present every layout
+                    // again, including layouts that are being presented now.
                     self.grants.present_again(self.placement.version());
                     self.terms_begun += 1;
                 }
@@ -320,20 +332,22 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Lifts the freeze of a group that moved away and came back before this core was ordered to
-    /// release it: the freeze belongs to an older epoch. If it cannot be lifted now, the next
-    /// heartbeat tries again.
+    /// Allows writes again in each placement group that was frozen to move away, but came back
+    /// before this core was told to release it. Such a freeze belongs to an older epoch. If the
+    /// freeze cannot be lifted now, the next heartbeat tries again.
     fn thaw_returned(&mut self) {
         for pg in self.placement.groups() {
             let Some(frozen) = self.store.frozen(pg) else { continue };
             if self.placement.own_epoch(pg).is_some_and(|own| own > frozen) {
-                // Only writes wait for this, and they retry by themselves.
+                // The result can be ignored: only clients' writes depend on the thaw, and clients
+                // retry them.
                 drop(self.store.thaw(pg, frozen));
             }
         }
     }
 
-    /// Ends a turn: retries what waits, closes the journal batch, and drives the checkpoint.
+    /// Ends one turn of the event loop: retries waiting tasks, closes the journal batch, and
+    /// advances the checkpoint.
     pub fn end_turn(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         self.retry_starved();
@@ -349,10 +363,10 @@ impl<B: Buffer> Core<B> {
         self.expire();
     }
 
-    /// Takes the successful completion of a device write. `true`: it was a journal batch, and the
-    /// write of the next one is among the commands. The caller should start that now and pass the
-    /// completion to [`Core::handle`] afterwards, so that both happen in parallel. Calling
-    /// this is optional.
+    /// Gives early notice that the device write with `token` succeeded. Returns `true` if that
+    /// write was a journal batch and the write of the next batch is now among the commands. The
+    /// caller should then submit the commands before it passes the completion to [`Core::handle`],
+    /// so that the device works meanwhile. Calling this is optional.
     pub fn batch_written(&mut self, token: Token) -> bool {
         self.with_journal(|journal| journal.batch_written(token))
     }
@@ -415,12 +429,13 @@ impl<B: Buffer> Core<B> {
         )
     }
 
-    /// Whether the lease is still valid.
+    /// Whether the node's lease to serve requests is still valid at `now_ms`.
     pub fn lease_lives(&self, now_ms: u64) -> bool {
         self.placement.lease_lives(now_ms)
     }
 
-    /// Shortens the lease by `ms`: a stall that the caller's clock did not count.
+    /// Moves the expiry of the node's lease `ms` earlier. The caller does this after a stall of the
+    /// process that its clock did not count.
     pub fn shorten_lease(&mut self, ms: u64) {
         self.placement.shorten_lease(ms);
     }
@@ -430,7 +445,8 @@ impl<B: Buffer> Core<B> {
         self.store.failed()
     }
 
-    /// Counters and groups with dirty data, for the heartbeat.
+    /// Returns this core's part of the next heartbeat: its counters, its placement groups with
+    /// dirty data, and its membership requests.
     pub fn report(&self) -> Report {
         let dirty_groups = self
             .placement
@@ -469,7 +485,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Drops the deduplication windows of token sessions that have ended.
+    /// Drops the entries for detecting repeated writes (deduplication windows) of the sessions that
+    /// were opened with an access token and have ended.
     pub(crate) fn forget_sessions(
         &mut self,
         sessions: &ebb_dataplane_protocol::auth::LiveSessions,
@@ -491,7 +508,8 @@ impl<B: Buffer> Core<B> {
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
             Opcode::Present | Opcode::Read | Opcode::Write => r.peer.role == Role::Client,
-            // Operators' tools may read counters.
+            // Control requests come from the metadata plane. Operators' tools may send only the
+            // request for counters.
             Opcode::Control => match r.peer.role {
                 Role::Meta => true,
                 Role::Controller => control::is_stats_request(&r.body),
@@ -610,8 +628,8 @@ impl<B: Buffer> Core<B> {
     }
 
     fn retry_starved(&mut self) {
-        // Each entry gets one try per turn, oldest first. Those still without a buffer go back in
-        // the queue.
+        // Try each task that waits for a buffer once, oldest first. A task that gets no buffer goes
+        // back into the queue.
         for _ in 0..self.starved.len() {
             let Some((who, since)) = self.starved.pop_front() else { break };
             let settled = match who {
@@ -625,8 +643,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Answers `Busy` to requests that waited too long for a buffer. Fills go on waiting: no
-    /// request belongs to them.
+    /// Answers `Busy` to requests that waited too long for a buffer, for another write or for a
+    /// cluster map. Cache fills go on waiting for a buffer, because no single request owns them.
     fn expire(&mut self) {
         let now = self.now_ms;
         let late = |since: u64| now >= since.saturating_add(WAIT_TIMEOUT_MS);

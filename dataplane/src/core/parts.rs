@@ -1,6 +1,7 @@
-//! The parts of a core that know no client's request: journal, fills, and both sides of
-//! replication. Each part borrows only the fields that it may touch, as openraft's handlers do. A
-//! part never calls back: it notes which waiters may go on, and the core runs them afterwards.
+//! The parts of a core that don't deal with clients' requests: the journal, cache fills, and both
+//! sides of replication. Each part borrows only the fields that it may touch, as openraft's
+//! handlers do. A part never calls back into the core: it lists the tasks that can continue, and
+//! the core resumes them afterwards.
 
 use super::fill::{FillNo, Fills, Progress, Target};
 use super::grants::Grants;
@@ -18,7 +19,8 @@ use ebb_dataplane_protocol::{InodeId, PgId, Status};
 use ebb_store::{BLOCK, Store, Ticket};
 use std::collections::VecDeque;
 
-/// Fetches missing blocks ([`super::fill`]).
+/// Borrows the fields of a core that are needed to fetch and cache missing blocks
+/// ([`super::fill`]).
 pub(super) struct Filler<'a, B> {
     pub(super) fills: &'a mut Fills<B>,
     pub(super) moved: &'a mut Moved,
@@ -33,12 +35,13 @@ pub(super) struct Filler<'a, B> {
     pub(super) placement: &'a Placement,
     pub(super) now_ms: u64,
     pub(super) progress: Vec<(Target, Progress<B>)>,
-    /// Fills that completed at once, from inline data. They are cached after their waiters got the
-    /// bytes.
+    /// Cache fills that completed at once, because the file's content was inline in its layout.
+    /// Their bytes are written to the device after the waiting tasks got them.
     pub(super) arrived: Vec<FillNo>,
 }
 
-/// Sends mutations and copies to the other members of groups ([`super::replica::lead`]).
+/// Borrows the fields of a core that a primary needs to replicate to the other members of its
+/// placement groups ([`super::replica::lead`]).
 pub(super) struct Primary<'a, B> {
     pub(super) replication: &'a mut Replication<B>,
     pub(super) store: &'a mut Store,
@@ -52,18 +55,20 @@ pub(super) struct Primary<'a, B> {
     pub(super) woken: Vec<(Waiter, Outcome)>,
 }
 
-/// How the wait for the other members of a group has ended.
+/// How the wait for the other members of a placement group has ended.
 #[derive(Clone, Copy)]
 pub(super) enum Outcome {
-    /// The required members have the awaited mutations, or a further part of them.
+    /// The members whose acks are required now have the awaited mutations, or more of them than
+    /// before, so the waiter should check again.
     Ready,
     /// This core is not the primary any more, and members may lack the mutation.
     TermEnded,
-    /// A required member has no space (R56).
+    /// A member whose ack is required has no space for the mutation (R56).
     MemberFull,
 }
 
-/// Applies what primaries send ([`super::replica::follow`]).
+/// Borrows the fields of a core that a backup needs to apply the mutations that primaries send
+/// ([`super::replica::follow`]).
 pub(super) struct Follower<'a, B> {
     pub(super) replication: &'a mut Replication<B>,
     pub(super) store: &'a mut Store,
@@ -75,7 +80,8 @@ pub(super) struct Follower<'a, B> {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Runs `work` on the parts of the core that the journal may use. If it fails, the store stops.
+    /// Runs `work` on the parts of the core that the journal may use. If `work` returns an error,
+    /// the store is marked as failed.
     pub(super) fn with_journal<T: Default>(
         &mut self,
         work: impl FnOnce(&mut Journal<'_, B>) -> journal::Result<T>,
@@ -116,7 +122,8 @@ impl<B: Buffer> Core<B> {
         result
     }
 
-    /// Takes the answer for a fill. Its waiters get the bytes before they are cached.
+    /// Handles the answer to a fetch of missing blocks with `take`. The waiting tasks get the bytes
+    /// first; then the bytes are written to the device.
     pub(super) fn fill_answered(&mut self, no: FillNo, take: impl FnOnce(&mut Filler<'_, B>)) {
         self.with_filler(take);
         self.cache_fill(no);
@@ -181,8 +188,8 @@ impl<B: Buffer> Core<B> {
         match (waiter, outcome) {
             (Waiter::Write(key), Outcome::TermEnded) => self.end_write(key, Err(stale)),
             (Waiter::Control(id), Outcome::TermEnded) => self.refuse_control(id, stale),
-            // The write is in the journal and its sequence in the window. So a retry waits again,
-            // and the write is not applied twice.
+            // The client may safely retry: the write is journaled here and recorded as applied, so
+            // a retry waits for the members again and is not applied twice.
             (Waiter::Write(key), Outcome::MemberFull) => {
                 self.end_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
             }
@@ -192,7 +199,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// A ticket is durable: its waiters go on, or wait for the other members too.
+    /// Handles a journal record that has become durable. The tasks that waited for the record
+    /// resume, or, if it is replicated, wait for the other members of its placement group too.
     pub(super) fn ticket_durable(&mut self, ticket: Ticket) {
         let waiters = self.io.tickets.remove(&ticket).unwrap_or_default();
         match self.replication.shipped.remove(&ticket) {
@@ -203,7 +211,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Runs waiters when all members of a group have the mutation of this number.
+    /// Resumes `waiters` as soon as all required members of placement group `pg` have the mutation
+    /// with sequence number `number`.
     pub(super) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) {
         for waiter in self.replication.wait_op(pg, number, waiters) {
             self.run_waiter(waiter);

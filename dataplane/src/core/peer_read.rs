@@ -1,18 +1,19 @@
-//! Peer reads: after a group moved, its new primary reads clean data from the former one before it
-//! asks S3.
+//! Peer reads: after a placement group moved, its new primary reads clean data from the former one
+//! before it asks S3.
 //!
-//! **The new primary** remembers for a while which cores led its groups before, by the maps that it
-//! saw. A fill in such a group first asks that core, once. After any answer without the bytes (not
-//! there, busy, no connection) the fill goes to S3 with the same buffer. A former primary that
-//! cannot be reached, or repeatedly has nothing, is forgotten.
+//! **The new primary** remembers for a while which cores led its placement groups before, by the
+//! cluster maps that it saw. A fill in such a group first asks that core, once. After any answer
+//! without the bytes (not there, busy, no connection) the fill goes to S3 with the same buffer. A
+//! former primary that cannot be reached, or repeatedly has nothing, is forgotten.
 //!
-//! **The former primary** keeps a released group's clean data in the store's handover cache, in
-//! space that counts as free. It also serves a group that it has not been ordered to release yet.
-//! It answers without lease or epoch: clean data is identified by its content id (R34), so it
-//! cannot be stale, and the request names the content and how many bytes of it count. As there is
-//! no grant in the request, only cores of other nodes may send it (I12).
+//! **The former primary** keeps a released placement group's clean data in the store's handover
+//! cache, in space that counts as free. It also serves a group that it has not been ordered to
+//! release yet. It answers without lease or epoch: clean data is identified by its content id
+//! (R34), so it cannot be stale, and the request names the content and how many bytes of it count.
+//! As there is no grant in the request, only cores of other nodes may send it (I12).
 //!
-//! Checksums travel with the blocks, from the sender's index to the comparison here (I10).
+//! Checksums travel with the blocks: they come from the former primary's index, and the new primary
+//! verifies them (I10).
 
 use super::assembly::{Assembled, Consumer, Wanted};
 use super::fill::FillNo;
@@ -32,33 +33,38 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How long a former primary is asked, and how long it keeps the data.
+/// How long after a placement group has moved its former primary keeps the clean data, and the new
+/// primary asks for that data, in ms.
 const RETENTION_MS: u64 = 600_000;
-/// Peer reads in flight at most; further fills go to S3 immediately.
+/// Maximum number of reads from former primaries in flight. Further cache misses go directly to S3.
 const PEER_READS_MAX: usize = 64;
-/// The timeout, which breaks the link: much longer than a device read takes.
+/// The timeout of a read from a former primary, in ms. A timeout closes the connection, so it is
+/// much longer than a device read takes.
 const PEER_READ_TIMEOUT_MS: u32 = 5000;
-/// A former primary is forgotten after this many answers in a row without data.
+/// A placement group's former primary is no longer asked for blocks after this many answers in a
+/// row without data.
 const EMPTY_ANSWERS_MAX: u32 = 32;
 
 #[derive(Debug)]
 struct FormerPrimary {
     core: CoreRef,
     until_ms: u64,
-    /// Answers without bytes, in a row.
+    /// Number of consecutive answers in which the former primary did not have the requested blocks.
     empty_answers: u32,
 }
 
-/// Former primaries of this core's groups, and groups that this core released.
+/// A core's state for reading cached data across a move of placement groups: the former primaries
+/// that it may ask, and the groups whose data it keeps for others.
 #[derive(Debug, Default)]
 pub(crate) struct Moved {
     former_primaries: HashMap<PgId, FormerPrimary>,
     asked: usize,
-    /// Released groups, with the time until which their data is kept, earliest first.
+    /// The placement groups that moved away from this core, each with the time in ms until which
+    /// its clean data is kept, earliest first.
     released: VecDeque<(u64, PgId)>,
 }
 
-/// A peer read between its request and its reply.
+/// Another node's read of cached blocks that this core is serving.
 #[derive(Debug)]
 pub(crate) struct PeerServe {
     reply_to: ReplyTo,
@@ -66,7 +72,8 @@ pub(crate) struct PeerServe {
 }
 
 impl<B: Buffer> Filler<'_, B> {
-    /// Asks the former primary of a fill's group. Returns the buffer if there is none.
+    /// Requests missing blocks from the former primary of their placement group. Returns `buf` if
+    /// no former primary can be asked; the caller then fetches from S3.
     pub(crate) fn ask_former_primary(&mut self, no: FillNo, buf: B) -> Option<B> {
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return Some(buf) };
         let (inode, chunk, content) = fill.key;
@@ -108,7 +115,8 @@ impl<B: Buffer> Filler<'_, B> {
         None
     }
 
-    /// The former primary answered, or the call failed.
+    /// Handles the result of a request for blocks to a placement group's former primary. Falls back
+    /// to S3 unless the reply has all blocks with matching checksums.
     pub(crate) fn former_primary_answered(&mut self, no: FillNo, pg: PgId, answer: Answer<B>) {
         self.moved.asked -= 1;
         let Some(buf) = answer.buf else {
@@ -146,7 +154,8 @@ impl<B: Buffer> Filler<'_, B> {
 }
 
 impl<B: Buffer> Core<B> {
-    /// A newer map came: notes the former primaries of groups that this core leads now.
+    /// Compares a new cluster map with the map `before`, and records the former primary of each
+    /// placement group that this core now leads.
     pub(crate) fn note_moves(&mut self, before: Option<Arc<ClusterMap>>) {
         let Some(before) = before.filter(|b| b.version < self.placement.version()) else { return };
         for (n, old) in before.pgs.iter().enumerate() {
@@ -164,14 +173,15 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Notes that this core released a group, whose clean data stays in the handover cache for a
-    /// while.
+    /// Records that a placement group has moved away from this core. Its clean data stays readable
+    /// for the new primary for a limited time.
     pub(crate) fn note_released(&mut self, pg: PgId) {
         self.moved.released.retain(|(_, other)| *other != pg);
         self.moved.released.push_back((self.now_ms + RETENTION_MS, pg));
     }
 
-    /// Drops the data of groups that were released long enough ago.
+    /// Drops the cached data of placement groups that moved away from this core longer ago than the
+    /// retention time.
     pub(crate) fn expire_handover_cache(&mut self) {
         while let Some(&(until_ms, pg)) = self.moved.released.front() {
             if self.now_ms < until_ms {
@@ -182,7 +192,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Serves another core's read of a group that this core led before.
+    /// Serves another core's read of a placement group that this core led before.
     pub(crate) fn peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let h = reply_to.header;
         let block = BLOCK as u32;

@@ -1,8 +1,9 @@
-//! Which groups this core may serve, and until when (PROTOCOL §6, I5).
+//! Which placement groups this core may serve, and until when (PROTOCOL §6, I5).
 //!
-//! A request passes only at the group's primary, with an equal epoch, inside a live lease, and if
-//! its grant is not older than the group's last change of primary. The core also remembers the
-//! groups that it released, so that with an old map it does not serve a group that it gave away.
+//! A request passes only at the placement group's primary, with an equal epoch, inside a live
+//! lease, and if its grant is not older than the group's last change of primary. The core also
+//! remembers the groups that it released, so that with an old cluster map it does not serve a group
+//! that it gave away.
 
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -11,7 +12,8 @@ use ebb_dataplane_protocol::{
 };
 use std::sync::Arc;
 
-/// How long a caller waits before it retries, by reason, in ms.
+/// How long a client should wait before it retries when this core's cluster map is too old, in ms.
+/// The next constants give that time for other refusals.
 pub(crate) const RETRY_MAP_MS: u32 = 20;
 const RETRY_LEASE_MS: u32 = 100;
 const RETRY_FROZEN_MS: u32 = 50;
@@ -22,7 +24,8 @@ const RETRY_DEGRADED_MS: u32 = 200;
 pub(crate) struct Refusal {
     pub(crate) status: Status,
     pub(crate) retry_after_ms: u32,
-    /// Whether a newer map exists, which this core should get.
+    /// Whether the refusal suggests that a newer cluster map exists, which this core should then
+    /// fetch.
     pub(crate) refresh: bool,
 }
 
@@ -35,7 +38,8 @@ impl Refusal {
     }
 }
 
-/// The group, epoch and map version that a read or write claims to be current.
+/// The placement group, its epoch and the cluster map version by which a client routed a read or
+/// write to this core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claim {
     pub(crate) inode: InodeId,
@@ -56,12 +60,14 @@ pub(crate) struct Placement {
 type CoreRefOrNone = Option<CoreRef>;
 
 impl Placement {
-    /// Takes a newer map and a later lease; older ones change nothing.
+    /// Updates the cluster map and the expiry of the node's lease. An older map or an earlier
+    /// expiry is ignored.
     pub(crate) fn update(&mut self, me: CoreRef, map: Arc<ClusterMap>, lease_until_ms: u64) {
         self.me = Some(me);
         self.lease_until_ms = self.lease_until_ms.max(lease_until_ms);
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
-            // The new map knows of these releases, so they need not be remembered.
+            // Forget that a placement group was given away once the new cluster map has a later
+            // epoch of the group: the map then says so itself.
             self.released.retain(|pg, epoch| {
                 map.pgs.get(usize::from(pg.0)).is_none_or(|entry| entry.epoch <= *epoch)
             });
@@ -69,12 +75,12 @@ impl Placement {
         }
     }
 
-    /// The current map.
+    /// Returns the newest cluster map that this core has, if any.
     pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
         self.map.clone()
     }
 
-    /// Nodes that have groups.
+    /// Returns the number of nodes that are in the state `Active` in the cluster map.
     pub(crate) fn active_nodes(&self) -> u64 {
         let nodes = self.map.iter().flat_map(|m| &m.nodes);
         nodes.filter(|n| n.state == NodeState::Active).count() as u64
@@ -92,25 +98,25 @@ impl Placement {
         self.map.as_ref().map_or(MapVersion(0), |m| m.version)
     }
 
-    /// The chunk's group, if there is a map.
+    /// The chunk's placement group, if there is a cluster map.
     pub(crate) fn pg_of(&self, inode: InodeId, chunk: ChunkIndex) -> Option<PgId> {
         Some(self.map.as_ref()?.pg_of(inode, chunk)?.0)
     }
 
-    /// All groups of the map.
+    /// Iterates over the ids of all placement groups in the cluster map.
     pub(crate) fn groups(&self) -> impl Iterator<Item = PgId> + use<> {
         let count = self.map.as_ref().map_or(0, |m| m.pgs.len());
         (0..u16::try_from(count).unwrap_or(u16::MAX)).map(PgId)
     }
 
-    /// The group's map entry, if this core is its primary.
+    /// The placement group's cluster map entry, if this core is its primary.
     pub(crate) fn led(&self, pg: PgId) -> Option<&PgEntry> {
         self.own_epoch(pg)?;
         self.map.as_ref()?.pgs.get(usize::from(pg.0))
     }
 
-    /// Whether a group that this core leads still has enough in-sync members if one member is
-    /// removed. `in_sync`: whether that member is in sync (R56, R48).
+    /// Whether a placement group that this core leads would still have enough in-sync members after
+    /// one member is removed. `in_sync` says whether that member is in sync (R56, R48).
     pub(crate) fn can_spare_member(&self, pg: PgId, in_sync: bool) -> bool {
         let enough = |e: &PgEntry| {
             let left = e.members.len() - usize::from(in_sync);
@@ -119,7 +125,8 @@ impl Placement {
         self.led(pg).is_some_and(enough)
     }
 
-    /// Whether this core has begun a primary term of any group since the map `before`.
+    /// Whether this core has begun a primary term of any placement group since the cluster map
+    /// `before`.
     pub(crate) fn began_term_since(&self, before: Option<&ClusterMap>) -> bool {
         let Some(map) = &self.map else { return false };
         map.pgs.iter().enumerate().any(|(n, entry)| {
@@ -131,24 +138,26 @@ impl Placement {
         })
     }
 
-    /// Whether this core's primary terms of all its groups began after this map version.
+    /// Whether this core became primary of every placement group that it leads after cluster map
+    /// `version`.
     pub(crate) fn all_terms_began_after(&self, version: MapVersion) -> bool {
         self.groups().filter_map(|pg| self.led(pg)).all(|e| e.since_map_version > version)
     }
 
-    /// Whether any group, on any core, began a new primary term after this map version.
+    /// Whether any placement group, on any core, began a new primary term after this cluster map
+    /// version.
     pub(crate) fn any_term_began_after(&self, version: MapVersion) -> bool {
         let groups = self.map.iter().flat_map(|m| &m.pgs);
         groups.into_iter().any(|pg| pg.since_map_version > version)
     }
 
-    /// The group's epoch in the map.
+    /// The placement group's epoch in the cluster map.
     pub(crate) fn epoch(&self, pg: PgId) -> Option<PgEpoch> {
         Some(self.map.as_ref()?.pgs.get(usize::from(pg.0))?.epoch)
     }
 
-    /// For a group in which this core is a member but not the primary: the epoch, the primary, and
-    /// the map version at which that primary took over.
+    /// If this core is a member of the placement group but not its primary, returns the group's
+    /// epoch, its primary, and the cluster map version at which that primary took over.
     pub(crate) fn followed(&self, pg: PgId) -> Option<(PgEpoch, CoreRef, MapVersion)> {
         let entry = self.map.as_ref()?.pgs.get(usize::from(pg.0))?;
         let (me, leader) = (self.me?, entry.primary()?);
@@ -156,14 +165,15 @@ impl Placement {
         member.then_some((entry.epoch, leader, entry.since_map_version))
     }
 
-    /// The groups that this core leads and that hold bytes of the inode below `limit`.
+    /// Returns the placement groups that this core leads and that hold bytes of the file below
+    /// offset `limit`.
     pub(crate) fn groups_below(&self, inode: InodeId, limit: u64) -> Vec<PgId> {
         let Some(map) = &self.map else { return Vec::new() };
         let own = |pg: &PgId| self.own_epoch(*pg).is_some();
         let stripes = StripeIndex::count_for(limit);
         let many = map.pgs.len() * 4;
-        // With this many stripes the file is in nearly every group. Returning all groups is correct
-        // too.
+        // A file with this many stripes is in nearly every placement group, so skip the
+        // computation. Returning too many groups is harmless.
         if stripes as usize > many {
             return self.groups().filter(own).collect();
         }
@@ -183,26 +193,30 @@ impl Placement {
         self.lease_until_ms = self.lease_until_ms.saturating_sub(ms);
     }
 
-    /// Notes that other cores hold the group as of `epoch`.
+    /// Records that a placement group belongs to other cores from `epoch` on, so that this core
+    /// stops serving it even under an older cluster map.
     pub(crate) fn release(&mut self, pg: PgId, epoch: PgEpoch) {
         let e = self.released.entry(pg).or_insert(epoch);
         *e = (*e).max(epoch);
     }
 
-    /// The group's epoch, if this core is its primary in the map.
+    /// The placement group's epoch, if this core is its primary in the cluster map.
     pub(crate) fn own_epoch(&self, pg: PgId) -> Option<PgEpoch> {
         let entry = self.map.as_ref()?.pgs.get(usize::from(pg.0))?;
         (entry.primary().is_some() && entry.primary() == self.me).then_some(entry.epoch)
     }
 
-    /// Whether this core is a member of the group, in any role, in this epoch or a later one.
+    /// Whether this core is a member of the placement group, in any role, in this epoch or a later
+    /// one.
     pub(crate) fn holds_since(&self, pg: PgId, epoch: PgEpoch) -> bool {
         let entry = self.map.as_ref().and_then(|map| map.pgs.get(usize::from(pg.0)));
         let mut members = entry.into_iter().flat_map(|e| e.members.iter().chain(&e.syncing));
         entry.is_some_and(|e| e.epoch >= epoch) && members.any(|m| Some(*m) == self.me)
     }
 
-    /// Checks a claim. Returns the map version since which this core is the primary.
+    /// Checks that this core may serve a request now: it is the placement group's primary in the
+    /// claimed epoch, and has a valid lease. Returns the cluster map version since which this core
+    /// is the primary.
     pub(crate) fn admit(
         &self,
         claim: &Claim,
@@ -233,7 +247,8 @@ impl Placement {
         Ok(entry.since_map_version)
     }
 
-    /// Checks the claim again before the reply leaves (I5).
+    /// Checks again, just before a reply is sent, that this core still is the primary and has a
+    /// valid lease (I5).
     pub(crate) fn still_holds(&self, claim: &Claim, now_ms: u64) -> Result<(), Refusal> {
         self.admit(claim, false, now_ms).map(|_| ())
     }

@@ -39,7 +39,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Returns the grant if its signature, cluster and shape are right.
+    /// Decodes a signed grant. Returns `None` unless the signature is valid, the grant is for this
+    /// cluster, and its file layout is within the size limits.
     pub(crate) fn open_grant(&self, signed: &SignedGrant) -> Option<Grant> {
         let grant = signed.open(&self.key).ok()?;
         let fits = grant.layout.truncates.len() <= PENDING_TRUNCATES_MAX
@@ -47,7 +48,8 @@ impl<B: Buffer> Core<B> {
         (grant.cluster == self.cluster && fits).then_some(grant)
     }
 
-    /// Returns the grant of a metadata plane's request, if its mode is `Read` and it is of `inode`.
+    /// Verifies a grant that the metadata plane sent with a control request. The grant must be for
+    /// reading, and for `inode` if that is given.
     pub(crate) fn open_meta_grant(
         &mut self,
         signed: &SignedGrant,
@@ -69,7 +71,8 @@ impl<B: Buffer> Core<B> {
         self.store.content(inode) <= layout.content
     }
 
-    /// The steps to journal before a grant's layout serves, in every group that this core leads.
+    /// Returns the steps that must be journaled, in every placement group that this core leads,
+    /// before requests are served under the grant's file layout.
     pub(crate) fn layout_steps(&self, grant: &Grant) -> Result<Vec<Step>, Refusal> {
         let (inode, layout) = (grant.inode, &grant.layout);
         if self.dropped.peek(&inode).is_some() || layout.lacks_inline_data() {
@@ -90,8 +93,8 @@ impl<B: Buffer> Core<B> {
         steps.extend(
             known.iter().filter_map(|s| self.drop_superseded_dirty_data(*s, layout, lineage)),
         );
-        // A truncate also fences groups in which the inode is still unknown: a write may be on its
-        // way there.
+        // Journal a truncate also in placement groups that don't know the inode yet: a write from
+        // before the truncate may be on its way there, and must be refused.
         let all = if layout.truncates.is_empty() {
             known
         } else {
@@ -112,8 +115,9 @@ impl<B: Buffer> Core<B> {
         Ok(steps)
     }
 
-    /// The steps for a layout that is already known here. They append nothing, but the caller's
-    /// reply waits until the layout is durable, and where needed on all members (R14, R42).
+    /// Returns the steps for a file layout that the store already has. They append no record, but
+    /// make the caller's reply wait until the layout is durable, and where needed on all members
+    /// (R14, R42).
     pub(crate) fn applied_steps(&self, grant: &Grant) -> Vec<Step> {
         let (inode, layout) = (grant.inode, &grant.layout);
         let mut scopes = self.scopes_below(inode, grant.alloc_limit);
@@ -126,10 +130,11 @@ impl<B: Buffer> Core<B> {
         scopes.into_iter().map(again).collect()
     }
 
-    /// Returns the step that drops sealed dirty data which must not hide the layout's object. If a
-    /// flush stored the data and only its `FlushDone` was lost, the data is still correct and
-    /// stays. It is dropped if another writer has replaced the object (the lineage differs). It is
-    /// also dropped if its lineage is unknown, as after a restart or a takeover of the group.
+    /// Returns a step that drops sealed dirty data, if that data would wrongly hide the content of
+    /// the file layout's S3 object. If a flush stored the data and only its `FlushDone` was lost,
+    /// the data is still correct and stays. The data is dropped if another writer has replaced the
+    /// object (the layout's lineage differs), or if that is unknown, as after a restart or a
+    /// takeover of the placement group.
     fn drop_superseded_dirty_data(
         &self,
         scope: Scope,
@@ -146,8 +151,8 @@ impl<B: Buffer> Core<B> {
             inode: scope.inode,
             generation: g,
             content: layout.content,
-            // No data has this content id, so no clean data is carried over, and the dirty data is
-            // clipped at 0.
+            // Use a content id that no data has, so that no clean data is carried over. With 0
+            // valid bytes, all the sealed dirty data is dropped too.
             old_content: ContentId(u64::MAX),
             valid_bytes: 0,
             old_valid_bytes: 0,

@@ -1,4 +1,5 @@
-//! Clients' reads: checked, assembled, checked again, and answered in whole blocks.
+//! Clients' reads. A read is admitted, its blocks are collected, lease and epoch are checked again,
+//! and the reply carries whole blocks.
 
 use super::assembly::{Assembled, Consumer, Wanted};
 use super::placement::{Claim, Refusal};
@@ -9,7 +10,7 @@ use ebb_dataplane_protocol::{ByteRange, RequestId, Status};
 use ebb_store::BLOCK;
 use std::ops::Range;
 
-/// A read between its first check and its reply.
+/// A client's read that was admitted and has no reply yet.
 #[derive(Debug)]
 pub(crate) struct ReadTask {
     reply_to: ReplyTo,
@@ -59,14 +60,15 @@ impl<B: Buffer> Core<B> {
         self.assemble(wanted, Consumer::Read(id));
     }
 
-    /// Continues a parked read, now that the members have the writes that it waited for.
+    /// Resumes a read whose reply was held back until the other members of the placement group had
+    /// the writes that the read returns.
     pub(crate) fn read_again(&mut self, id: u64) {
         let Some((task, done)) = self.parked_reads.remove(&id) else { return };
         self.reads.insert(id, task);
         self.read_assembled(id, Ok(done));
     }
 
-    /// Refuses a read that waits.
+    /// Refuses a read whose reply was held back for the other members of its placement group.
     pub(crate) fn refuse_read(&mut self, id: u64, refusal: Refusal) {
         if let Some((task, _)) = self.parked_reads.remove(&id) {
             self.io.refuse_client(task.reply_to, task.request, refusal);
@@ -81,7 +83,8 @@ impl<B: Buffer> Core<B> {
             Ok(done) => done,
             Err(refusal) => return self.io.refuse_client(task.reply_to, task.request, refusal),
         };
-        // No client may see data that a takeover could undo (R42).
+        // Hold the reply back until all required members have the chunk's writes. Otherwise a
+        // client could see data that is lost when a backup takes over (R42).
         let (pg, key) = (task.claim.pg, (task.claim.inode, task.claim.chunk));
         if let Some(number) = self.replication.open_op_of(pg, key) {
             self.parked_reads.insert(id, (task, done));
@@ -94,8 +97,9 @@ impl<B: Buffer> Core<B> {
         self.stats.read_bytes += bytes as u64;
         if done.missed {
             self.stats.misses += 1;
-            // One more node would take groups from all nodes equally, which gives each core this
-            // much more cache.
+            // Estimate whether one more node would have avoided this miss. That node would take
+            // placement groups from all nodes equally, which gives each core `more` bytes of
+            // additional cache.
             let more = self.stats.capacity_bytes / self.placement.active_nodes().max(1);
             let (inode, chunk) = key;
             self.stats.ghost_bytes += self.store.missed(inode, chunk, bytes as u64, more);

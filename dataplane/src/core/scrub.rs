@@ -15,27 +15,28 @@ use ebb_store::{BLOCK, ScrubAt, ScrubPiece};
 pub const SCRUB_BYTES_PER_S: u64 = 4 << 20;
 /// The default pause between two scrubs: a day.
 pub const SCRUB_REST_S: u64 = 24 * 3600;
-/// Blocks of one read: as many as a small buffer holds.
+/// Maximum number of blocks in one device read of the scrub: as many as a 64 KiB buffer holds.
 const STEP_BLOCKS: u32 = 16;
-/// Limit of the budget that accumulates while the scrub doesn't read.
+/// Maximum number of bytes that the scrub's rate limiter saves up while the scrub doesn't read.
 const BUDGET_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Default)]
 pub(crate) struct Scrub {
-    /// Bytes that may be read now.
+    /// Number of bytes that the rate limit allows the scrub to read now.
     budget: u64,
     counted_ms: u64,
     at: ScrubAt,
     in_flight: bool,
-    /// Whether the current piece did not match at its first read.
+    /// Whether the current blocks failed their checksums at the first read, and are being read a
+    /// second time.
     again: bool,
-    /// Damaged dirty blocks of this pass.
+    /// Number of damaged dirty blocks found in the current pass over the device.
     damaged: u64,
     rest_until_ms: u64,
 }
 
 impl<B: Buffer> Core<B> {
-    /// Starts the next read if the rate allows it.
+    /// Starts the scrub's next device read, if the rate limit allows it.
     pub(crate) fn keep_scrubbing(&mut self) {
         let rate = self.limits.scrub_bytes_per_s;
         let s = &mut self.scrub;
@@ -51,7 +52,8 @@ impl<B: Buffer> Core<B> {
         let Some(piece) = self.store.plan_scrub(s.at, STEP_BLOCKS) else { return self.passed() };
         let bytes = piece.crcs.len() * BLOCK;
         let Some(buf) = self.buffers.take(bytes, Purpose::Edge) else {
-            // Other work needs the buffers more.
+            // No buffer is free. Skip the scrub for now instead of queuing for a buffer that other
+            // work needs more.
             return self.store.release(piece.guard);
         };
         self.scrub.in_flight = true;
@@ -70,7 +72,8 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn scrub_read(&mut self, piece: ScrubPiece, buf: &B, ok: bool) {
         self.store.release(piece.guard);
-        // A writer may wait for the blocks that the guard held.
+        // Retry waiting writes: they may need the freed blocks that the scrub's read guard kept
+        // from being reused.
         self.retry_waiting = true;
         let bytes = (piece.crcs.len() * BLOCK) as u64;
         let blocks = buf.bytes().chunks(BLOCK).zip(&piece.crcs);

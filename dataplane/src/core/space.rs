@@ -8,32 +8,36 @@ use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
 use ebb_store::{Store, StoreStats, Ticket};
 
-/// The minimum that one eviction frees, so that it makes space for several writes.
+/// Minimum number of bytes that one eviction frees, so that it makes space for several writes.
 const EVICT_BYTES_MIN: u64 = 8 << 20;
-/// While there is clean data to evict, one part in this many of the capacity is kept free.
+/// While there is clean data to evict, the core keeps its capacity divided by this number free.
 const FREE_SHARE: u64 = 32;
-/// The upper limit of that free part.
+/// Maximum number of bytes that the core keeps free by evicting in advance.
 const FREE_BYTES_MAX: u64 = 256 << 20;
 /// The time between two checks of the free space, in ms.
 const SPACE_CHECK_MS: u64 = 20;
-/// How long a refused write counts as pressure, in ms: a few heartbeats.
+/// How long the core reports maximum space pressure after it refused a write for lack of space, in
+/// ms. This spans a few heartbeats.
 const REFUSED_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct Space {
-    /// An eviction is in the journal.
+    /// Whether the journal records of an eviction are appended but not durable yet.
     evicting: bool,
     /// When to check the free space again. The check is too expensive for every turn.
     check_at_ms: u64,
-    /// Until this time a refused write counts as pressure.
+    /// Until this time the core reports maximum space pressure, because it recently refused a write
+    /// for lack of space.
     refused_until_ms: u64,
-    /// The last record that forgets empty scopes.
+    /// The ticket of the newest journal record that removes the index entries of inodes without
+    /// data.
     forgetting: Option<Ticket>,
     pub(super) evicted_bytes: u64,
 }
 
 impl Space {
-    /// Makes space for a write. `false`: there is no clean data left.
+    /// Starts evicting clean data to free at least `needed` bytes. Returns `false` if nothing can
+    /// be evicted.
     pub(crate) fn evict_for<B: Buffer>(
         &mut self,
         needed: u64,
@@ -51,48 +55,55 @@ impl Space {
                 true
             }
             Ok(None) => false,
-            // The eviction waits for a batch, like the write that needs it.
+            // The journal has no room for the eviction's records right now. Report that space is
+            // coming, so that the write waits and retries.
             Err(ebb_store::ControlError::Wait(_)) => true,
             Err(_) => false,
         }
     }
 
-    /// A write was refused: only flushes can make space now.
+    /// Records that a write was refused for lack of space. The core then reports maximum space
+    /// pressure, since only flushes can free space now.
     pub(crate) fn refused(&mut self, now_ms: u64) {
         self.refused_until_ms = now_ms + REFUSED_MS;
     }
 }
 
 impl<B: Buffer> Core<B> {
-    /// Whether writes of jobs must wait for space (R90). The limit is lifted while other files fill
-    /// the whole device, because a job would then wait until their writers are done.
+    /// Whether writes that are flagged as a job's must wait for space, because the rest of the
+    /// device is reserved for other files (R90). The limit is lifted while other files fill the
+    /// whole device, because a job would then wait until their writers are done.
     pub(crate) fn is_full_for_jobs(&self) -> bool {
         self.now_ms >= self.space.refused_until_ms
             && self.store.taken_permille() > JOBS_PERMILLE_MAX
     }
 
-    /// See `CoreStats::pressure_permille`.
+    /// Returns how much of the space for dirty data is used, in thousandths; 1000 if a write was
+    /// recently refused for lack of space.
     pub(crate) fn pressure(&self, s: &StoreStats) -> u16 {
         if self.now_ms < self.space.refused_until_ms { 1000 } else { s.dirty_permille() }
     }
 
-    /// Each file that was written here leaves its minimum generation in the index, even after its
-    /// data is evicted. If these entries fill the index, the core requests new primary terms for
-    /// its groups. Then it can forget the entries.
+    /// Returns a request for new primary terms if the index has too many entries of inodes without
+    /// data. Each file that was written here leaves such an entry, with its minimum write
+    /// generation, even after its data is evicted. New terms invalidate all older grants, so the
+    /// entries can then be removed.
     pub(crate) fn request_new_terms(&self) -> Option<(CoreRef, MapVersion)> {
         let settled = self.space.forgetting.is_none_or(|ticket| self.store.is_durable(ticket));
         let me = self.placement.me().filter(|_| settled && self.store.has_many_empty_scopes())?;
         Some((me, self.placement.version()))
     }
 
-    /// Forgets the empty scopes if all primary terms are new. Called with each map, before any
-    /// request is served under it. This is safe: each grant that such a scope would refuse was made
-    /// under the map `before` or an older one, and a newer term refuses that grant anyway (R26).
+    /// Removes the index entries of inodes without data, if all of this core's primary terms began
+    /// after the cluster map `before`. Called with each new map, before any request is served under
+    /// it. This is safe: such an entry only serves to refuse grants from `before` or an older map,
+    /// and a newer term refuses those grants anyway (R26).
     pub(crate) fn forget_empty_scopes(&mut self, before: Option<&ClusterMap>) {
         let Some(before) = before.filter(|map| map.version < self.placement.version()) else {
             return;
         };
-        // If the journal is busy, the core requests new terms again.
+        // If the journal has no room now, the entries stay, and the core will request new primary
+        // terms again.
         if self.placement.all_terms_began_after(before.version)
             && let Ok(Some(ticket)) = self.store.forget_empty_scopes()
         {
@@ -105,7 +116,8 @@ impl<B: Buffer> Core<B> {
         self.retry_waiting = true;
     }
 
-    /// Evicts before the space is needed.
+    /// Evicts clean data in the background when free space runs low, so that writes need not wait
+    /// for an eviction.
     pub(crate) fn keep_space(&mut self) {
         if self.space.evicting || self.store.failed() || self.now_ms < self.space.check_at_ms {
             return;
@@ -113,7 +125,8 @@ impl<B: Buffer> Core<B> {
         self.space.check_at_ms = self.now_ms + SPACE_CHECK_MS;
         let s = self.store.stats();
         let wanted = (s.capacity_bytes / FREE_SHARE).min(FREE_BYTES_MAX);
-        // Also counts freed bytes that still wait for readers or for the journal.
+        // Count freed bytes that still wait for running reads to end as free. Otherwise more would
+        // be evicted than is needed.
         if s.clean_bytes > 0 && s.free_bytes + s.waiting_bytes < wanted {
             self.space.evict_for(wanted - s.free_bytes, &mut self.store, &mut self.io);
         }

@@ -20,13 +20,14 @@ use ebb_dataplane_protocol::{
 use ebb_store::BLOCK;
 use std::collections::VecDeque;
 
-/// Memory of a core for the bodies of small PUTs, beside `flush_bytes`.
+/// Bytes of memory that each core reserves for the bodies of small PUTs, in addition to
+/// `flush_bytes`.
 pub(crate) const SMALL_RESERVE_BYTES: u64 = 2 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct UploadId(u64);
 
-/// A `PutObjects` batch.
+/// The state of one `PutObjects` request, which uploads several whole files to S3.
 #[derive(Debug)]
 pub(crate) struct PutTask {
     reply_to: ReplyTo,
@@ -41,14 +42,14 @@ impl PutTask {
     }
 }
 
-/// The request that an upload belongs to.
+/// The control request that an upload belongs to, and that gets its result.
 #[derive(Clone, Copy, Debug)]
 enum Requester {
     Put(u64, usize),
     Part(ReplyTo),
 }
 
-/// The S3 call that sends the body.
+/// The kind of S3 request that uploads the data, a PUT or a multipart part, with its parameters.
 #[derive(Clone, Debug)]
 enum Kind {
     Put {
@@ -71,7 +72,7 @@ pub(crate) struct Upload<B> {
     inode: InodeId,
     generation: Generation,
     grant: SignedGrant,
-    /// The first byte in the file, and the number of bytes.
+    /// The offset in the file of the first byte to upload.
     start: u64,
     bytes: u64,
     parts: Vec<Option<Piece<B>>>,
@@ -93,7 +94,7 @@ struct Waiting {
     bytes: u64,
 }
 
-/// Uploads in progress, and the bytes of their bodies.
+/// The number of uploads in progress, and the total size of their bodies.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     count: usize,
@@ -104,10 +105,10 @@ struct Load {
 #[derive(Debug, Default)]
 pub(crate) struct UploadQueue {
     small: VecDeque<Waiting>,
-    /// Large PUTs, and parts. The two queues take turns: a PUT is a whole file, and would else wait
-    /// behind the parts of many.
+    /// The queue of large PUTs, and the queue of multipart parts. The two take turns, because a PUT
+    /// completes a whole file, and would otherwise wait behind the parts of many files.
     large: [VecDeque<Waiting>; 2],
-    /// The index in `large` of the queue whose turn it is.
+    /// The index in `large_uploads` of the queue from which the next large upload starts.
     turn: usize,
     small_load: Load,
     large_load: Load,
@@ -127,14 +128,16 @@ impl UploadQueue {
         if upload.is_small() { &mut self.small_load } else { &mut self.large_load }
     }
 
-    /// The bytes in progress that count against `flush_bytes`.
+    /// Returns how many bytes of running uploads count against the limit `flush_bytes`: those of
+    /// large uploads, and those of small PUTs beyond their reserve.
     fn shared_bytes(&self) -> u64 {
         self.large_load.bytes + self.small_load.bytes.saturating_sub(SMALL_RESERVE_BYTES)
     }
 
     fn pop_small(&mut self, limits: &CoreLimits) -> Option<UploadId> {
         let bytes = self.small.front()?.bytes;
-        // Beyond the reserve a small PUT takes only memory that no large upload waits for.
+        // Once their reserved memory is used up, small PUTs may use the shared upload memory, but
+        // only while no large upload waits for it.
         let fits = self.small_load.bytes + bytes <= SMALL_RESERVE_BYTES
             || self.large.iter().all(VecDeque::is_empty)
                 && self.shared_bytes() + bytes <= limits.flush_bytes;
@@ -217,7 +220,7 @@ impl<B: Buffer> Core<B> {
         self.start_uploads();
     }
 
-    /// Starts uploads while there is memory for one more body.
+    /// Starts queued uploads to S3, as far as the limits on their number and memory allow.
     pub(crate) fn start_uploads(&mut self) {
         while let Some(id) = self.upload_queue.pop_small(&self.limits) {
             self.start_upload(id);
@@ -253,8 +256,8 @@ impl<B: Buffer> Core<B> {
             .collect();
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         upload.parts = chunks.iter().map(|(_, len)| Some(Piece::Zeros(*len as usize))).collect();
-        // Holds one extra count during the loop, so that parts that complete at once don't start
-        // the upload.
+        // Count one extra unread part during the loop. Otherwise parts that complete at once could
+        // send the upload before the remaining parts are requested.
         upload.outstanding = chunks.len() + 1;
         for (part, (chunk, len)) in chunks.into_iter().enumerate() {
             let wanted = Wanted {

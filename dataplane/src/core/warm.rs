@@ -1,8 +1,9 @@
-//! Warming: fetches the missing blocks of a range into the cache, a few fills at a time.
+//! Cache warming: fetches the missing blocks of a file's byte range into the cache, with a few
+//! fetches at a time.
 //!
 //! The metadata plane asks for this (`ebb warm`), and so do clients that know what they will read.
-//! Only chunks whose group this core leads are fetched. The reply comes at the end of the range. A
-//! failed fetch is skipped, because a later read will report the error.
+//! Only chunks whose placement group this core leads are fetched. The reply comes at the end of the
+//! range. A failed fetch is skipped, because a later read will report the error.
 
 use super::fill::Target;
 use super::grants::base_of;
@@ -15,11 +16,12 @@ use ebb_dataplane_protocol::{
 use ebb_store::{BLOCK, PieceSource};
 use std::sync::Arc;
 
-/// Bytes of the range that one step handles.
+/// Number of bytes of the file that a cache-warming task looks up and requests in one step.
 const STEP_BYTES: u64 = 1 << 20;
-/// Fills of one task in flight.
+/// A cache-warming task requests no more blocks while it has this many fetches in flight.
 const FILLS_IN_FLIGHT: usize = 4;
-/// With this many tasks in progress, clients' prefetches are answered `Busy`.
+/// Maximum number of cache-warming tasks in progress. At this limit, clients' prefetch requests are
+/// answered `Busy`.
 const PREFETCHES_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -33,7 +35,8 @@ pub(crate) struct WarmTask {
     at: u64,
     end: u64,
     in_flight: usize,
-    /// Set while steps run, so that a fill that completes immediately does not recurse.
+    /// True while `advance_warm_task` runs for this task, so that a fetch that completes at once
+    /// does not re-enter that function.
     stepping: bool,
 }
 
@@ -42,7 +45,8 @@ impl<B: Buffer> Core<B> {
         self.begin_warm(reply_to, grant.inode, Arc::new(grant.layout), range);
     }
 
-    /// Warms a range at the request of a client that has a grant for it.
+    /// Starts fetching a byte range of a file into the cache, at the request of a client that has a
+    /// grant for the file.
     pub(crate) fn prefetch(
         &mut self,
         reply_to: ReplyTo,
@@ -77,7 +81,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// A fill of the task ended, successfully or not.
+    /// Records that one fetch of a cache-warming task ended, successfully or not, and continues the
+    /// task.
     pub(crate) fn warmed(&mut self, id: WarmId) {
         if let Some(task) = self.warms.get_mut(&id) {
             task.in_flight -= 1;

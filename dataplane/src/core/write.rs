@@ -1,4 +1,5 @@
-//! Writes: check, plan, fill the edges, write the data, journal, reply (I1, I7).
+//! Clients' writes: check the request, plan it, complete partly covered blocks (*edges*) with their
+//! old bytes, write the data, journal, and reply (I1, I7).
 //!
 //! ```text
 //! begin_write ─ Wait ──► waiting (per chunk, in order of arrival)
@@ -23,9 +24,10 @@ use ebb_dataplane_protocol::{FileLayout, Generation, PgId, RequestId, Status};
 use ebb_store::{BLOCK, EdgeSource, PieceSource, WaitFor, WriteError, WriteOp, WritePlan};
 use std::sync::Arc;
 
-/// The retry hint of `NoSpace`, in ms: flushes must make space first.
+/// How long a client should wait before it retries after `NoSpace`, in ms. Flushes must free space
+/// first.
 pub(crate) const RETRY_SPACE_MS: u32 = 200;
-/// The retry hint of `Frozen`, in ms.
+/// How long a client should wait before it retries a write to a frozen placement group, in ms.
 const RETRY_FROZEN_MS: u32 = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -33,13 +35,14 @@ pub(crate) struct WriteKey(u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteState {
-    /// In its chunk's queue: for another write, for space, or for a repair.
+    /// The write is queued behind another write of its chunk, or waits for space or for a repair.
     Waiting,
-    /// The old data of its edges is being read.
+    /// The old data of the blocks that the write covers only partly is being read.
     Edges,
-    /// Its data is being written to the device.
+    /// The write's data is being written to the device.
     Data,
-    /// The record is in the journal's batch.
+    /// The write's journal record is appended, and the reply waits until the record is durable and
+    /// replicated.
     Journal,
 }
 
@@ -55,15 +58,17 @@ pub(crate) struct WriteTask<B> {
     buf: Option<B>,
     plan: Option<WritePlan>,
     state: WriteState,
-    /// Reads of edges, or data writes, that are not done yet.
+    /// Number of unfinished I/Os of this write: reads of partly overwritten blocks, or device
+    /// writes of its data.
     outstanding: usize,
-    /// The refusal to send once nothing is outstanding.
+    /// The error to reply with once all I/O of this write has ended.
     failed: Option<Refusal>,
-    /// The write was applied before. The reply waits until all members have its chunk's data.
+    /// Whether this request repeats a write that was already applied. The reply then only waits
+    /// until all members of the placement group have the chunk's data.
     duplicate: bool,
-    /// The data for the other members.
+    /// The write's data, kept to be sent to the other members of the placement group.
     shared: Option<Arc<B>>,
-    /// How often an edge did not match its checksum.
+    /// Number of times that the old data of a partly overwritten block failed its checksum.
     edge_retries: u8,
     since_ms: u64,
 }
@@ -133,7 +138,8 @@ impl<B: Buffer> Core<B> {
             since_ms: self.now_ms,
         };
         self.writes.insert(key, task);
-        // A write does not overtake one that waits on the same chunk.
+        // If earlier writes wait on the same chunk, queue behind them, so that writes take effect
+        // in order of arrival.
         if self.waiting.contains_key(&(op.inode, op.chunk)) || !self.try_write(key) {
             self.enqueue_write(key, false);
         }
@@ -150,13 +156,15 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Tries to start a write. `false`: it must wait in the queue.
+    /// Tries to start a client's write. Returns `false` if the write must wait in its chunk's
+    /// queue.
     fn try_write(&mut self, key: WriteKey) -> bool {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         debug_assert!(task.plan.is_none());
         let (inode, layout) = (task.op.inode, Arc::clone(&task.layout));
         let is_job = task.reply_to.header.flags & FLAG_JOB != 0;
-        // A flush may have replaced the layout's content since the first check.
+        // Check the file layout again: a flush may have given the file a newer S3 object while the
+        // write waited.
         if self.store.content(inode) > layout.content {
             self.finish_write(key, Err(Refusal::of(Status::StaleLayout)));
             return true;
@@ -169,7 +177,8 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         match self.store.begin_write(&task.op) {
             Err(WriteError::Duplicate { generation }) => {
-                // The write is durable here, but other members may not have it yet.
+                // This repeats a write that is durable here. Other members may not have it yet, so
+                // the reply may still have to wait for them.
                 task.op.generation = generation;
                 task.state = WriteState::Journal;
                 task.duplicate = true;
@@ -189,7 +198,8 @@ impl<B: Buffer> Core<B> {
                 let edges = plan.edges.len();
                 task.plan = Some(plan);
                 if self.replication.has_full_member(pg) {
-                    // A required member is full (R56). Duplicates were answered above.
+                    // Refuse a new write while a member whose ack is required has no space for it
+                    // (R56). A repeated write needs no space, and was handled above.
                     self.space.refused(self.now_ms);
                     self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
                     return true;
@@ -206,8 +216,8 @@ impl<B: Buffer> Core<B> {
             }
             Err(WriteError::Wait(_)) => false,
             Err(WriteError::NoSpace { needed, .. }) => {
-                // The write waits in the queue for space that comes soon (from an eviction in the
-                // journal, or a reader of freed blocks) or that can be made (I11).
+                // Keep the write queued if space will be free soon: an eviction is running or can
+                // be started, or freed blocks only wait for reads to end (I11).
                 if self.space.evict_for(needed, &mut self.store, &mut self.io)
                     || self.store.stats().waiting_bytes > 0
                 {
@@ -225,8 +235,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Translates the store's refusal for the client. A duplicate is answered with the generation
-    /// of its first attempt (R19).
+    /// Translates the store's error for a write into the reply to the client. A duplicate counts as
+    /// success, with the write generation under which it was first applied (R19).
     fn refusal_of(&mut self, e: WriteError) -> Result<Generation, Refusal> {
         Err(match e {
             WriteError::Duplicate { generation } => return Ok(generation),
@@ -256,7 +266,8 @@ impl<B: Buffer> Core<B> {
 
     // --- edges -----------------------------------------------------------------------------------
 
-    /// Starts reading the old bytes of an edge. `false`: no buffer is free.
+    /// Starts getting the old bytes of a block that a write covers only partly (an edge), from the
+    /// device or from S3. Returns `false` if no buffer is free.
     pub(crate) fn start_edge(&mut self, key: WriteKey, edge: usize) -> bool {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         let Some(source) = task.plan.as_ref().and_then(|p| p.edges.get(edge)) else { return true };
@@ -297,13 +308,15 @@ impl<B: Buffer> Core<B> {
         } else {
             self.stats.checksum_errors += 1;
             task.edge_retries += 1;
-            // `edges_done` reads the block again, and repairs it after a second mismatch.
+            // `write_merged_blocks` sees this error and retries the read. After a second mismatch
+            // it tries to repair the block.
             task.failed = Some(Refusal::of(Status::Io));
         }
         self.edge_done(key);
     }
 
-    /// Copies the old bytes of an edge's block into the write. What lies past them is zero.
+    /// Copies a block's old bytes into the parts of the block that the write doesn't cover. Bytes
+    /// past the end of `old` become zeros.
     pub(crate) fn merge_edge(&mut self, key: WriteKey, edge: usize, old: &[u8]) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         let (Some(plan), Some(buf)) = (&task.plan, task.buf.as_mut()) else { return };
@@ -316,7 +329,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// The old bytes of an edge could not be read.
+    /// Records that the old bytes of a partly overwritten block could not be fetched, which fails
+    /// the write.
     pub(crate) fn edge_failed(&mut self, key: WriteKey, refusal: Refusal) {
         if let Some(task) = self.writes.get_mut(&key) {
             task.failed = Some(refusal);
@@ -342,8 +356,8 @@ impl<B: Buffer> Core<B> {
             return self.finish_write(key, Err(refusal));
         }
         let (Some(plan), Some(buf)) = (&task.plan, &task.buf) else { return };
-        // Whole blocks keep the client's checksum, which covers them end to end (I10). Merged
-        // blocks get a new one.
+        // Compute new checksums only for blocks that were merged with old bytes. Whole blocks keep
+        // the client's checksum, which protects them end to end (I10).
         for e in &plan.edges {
             let i = (e.block - plan.first_block) as usize;
             task.crcs[i] = crc32c(&buf.bytes()[e.at..e.at + BLOCK]);
@@ -364,8 +378,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Repairs a damaged old block at an edge: first reads it again, then, if the block is clean,
-    /// drops it and fetches it from S3. `true`: the write goes on later.
+    /// Handles a checksum mismatch in the old data of a partly overwritten block. The first time,
+    /// the block is read again. Later, a clean block is evicted, so that it is fetched from S3.
+    /// Returns `true` if the write will be retried.
     fn repair_edge(&mut self, key: WriteKey) -> bool {
         let Some(task) = self.writes.get_mut(&key) else { return false };
         let Some(plan) = task.plan.take() else { return false };
@@ -426,8 +441,9 @@ impl<B: Buffer> Core<B> {
 
     fn commit(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        // In a new epoch the store may have forgotten the minimum generation that refuses this
-        // write (R96).
+        // Refuse the write if the placement group's epoch has changed since it was admitted. The
+        // store may have forgotten the minimum write generation by which it would refuse the write
+        // (R96).
         if self.placement.own_epoch(task.pg) != Some(task.claim.epoch) {
             return self.finish_write(key, Err(Refusal::of(Status::StaleEpoch)));
         }
@@ -448,7 +464,8 @@ impl<B: Buffer> Core<B> {
                 self.ship_write(op, ticket, crcs, data);
             }
             Err(WriteError::Wait(_)) => {
-                // The plan is gone, and with it the bytes: the client must send them again.
+                // The store has aborted the write and freed its blocks, so it can't be retried
+                // here. The client must send the data again.
                 self.finish_write(key, Err(Refusal::after(Status::Busy, RETRY_BUSY_MS)));
             }
             Err(e) => {
@@ -468,7 +485,7 @@ impl<B: Buffer> Core<B> {
         self.finish_write(key, Ok(generation));
     }
 
-    /// Sends an appended write to the other members.
+    /// Sends a write that is appended to the journal to the other members of its placement group.
     fn ship_write(
         &mut self,
         op: WriteOp,
@@ -493,7 +510,8 @@ impl<B: Buffer> Core<B> {
         self.with_primary(|primary| primary.ship(pg, ticket, ship, vec![(data, 0..bytes)]));
     }
 
-    /// Ends a write that is durable here but must not be acked.
+    /// Ends a write that is durable on this core, but must not be acked because its replication
+    /// failed.
     pub(crate) fn end_write(&mut self, key: WriteKey, outcome: Result<Generation, Refusal>) {
         self.finish_write(key, outcome);
     }
@@ -504,7 +522,8 @@ impl<B: Buffer> Core<B> {
         match task.state {
             WriteState::Waiting => self.finish_write(key, Err(refusal)),
             WriteState::Edges if task.outstanding > 1 => {
-                // Another edge is still being read: the reply follows when it is done.
+                // The write's other partly covered block is still being read. The error is sent
+                // when that read is done.
                 task.failed = Some(refusal);
                 task.outstanding -= 1;
             }
@@ -539,7 +558,8 @@ impl<B: Buffer> Core<B> {
     // --- waiting writes
     // ------------------------------------------------------------------------------
 
-    /// Tries the waiting writes again, chunk by chunk, in order.
+    /// Retries the queued writes of each chunk in order of arrival, if something has happened that
+    /// may let them start.
     pub(crate) fn retry_writes(&mut self) {
         if !std::mem::take(&mut self.retry_waiting) {
             return;
@@ -588,7 +608,8 @@ impl<B: Buffer> Core<B> {
         });
     }
 
-    /// The store failed: refuses every write that has no I/O in flight.
+    /// Refuses every write that has no I/O in flight, and all control requests. Called after the
+    /// store has failed.
     pub(crate) fn fail_waiting(&mut self) {
         let io = Refusal::of(Status::Io);
         let mut keys: Vec<WriteKey> = self.writes.keys().copied().collect();
@@ -596,7 +617,8 @@ impl<B: Buffer> Core<B> {
         for key in keys {
             let Some(task) = self.writes.get(&key) else { continue };
             match task.state {
-                // Their completions come, and find that the store failed.
+                // Leave writes with I/O in flight alone: they are refused when their I/O completes
+                // and finds that the store has failed.
                 WriteState::Data | WriteState::Edges => {}
                 WriteState::Waiting | WriteState::Journal => self.finish_write(key, Err(io)),
             }
@@ -606,7 +628,8 @@ impl<B: Buffer> Core<B> {
     }
 }
 
-/// Whether the next batch can end this wait (for control records that must wait).
+/// Whether a control step that the store delayed for this reason should be retried after the next
+/// journal batch.
 pub(crate) fn waits_for_batch(wait: WaitFor) -> bool {
     matches!(wait, WaitFor::Overlap | WaitFor::Control | WaitFor::Backlog | WaitFor::Journal)
 }

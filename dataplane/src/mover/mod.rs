@@ -1,4 +1,5 @@
-//! The S3 mover: runs the cores' S3 jobs on tokio threads, and returns the results by mailbox.
+//! Runs the cores' requests to S3 (*jobs*) on tokio threads, and returns the results through the
+//! cores' mailboxes.
 //!
 //! A fetch takes this path:
 //!
@@ -25,12 +26,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-/// Jobs in the queue at most.
+/// Maximum number of S3 jobs that wait in the queue, from all cores together.
 const QUEUE_MAX: usize = 1024;
-/// Fetches in progress at most. Uploads don't count: each core bounds its own, and slow ones would
-/// hold up the queue (R146).
+/// Maximum number of GETs from S3 in progress on a node. Uploads don't count: each core limits its
+/// own, and slow uploads would hold up the queue (R146).
 const FETCHES_MAX: usize = 256;
-/// The pause before a retry when a core's mailbox is full.
+/// How long to wait before trying again to deliver a result to a core whose mailbox is full.
 const FULL_PAUSE: Duration = Duration::from_millis(2);
 /// The pause after a probe of S3 has failed.
 const PROBE_PAUSE: Duration = Duration::from_secs(5);
@@ -51,14 +52,14 @@ impl LastS3Error {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((error, clock::now_ms()));
     }
 
-    /// The error, and how many ms ago it happened.
+    /// Returns the message of the last S3 error, and how many ms ago the error happened.
     pub(crate) fn last(&self) -> Option<(String, u64)> {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.as_ref().map(|(what, at)| (what.clone(), clock::now_ms().saturating_sub(*at)))
     }
 }
 
-/// Sends a core's jobs to the mover.
+/// A core's handle for queuing S3 jobs, which tokio tasks then run.
 #[derive(Debug)]
 pub(crate) struct JobSender {
     core: usize,
@@ -72,18 +73,19 @@ impl JobSender {
     }
 }
 
-/// Jobs that wait for the mover.
+/// The receiving end of the queue of S3 jobs. Each job comes with the index of its core.
 pub(crate) type JobQueue = mpsc::Receiver<(usize, Job<Buf>)>;
 
-/// Makes the queue, with one sender per core.
+/// Creates the queue of S3 jobs, with one sender per core.
 pub(crate) fn queue(cores: usize) -> (Vec<JobSender>, JobQueue) {
     let (tx, rx) = mpsc::channel(QUEUE_MAX);
     let senders = (0..cores).map(|core| JobSender { core, queue: tx.clone() }).collect();
     (senders, rx)
 }
 
-/// Probes the server if the leader could not say which form of `If-Match` it takes (R147). Until
-/// then the server may refuse a PUT, which the leader repeats.
+/// Finds out which form of etag the S3 server accepts in `If-Match`, if the metadata leader could
+/// not say (R147). Until the probe succeeds, the server may refuse a PUT, which the leader then
+/// repeats.
 pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
     while bucket.config().etag_form == EtagForm::Untested
         && let Err(error) = ebb_bucket::probe::probe(&bucket, &format!("node-{}", node.0)).await
@@ -93,7 +95,7 @@ pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
     }
 }
 
-/// Runs jobs until every core has ended.
+/// Runs the queued S3 jobs, each in its own task, until every core has ended.
 pub(crate) async fn run(
     mut jobs: JobQueue,
     bucket: watch::Receiver<Option<Bucket>>,

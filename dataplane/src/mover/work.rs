@@ -10,7 +10,8 @@ use std::borrow::Borrow;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The timeout of a fetch with its retries: it holds a buffer, and a reader waits for it.
+/// The timeout of a GET from S3, including its retries. It is limited because the GET holds a
+/// buffer, and a reader waits for it.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A range of a buffer, in the form that `Bytes::from_owner` needs.
@@ -79,7 +80,8 @@ pub(crate) async fn fetch(
         tracing::debug!(%error, "a fetch found another object");
         return Err(FetchError::Changed);
     }
-    // The object may be shorter than the range, or the server ignores If-Match.
+    // These errors may mean that the object was replaced: it is shorter than the range, or the
+    // server ignored If-Match. Find out with a HEAD request.
     if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
         match bucket.head(key).await {
             Ok(info) if info.etag != etag || info.size < range.end => {
@@ -99,7 +101,8 @@ pub(crate) async fn fetch(
     })
 }
 
-/// Runs a mutation once, and returns exactly what is known about its result (I3).
+/// Sends a PUT or a part upload to S3 once, and returns exactly what is known about its result
+/// (I3).
 pub(crate) async fn store(
     bucket: &Bucket,
     work: Work<Buf>,

@@ -1,4 +1,5 @@
-//! Runs the core's commands. If the ring or the mover is full, commands wait, in order.
+//! Runs the core's commands. If the io_uring or the queue of S3 jobs is full, commands wait, in
+//! order.
 
 use super::Glue;
 use crate::core::{Command, Piece, Reply, Token};
@@ -10,8 +11,8 @@ use std::sync::Arc;
 
 impl Glue {
     pub(super) fn carry_out(&mut self) {
-        // Deferred commands go first, so that none waits for ever. The core does not depend on the
-        // order of device commands.
+        // Retry deferred commands before new ones, so that no command starves. The core does not
+        // depend on the order of device commands.
         for _ in 0..self.deferred.len() {
             let Some(command) = self.deferred.pop_front() else { break };
             self.command(command);
@@ -69,7 +70,8 @@ impl Glue {
             }
             Command::Call(call) => self.peers.call(&mut self.net, call, self.now_ms),
             Command::RefreshMap => {
-                // The heartbeat brings a report, too.
+                // Publish the core's report first, so that the heartbeat that is triggered now
+                // carries current data.
                 if self.published_ms < self.now_ms {
                     self.publish();
                 }
@@ -79,7 +81,8 @@ impl Glue {
         }
     }
 
-    /// Writes the store's own bytes. There are few, so they are copied into a slot of the arena.
+    /// Writes journal, checkpoint or superblock bytes to the device. Such writes are small, so the
+    /// bytes are simply copied into an I/O buffer.
     fn write_meta(&mut self, token: Token, offset: u64, bytes: Arc<AlignedBuf>, durable: bool) {
         let len = bytes.len();
         let mut buf = super::slots::take(self.net.ring.arena(), len, Pool::Background)
@@ -93,12 +96,14 @@ impl Glue {
         }
     }
 
-    /// The ring refused a device command: retries it later, or stops the core.
+    /// Handles a device command that the reactor refused. If too many operations are in flight, the
+    /// command is retried later; any other reason stops the core.
     fn refused(&mut self, why: Refusal, token: Token, command: Command<Buf>) {
         match why {
             Refusal::TooManyOps => self.deferred.push_back(command),
             why => {
-                // A bug or a shutdown: the core cannot use its device any more.
+                // Any other refusal means a bug or a shutdown. The core cannot use its device any
+                // more, so stop it.
                 tracing::error!(core = self.index, ?token, %why, "device operation refused");
                 self.failure = Some("the ring refused a device operation");
             }
@@ -110,7 +115,7 @@ impl Glue {
         let close = reply.header.status == Status::BadRequest;
         let Some(conn) = self.conns.get_mut(&reply.conn) else { return };
         let id = conn.id;
-        // Reads nothing more from a peer that sent a bad request.
+        // After a malformed request, read nothing more from this connection.
         conn.closing |= close;
         if conn.sending == 0 {
             conn.sending_ms = self.now_ms;

@@ -7,31 +7,34 @@ use ebb_ring::{Buf, Class, ConnId, Pool};
 use std::net::SocketAddr;
 use std::ops::Range;
 
-/// Bytes of one receive while frames are parsed.
+/// Size in bytes of a connection's receive buffer, from which frames are parsed.
 pub(super) const RECEIVE_BYTES: usize = 16 << 10;
-/// Requests of one connection that are in progress, or whose reply is not sent yet, at most.
+/// Maximum number of requests of one connection whose reply is not sent yet. At this limit the
+/// connection is not read.
 pub(super) const IN_FLIGHT_MAX: usize = 256;
-/// If fewer than this many connections are free, the oldest unauthenticated one is closed (R83). Up
-/// to half this many unauthenticated connections are spared, so that peers can finish their
-/// handshakes.
+/// When a core has room for fewer than this many further connections, it closes its oldest
+/// unauthenticated connection (R83). Up to half this many unauthenticated connections are spared,
+/// so that peers can finish their handshakes.
 const FREE_CONNS_MIN: usize = 64;
-/// A peer that has not authenticated itself by then is disconnected.
+/// How long a new connection may take to authenticate itself before it is closed, in ms.
 const HANDSHAKE_MS: u64 = 5000;
-/// A frame must be complete by then, because it holds a buffer; otherwise its connection is closed.
+/// How long a frame may take to arrive completely before its connection is closed, in ms. An
+/// incomplete frame holds a buffer.
 const FRAME_MS: u64 = 30_000;
-/// Bytes of a payload that one receive waits for. Each completed piece shows that the sender makes
-/// progress.
+/// Maximum number of payload bytes that one receive waits for. Receiving a payload in such pieces
+/// shows whether the sender makes progress.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
-/// While slots are short, a connection is closed if a piece of its payload takes this long (R103).
+/// While buffers are scarce, a connection is closed if one piece (256 KiB) of a payload takes this
+/// many ms to arrive (R103).
 const PIECE_MS: u64 = 2000;
-/// While slots are short, a connection is closed if its peer reads no reply for this long. Unsent
-/// replies hold slots, too.
+/// While buffers are scarce, a connection is closed if its peer reads no reply for this many ms,
+/// because unsent replies hold buffers.
 const REPLIES_MS: u64 = 10_000;
 
 /// The state of a connection's handshake.
 #[derive(Debug)]
 pub(super) enum Stage {
-    /// `net` runs the handshake.
+    /// The TLS handshake and authentication are still in progress, in the module `net`.
     Handshake,
     /// The peer is authenticated.
     Ready(PeerInfo),
@@ -52,20 +55,20 @@ pub(super) enum Payload {
     None,
     /// The payload has waited for a free buffer since `since_ms`.
     Waiting { since_ms: u64 },
-    /// The ring holds the payload's buffer, and has been receiving a piece into it since
-    /// `since_ms`.
+    /// The payload's next piece has been being received into its buffer since `since_ms`. The
+    /// reactor holds the buffer meanwhile.
     Receiving { since_ms: u64 },
     /// No buffer was free for too long: the payload is dropped, and then the reply is `Busy`.
     Discarding { left: usize },
 }
 
-/// The logical channel that a connection serves. A newer connection of the same lane closes the
-/// older one.
+/// Identifies one of the parallel connections of a client's session or of another core. A new
+/// connection with the same lane replaces the older one, which is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lane {
-    /// A connection of a client's session, by number.
+    /// A client's connection: the session, and the connection's number within the session.
     Session(SessionId, u32),
-    /// A channel of another node's core.
+    /// A connection from another node's core: that core, and the number of the channel.
     Core(CoreRef, u32),
 }
 
@@ -74,24 +77,26 @@ pub(super) struct Conn {
     pub(super) id: ConnId,
     pub(super) peer: SocketAddr,
     pub(super) stage: Stage,
-    /// The receive buffer, unless the ring has it, and the part of it that is not parsed.
+    /// The connection's receive buffer. `None` during the handshake, and while a receive into the
+    /// buffer is in flight.
     pub(super) buf: Option<Buf>,
     pub(super) unparsed: Range<usize>,
     pub(super) partial: Option<Partial>,
-    /// Frames whose reply is not sent yet.
+    /// Number of requests from this connection whose reply is not sent yet.
     pub(super) in_flight: usize,
-    /// The number of replies in the ring's send queue, and the time of the last progress in
-    /// sending.
+    /// Number of replies that are queued for sending on this connection.
     pub(super) sending: usize,
     pub(super) sending_ms: u64,
     pub(super) opened_ms: u64,
-    /// When the partial frame's header came.
+    /// When the header of the partly received frame arrived, in ms.
     pub(super) partial_ms: u64,
-    /// The connection's key in the table of lanes.
+    /// The key under which this connection is registered, so that a reconnect of the same peer can
+    /// replace it.
     pub(super) lane: Option<Lane>,
-    /// The user, if the peer authenticated with a pass. `None`: the peer has the cluster key.
+    /// The user, if the peer authenticated with a user's pass. `None`: the peer authenticated with
+    /// the cluster key.
     pub(super) user: Option<UserId>,
-    /// The connection's part of its user's requests in progress.
+    /// This connection's requests in progress that count against its user's limits.
     pub(super) requests: super::users::Requests,
     pub(super) closing: bool,
 }
@@ -111,7 +116,7 @@ impl Conn {
         if is_core && replicates { Pool::Replication } else { Pool::Clients }
     }
 
-    /// Whether the connection holds slots of the clients' pool while its peer has stopped sending
+    /// Whether the connection holds buffers of the clients' pool while its peer has stopped sending
     /// or reading.
     fn is_stalled(&self, now_ms: u64) -> bool {
         let receives = match self.partial {
@@ -165,7 +170,8 @@ impl Glue {
         }
     }
 
-    /// Starts the next receive, if possible.
+    /// Starts the next receive on a connection, unless the connection is closing, is at its request
+    /// limit, or is busy with a payload.
     pub(super) fn resume(&mut self, key: ConnRef) {
         let draining = self.draining_since_ms.is_some();
         let Some(conn) = self.conns.get_mut(&key) else { return };
@@ -179,7 +185,8 @@ impl Glue {
             return;
         }
         let Some(buf) = conn.buf.take() else { return };
-        // All complete frames are parsed before: moves the rest to the front.
+        // All complete frames were parsed already. Move the remaining bytes to the front of the
+        // buffer, to make room for the next receive.
         debug_assert!(conn.unparsed.end <= RECEIVE_BYTES);
         let mut buf = buf;
         let left = conn.unparsed.len();
@@ -194,7 +201,8 @@ impl Glue {
         }
     }
 
-    /// A reply was sent, or never will be: one frame less is in progress.
+    /// Updates a connection's counters after a reply was sent or dropped, and resumes the
+    /// connection if it was paused at its request limit.
     pub(super) fn sent(&mut self, id: ConnId) {
         let key = Self::conn_ref(id);
         self.end_request(key);
@@ -202,7 +210,8 @@ impl Glue {
         conn.in_flight = conn.in_flight.saturating_sub(1);
         (conn.sending, conn.sending_ms) = (conn.sending.saturating_sub(1), self.now_ms);
         if conn.in_flight + 1 == IN_FLIGHT_MAX {
-            // The connection was paused, maybe with unparsed bytes.
+            // The connection was paused at its request limit and may have unparsed bytes, so resume
+            // parsing.
             self.parse(key);
         }
     }
@@ -237,8 +246,8 @@ impl Glue {
         }
     }
 
-    /// Closes connections without authentication, with a frame that never completes, or that keep
-    /// slots from others.
+    /// Closes connections that took too long to authenticate or to complete a frame, and stalled
+    /// connections that hold scarce buffers.
     pub(super) fn close_late(&mut self) {
         let now = self.now_ms;
         let arena = self.net.ring.arena();

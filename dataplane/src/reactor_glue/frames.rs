@@ -16,16 +16,18 @@ use ebb_ring::{Buf, ConnId, NetError, Pool};
 use ebb_store::BLOCK;
 use std::ops::Range;
 
-/// How long a payload waits for a slot before it is answered `Busy`.
+/// How long a client's write may wait for a free payload buffer before it is answered `Busy`, in
+/// ms.
 const SLOT_TIMEOUT_MS: u64 = 1000;
-/// The retry hint of that `Busy`, in ms.
+/// How long a client should wait before it retries a write that found no free buffer, in ms.
 const RETRY_SLOT_MS: u32 = 50;
 
 /// The result of one parsing step.
 enum Parsed {
     /// A complete frame. Its payload, if any, was completely in the buffer.
     Frame(Header, Vec<u8>, Option<Buf>),
-    /// The rest of a payload is being received, or waits for a slot.
+    /// Parsing is paused: the payload is still being received, or the frame waits for a buffer or
+    /// for its user's request limit.
     Later,
     /// More bytes are needed.
     More,
@@ -49,7 +51,8 @@ impl Glue {
         let n = match result {
             Ok(n) => n,
             Err(error) => {
-                // The stream or the network ended: the partly received frame is dropped.
+                // The peer closed the connection, or the network failed. Close this side too, and
+                // drop the partly received frame.
                 if !into_slot {
                     conn.buf = Some(buf);
                 }
@@ -166,7 +169,8 @@ impl Glue {
         }
     }
 
-    /// The body is complete: takes a slot for the payload and copies the received part into it.
+    /// Gets a buffer for the payload of a frame whose body is complete, and copies the payload
+    /// bytes that have already arrived into it.
     fn parse_payload(&mut self, key: ConnRef) -> Parsed {
         let now_ms = self.now_ms;
         let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
@@ -199,7 +203,8 @@ impl Glue {
         Parsed::Later
     }
 
-    /// Receives the next piece of a payload, whose slot is filled up to `from`.
+    /// Starts receiving the next piece of a payload into its buffer `slot`, which is filled up to
+    /// byte `from`.
     fn receive_piece(&mut self, key: ConnRef, slot: Buf, from: usize) {
         let Some(Conn { id, partial: Some(frame), .. }) = self.conns.get_mut(&key) else { return };
         frame.payload = Payload::Receiving { since_ms: self.now_ms };
@@ -209,11 +214,12 @@ impl Glue {
         }
     }
 
-    /// Retries connections that wait for a slot, oldest first. A client that waited too long gets
-    /// `Busy`. A replication stream keeps waiting instead, with all frames behind it, because
-    /// `Busy` would end the stream.
+    /// Retries the connections that wait for a payload buffer, oldest first. A client that waited
+    /// too long gets `Busy`. A replication stream keeps waiting instead, with all frames behind it,
+    /// because `Busy` would end the stream.
     pub(super) fn retry_slotless(&mut self) {
-        // Pools without a free slot: later connections need not try them, but may try other pools.
+        // The buffer pools that were found empty in this round. Later connections skip these pools,
+        // but may still use other pools.
         let mut empty: Vec<Pool> = Vec::new();
         for _ in 0..self.slotless.len() {
             let Some(key) = self.slotless.pop_front() else { break };
@@ -245,7 +251,7 @@ impl Glue {
         self.reply(Reply { conn: key, header, body: Vec::new(), payload: Vec::new() });
     }
 
-    /// Handles a complete frame.
+    /// Passes a completely received request frame to the core.
     fn dispatch(&mut self, key: ConnRef, header: Header, body: Vec<u8>, payload: Option<Buf>) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         let (Stage::Ready(peer), false) = (&conn.stage, conn.closing) else { return };
@@ -256,13 +262,15 @@ impl Glue {
     }
 }
 
-/// The bytes of its slot that a payload fills.
+/// Returns the byte range that a frame's payload takes in its buffer. The range starts at
+/// `offset % 4096`, so that whole blocks are aligned.
 fn in_slot(header: &Header) -> Range<usize> {
     let head = header.offset as usize % BLOCK;
     head..head + header.payload_bytes as usize
 }
 
-/// Whether a frame is allowed, checked before anything is allocated for it.
+/// Checks that a request's opcode and payload length are allowed, before anything is allocated for
+/// the frame.
 fn expected(header: &Header) -> Result<(), &'static str> {
     if header.is_reply() {
         return Err("a reply instead of a request");

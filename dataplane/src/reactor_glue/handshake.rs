@@ -54,7 +54,8 @@ impl Glue {
         self.resume(key);
     }
 
-    /// Closes the connections of tokens whose sessions have ended, and so ends their grants (R118).
+    /// Closes the connections of access tokens whose sessions have ended, so that the grants of
+    /// these sessions can't be used any more (R118).
     pub(super) fn disconnect_ended_sessions(&mut self, sessions: Arc<LiveSessions>) {
         if Arc::ptr_eq(&sessions, &self.sessions) {
             return;
@@ -70,8 +71,9 @@ impl Glue {
         self.sessions = sessions;
     }
 
-    /// Checks that a calling core wants to reach this core, and returns its identity. The caller's
-    /// map may be older than the port's last change of owner.
+    /// If the caller is another node's core, checks that it meant to reach this core, and returns
+    /// the caller's identity. With an old cluster map, the caller may expect another core or store
+    /// at this port.
     fn other_core(&self, hello: &Hello) -> Result<Option<PeerHello>, String> {
         match (hello.role, hello.peer) {
             (Role::Node, Some(peer)) => {
@@ -96,7 +98,7 @@ impl Glue {
             return;
         }
         self.core.stats.refused_handshakes += 1;
-        // Health checks connect and leave.
+        // Don't log a peer that just closed the connection: health checks do that all the time.
         if !matches!(why, HandshakeError::Closed)
             && let Some(others) = self.refusals.due()
         {

@@ -12,19 +12,19 @@ use ebb_rpc::Identity;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Bytes of one receive while frames are parsed.
+/// Size in bytes of the receive buffer from which the replies of another core are parsed.
 pub(super) const RECEIVE_BYTES: usize = 16 << 10;
 
-/// The state of a link.
+/// The state of an outgoing connection to another core.
 #[derive(Debug)]
 pub(super) enum Stage {
-    /// The socket is being connected, or `net` runs the handshake.
+    /// The socket is being connected, or the TLS handshake is in progress.
     Opening,
     /// Calls may be sent.
     Ready,
 }
 
-/// A call that was passed to the ring.
+/// A call to another core that was queued for sending and has no reply yet.
 #[derive(Debug)]
 pub(super) struct Sent {
     pub(super) token: crate::core::Token,
@@ -42,24 +42,26 @@ struct Partial {
     body: Vec<u8>,
 }
 
-/// An open socket.
+/// An outgoing connection to another core, with the calls that wait for a reply on it.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) name: LinkId,
     pub(super) conn: ConnId,
     pub(super) stage: Stage,
     pub(super) opened_ms: u64,
-    /// Messages in the ring's send queue.
+    /// Number of messages that are queued for sending on this connection.
     pub(super) unsent: usize,
-    /// Calls without a reply, by request id, and so in order.
+    /// The calls that have no reply yet, by request id. Ids grow, so this is the order in which the
+    /// calls were sent.
     pub(super) sent: BTreeMap<u64, Sent>,
     /// Whether a call on this link ever got a reply.
     pub(super) proved_useful: bool,
-    /// The receive buffer, unless the ring has it, and the part of it that is not parsed.
+    /// The connection's receive buffer. `None` while a receive into the buffer is in flight.
     buf: Option<Buf>,
     unparsed: Range<usize>,
     partial: Option<Partial>,
-    /// The call into whose buffer the ring receives now.
+    /// The request id of the call whose reply payload is being received now, directly into that
+    /// call's buffer.
     receiving: Option<u64>,
 }
 
@@ -74,7 +76,7 @@ pub(super) enum Step {
     Wait,
     /// A call's complete reply.
     Reply(Sent, Header, Vec<u8>),
-    /// Not a valid frame here.
+    /// The received bytes are not a valid reply, for this reason.
     Bad(&'static str),
 }
 
@@ -103,7 +105,8 @@ impl Link {
         }
     }
 
-    /// `n` bytes arrived in `buf[range]`.
+    /// Handles a completed receive of `n` bytes into `buf[range]`. Returns the reply if these bytes
+    /// complete its payload.
     pub(super) fn arrived(&mut self, buf: Buf, range: &Range<usize>, n: usize) -> Option<Step> {
         let Some(id) = self.receiving.take() else {
             self.unparsed.end = range.start + n;
@@ -179,11 +182,13 @@ impl Link {
         };
         self.receiving = Some(id);
         let rest = want.range.start + here..want.range.start + len;
-        // The ring has the buffer until the receive ends; an empty one takes its place.
+        // The reactor needs to own the buffer until the receive ends, so leave a placeholder in the
+        // call.
         Step::IntoSlot(std::mem::replace(&mut want.buf, Buf::unpooled(0)), rest)
     }
 
-    /// Moves the unparsed bytes to the front of the buffer and hands it out.
+    /// Moves the unparsed bytes to the front of the receive buffer, and returns the step that
+    /// receives more bytes behind them.
     fn more(&mut self) -> Step {
         let Some(mut buf) = self.buf.take() else { return Step::Wait };
         let left = self.unparsed.len();
@@ -192,7 +197,8 @@ impl Link {
         Step::More(buf, left..RECEIVE_BYTES)
     }
 
-    /// Whether a reply is allowed now, checked before anything is allocated for it.
+    /// Checks that a reply's header matches an unanswered call, before anything is allocated for
+    /// the reply.
     fn expected(&self, header: &Header) -> Result<(), &'static str> {
         if !header.is_reply() {
             return Err("a request instead of a reply");
@@ -211,7 +217,7 @@ impl Link {
     }
 }
 
-/// This core, as other cores know it.
+/// The identity and the cluster key with which this core authenticates itself to other cores.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) key: ClusterKey,

@@ -5,10 +5,10 @@
 //! one turn: for the rest of the turn in which it arrived, and for the requests before it in the
 //! next turn.
 
-/// A core counts as saturated if it is idle for less than one part in this many.
+/// A core counts as saturated if its idle time is at most the elapsed time divided by this number.
 const IDLE_SHARE: u64 = 10;
 
-/// Stats of a core's thread, all since its start.
+/// A sample of the counters of a core's thread, each counted from the thread's start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     /// When the stats were read.
@@ -22,13 +22,15 @@ pub(super) struct Load {
 impl Load {
     /// Reads the stats of the calling thread.
     pub(super) fn now(at_ms: u64, turns: u64, requests: u64) -> Self {
-        // "NS_RUNNING NS_WAITING SLICES"
+        // The file has three numbers: ns spent running, ns spent waiting for a CPU, and time
+        // slices.
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let awake_ns: u64 = text.split(' ').take(2).filter_map(|ns| ns.parse::<u64>().ok()).sum();
         Self { at_ms, awake_ms: awake_ns / 1_000_000, turns, requests }
     }
 
-    /// Time that requests waited since `past`, summed over them, in ms.
+    /// Estimates the total time, in ms, that requests waited for the core between the sample `past`
+    /// and this sample. Returns 0 if the core was not saturated.
     pub(super) fn waited_ms(self, past: Self) -> u64 {
         let span = self.at_ms.saturating_sub(past.at_ms);
         let rest = span.saturating_sub(self.awake_ms.saturating_sub(past.awake_ms));

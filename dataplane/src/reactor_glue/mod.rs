@@ -1,9 +1,10 @@
-//! Runs one core: passes the ring's events to [`Core`], and the core's commands to the ring.
+//! Runs one core: passes io_uring's completions to [`Core`], and submits the core's commands to
+//! io_uring.
 //!
-//! One turn takes the completions, passes them to the core, lets it close its batch, and runs its
-//! commands. Then one system call submits everything. The replies of a turn leave in one `sendmsg`
-//! per connection (the ring gathers them). This module only moves bytes and checks frames; the core
-//! decides everything about data.
+//! One turn takes the completions, passes them to the core, lets it close its journal batch, and
+//! runs its commands. Then one system call submits everything. The replies of a turn leave in one
+//! `sendmsg` per connection (the ring gathers them). This module only moves bytes and checks
+//! frames; the core decides everything about data.
 //!
 //! A write takes this path:
 //!
@@ -54,13 +55,17 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Messages in a core's mailbox at most: one per job, and the placements.
+/// Maximum number of messages in a core's mailbox, which gets one message per S3 job and per
+/// heartbeat.
 const MAILBOX_MAX: usize = 8192;
-/// The longest sleep: the report and other regular work need a turn this often.
+/// The interval of a core's periodic work, such as publishing its report, in ms. The event loop
+/// never sleeps longer.
 const TICK_MS: u64 = 250;
-/// The sleep while a task needs a retry that no completion will trigger.
+/// How long the event loop sleeps, in ms, while a task needs a retry that no I/O completion will
+/// trigger.
 const RETRY_MS: u64 = 10;
-/// A core counts as busy for this long after a request.
+/// A core counts as busy for this many ms after a request. While it is busy, the CPU time for
+/// handshakes is limited.
 const BUSY_MS: u64 = 20;
 /// How long a draining core waits for requests in progress.
 const DRAIN_MS: u64 = 5000;
@@ -75,9 +80,9 @@ pub(crate) struct CoreSetup {
     pub(crate) limits: CoreLimits,
     pub(crate) jobs: JobSender,
     pub(crate) report: Arc<Mutex<Report>>,
-    /// Makes the heartbeat run now.
+    /// Notifying this makes the node send a heartbeat at once.
     pub(crate) refresh: Arc<tokio::sync::Notify>,
-    /// This core, its store and its process, as other cores know them.
+    /// The identity with which this core authenticates itself to other cores.
     pub(crate) caller: Caller,
     /// Whether file data from and to other machines is encrypted.
     pub(crate) encrypt: bool,
@@ -87,7 +92,7 @@ pub(crate) struct CoreSetup {
 /// Why a core ended with an error.
 #[derive(Debug, thiserror::Error)]
 pub enum CoreError {
-    /// The ring could not be set up.
+    /// The core's io_uring could not be set up.
     #[error("core {core}: {source}")]
     Setup {
         /// The core's index.
@@ -95,17 +100,17 @@ pub enum CoreError {
         /// The reason, and what to do.
         source: SetupError,
     },
-    /// The ring refused the listener or the device.
+    /// The core's io_uring reactor refused to take over the listening socket or the device file.
     #[error("core {core}: the ring refused its {what}: {why}")]
     Refused {
         /// The core's index.
         core: u16,
-        /// The refused object.
+        /// What was refused: the listening socket or the device file.
         what: &'static str,
-        /// The reason.
+        /// Why the reactor refused it.
         why: String,
     },
-    /// The ring stopped working.
+    /// The core's io_uring failed while the core was running.
     #[error("core {core}: {source}")]
     Turn {
         /// The core's index.
@@ -124,12 +129,13 @@ pub enum CoreError {
     Device {
         /// The core's index.
         core: u16,
-        /// The cause.
+        /// Which device operation failed.
         why: &'static str,
     },
 }
 
-/// One core's server.
+/// The event loop of one core: connects the I/O-free [`Core`] to its io_uring, its sockets and its
+/// device file.
 pub(crate) struct Glue {
     index: u16,
     net: Net,
@@ -140,14 +146,15 @@ pub(crate) struct Glue {
     file: FileId,
     listener: Option<ListenerId>,
     conns: HashMap<ConnRef, Conn>,
-    /// The current connection of each lane.
+    /// The current connection for each (session or core, connection number), so that a reconnect
+    /// can close the connection that it replaces.
     lanes: HashMap<Lane, ConnRef>,
     users: HashMap<UserId, users::User>,
     /// Users whose paused connections may continue.
     with_room: Vec<UserId>,
     /// Connections that wait for a payload buffer, oldest first.
     slotless: VecDeque<ConnRef>,
-    /// Commands for which the ring or the mover had no room.
+    /// Commands to retry, because the io_uring or the queue of S3 jobs was full.
     deferred: VecDeque<crate::core::Command<Buf>>,
     mail: Mailbox<Mail>,
     caller: Caller,
@@ -158,7 +165,8 @@ pub(crate) struct Glue {
     /// The node's clock minus the stalls of this process, so that a stall doesn't make peers time
     /// out (R101).
     now_ms: u64,
-    /// The time of these stalls.
+    /// The total time for which this process was stalled, in ms. It is subtracted from the clock to
+    /// give `now_ms`.
     stalled_ms: u64,
     tick_at_ms: u64,
     /// When the last request came.
@@ -167,7 +175,7 @@ pub(crate) struct Glue {
     published_ms: u64,
     load: load::Load,
     syncs: SyncTimes,
-    /// The sync or durable write whose duration `syncs` is measuring.
+    /// The token of the sync or durable write whose duration is being measured for `sync_times`.
     timed_sync: Option<crate::core::Token>,
     draining_since_ms: Option<u64>,
     stop: bool,
@@ -177,11 +185,11 @@ pub(crate) struct Glue {
     zero_slab: &'static [u8],
 }
 
-/// Zeros that replies share.
+/// A shared block of zeros from which replies send the holes of files.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
 impl Glue {
-    /// Makes a core. The calling thread must be the one that runs it.
+    /// Sets up a core and its io_uring. Call this on the thread that will run the core.
     pub(crate) fn new(setup: CoreSetup) -> Result<(Self, MailSender<Mail>), CoreError> {
         let core = setup.index;
         let mut reactor =
@@ -280,7 +288,8 @@ impl Glue {
 
     fn read_clock(&mut self) {
         let stalled_ms = (awake::stalled().as_millis() as u64).max(self.stalled_ms);
-        // I5: the lease runs on during a stall.
+        // `now_ms` leaves out stalls of the process, but the lease expires in real time. Shorten
+        // the lease by the new stall time, so that the core never serves past its expiry (I5).
         self.core.shorten_lease(stalled_ms - self.stalled_ms);
         self.stalled_ms = stalled_ms;
         self.now_ms = self.now_ms.max(clock::now_ms().saturating_sub(stalled_ms));
@@ -300,7 +309,8 @@ impl Glue {
         Duration::from_millis(ms.min(peers))
     }
 
-    /// Passes the results of calls to the core. An immediate refusal comes in the next turn.
+    /// Passes the results of calls to other cores to this core. Even a call that was refused at
+    /// once is answered here, in the next turn of the event loop.
     fn deliver_answers(&mut self) {
         for answer in self.peers.take_answers() {
             self.core.handle(self.now_ms, CoreEvent::Answer(answer));
@@ -374,7 +384,7 @@ impl Glue {
                 self.received(conn, buf, range, result);
             }
             Event::Sent { conn, segments, .. } => {
-                // The buffers go back to their pools here.
+                // Dropping the sent segments returns their buffers to the pools.
                 drop(segments);
                 self.sent(conn);
             }
@@ -414,7 +424,8 @@ impl Glue {
                     let lease_until_ms = lease_until_ms.saturating_sub(self.stalled_ms);
                     let event = CoreEvent::Placement { me, map, lease_until_ms };
                     self.core.handle(self.now_ms, event);
-                    // The heartbeat acks this map from the report.
+                    // Publish the core's report in this turn: the heartbeat takes the cluster map
+                    // version that it acks from that report.
                     self.tick_at_ms = 0;
                 }
                 Mail::Drain => self.drain(),
@@ -443,7 +454,8 @@ impl Glue {
     fn tick(&mut self) {
         self.tick_at_ms = self.now_ms + TICK_MS;
         self.close_late();
-        // A new map forces an early tick. The load is measured only after a full interval.
+        // A new cluster map causes an early tick. Measure the load only if a full interval has
+        // passed.
         if self.now_ms >= self.load.at_ms + TICK_MS {
             let (turns, stats) = (self.net.ring.stats().turns, &mut self.core.stats);
             let load = load::Load::now(self.now_ms, turns, stats.reads + stats.writes);
@@ -467,7 +479,7 @@ impl Glue {
         *self.report.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = report;
     }
 
-    /// The core's id of a connection.
+    /// Converts the reactor's id of a connection to the id that the core uses.
     fn conn_ref(conn: ConnId) -> ConnRef {
         ConnRef(conn.to_bits())
     }

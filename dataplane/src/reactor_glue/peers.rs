@@ -26,36 +26,41 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Other cores with a link or with calls, at most.
+/// Maximum number of entries in the table of outgoing connections, which has one entry per other
+/// core and channel.
 const PEERS_MAX: usize = 512;
-/// Unanswered calls to one core at most.
+/// Maximum number of unanswered calls to one other core on one channel.
 const CALLS_MAX: usize = 1024;
-/// Messages of one link in the ring's queue at most; the queue holds 256.
+/// Maximum number of messages of one connection that are handed to the reactor and not sent yet.
+/// The reactor's send queue holds 256.
 const UNSENT_MAX: usize = 128;
 /// The timeout to connect a socket.
 const CONNECT_MS: u64 = 2000;
-/// The timeout from the look-up of the address to the end of the handshake.
+/// The timeout for setting up a connection to another core, in ms. It applies to the DNS lookup,
+/// and again from the connect to the end of the handshake.
 const LINK_SETUP_TIMEOUT_MS: u64 = 5000;
-/// The pause after the first failure. It doubles with each further one, up to the maximum.
+/// The pause before reconnecting to another core after the first failure, in ms. It doubles with
+/// each further failure, up to `RECONNECT_PAUSE_MAX_MS`.
 const PAUSE_MS: u64 = 20;
 const PAUSE_MAX_MS: u64 = 2000;
 /// The slowest transfer rate that is tolerated. When a call is answered, the deadlines of the calls
 /// behind it are extended by the time that its payload takes at this rate.
 const BYTES_PER_MS_MIN: usize = 2_000;
-/// Smaller payloads extend no deadline: even on the slowest link, all such calls to a core take
-/// less than a timeout.
+/// Minimum payload size, in bytes, for which an answered call extends the deadlines of later calls.
+/// Smaller payloads need no extension: even on the slowest connection, all such calls to a core
+/// take less than a timeout.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
-/// A core, and the channel to it.
+/// Identifies an outgoing connection by the other core and the channel.
 type Key = (CoreRef, Channel);
 
 #[derive(Debug)]
 struct Peer {
-    /// The id of the link for new calls, which may not be open yet.
+    /// The id of the connection that new calls will use. That connection may not be open yet.
     link: LinkId,
     address: Address,
     state: PeerState,
-    /// Calls of `link` that are not sent yet.
+    /// Calls that are not sent yet, oldest first.
     waiting: VecDeque<Waiting>,
     failures: u32,
     retry_at_ms: u64,
@@ -67,7 +72,7 @@ struct Waiting {
     deadline_ms: u64,
 }
 
-/// The address and store of a core in the map.
+/// Another core's host, port and store id, as the cluster map lists them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Address {
     host: String,
@@ -83,14 +88,15 @@ enum PeerState {
     },
     /// The link is open, or is being opened.
     Up(Box<Link>),
-    /// The link ended, but the ring still holds some of its buffers.
+    /// The connection is being closed, and the reactor still holds some of its buffers. `late` is
+    /// the request id of the call that timed out, if any.
     Closing {
         link: Box<Link>,
         late: Option<u64>,
     },
 }
 
-/// The table of links.
+/// This core's outgoing connections to other cores, with their calls in progress.
 #[derive(Debug)]
 pub(super) struct Peers {
     caller: Caller,
@@ -120,12 +126,12 @@ impl Peers {
         }
     }
 
-    /// Whether a connection belongs to a link of this table.
+    /// Whether `conn` is an outgoing connection to another core.
     pub(super) fn owns(&self, conn: ConnId) -> bool {
         self.conns.contains_key(&conn)
     }
 
-    /// Takes the answers for the core.
+    /// Removes and returns the results of all calls that have ended.
     pub(super) fn take_answers(&mut self) -> Vec<Answer<Buf>> {
         std::mem::take(&mut self.answers)
     }
@@ -134,12 +140,12 @@ impl Peers {
         !self.answers.is_empty()
     }
 
-    /// When `expire` has something to do again.
+    /// Returns the time in ms at which `end_timed_out_links` must be called next.
     pub(super) fn wake_at_ms(&self) -> u64 {
         self.check_at_ms
     }
 
-    /// Takes a newer map, and ends links whose address has changed.
+    /// Installs a newer cluster map, and closes the connections to cores whose address has changed.
     pub(super) fn set_map(&mut self, net: &mut Net, map: Arc<ClusterMap>, now_ms: u64) {
         if self.map.as_ref().is_some_and(|known| known.version >= map.version) {
             return;
@@ -154,7 +160,8 @@ impl Peers {
         for key in moved {
             self.end(net, key, "the map names another address", None, now_ms);
             if let Some(peer) = self.peers.get_mut(&key) {
-                // Failures of the old address do not count for the new one.
+                // Reset the reconnect backoff: failures at the old address say nothing about the
+                // new one.
                 (peer.failures, peer.retry_at_ms) = (0, 0);
             }
         }
@@ -173,7 +180,8 @@ impl Peers {
         LinkId(self.last_link)
     }
 
-    /// Removes cores without link, calls or pause. The next call adds them again.
+    /// Removes the table entries of cores that have no connection, no calls and no reconnect pause.
+    /// The next call to such a core adds its entry again.
     fn forget_idle(&mut self, now_ms: u64) {
         self.peers.retain(|_, p| {
             !matches!(p.state, PeerState::Down) || !p.waiting.is_empty() || now_ms < p.retry_at_ms
@@ -182,7 +190,8 @@ impl Peers {
 
     // --- calls -----------------------------------------------------------------------------------
 
-    /// Takes a call from the core.
+    /// Queues a call to another core, and connects to that core if needed. A call that can't be
+    /// queued gets an error as its answer.
     pub(super) fn call(&mut self, net: &mut Net, call: Call<Buf>, now_ms: u64) {
         let key = (call.peer, call.channel);
         let unreachable = PeerError::Unreachable { retry_after_ms: PAUSE_MAX_MS as u32 };
@@ -246,7 +255,7 @@ impl Peers {
         self.answers.push(Answer { token: call.token, link, outcome: Err(why), buf });
     }
 
-    /// Passes waiting calls to the ring, as many as it takes.
+    /// Hands the waiting calls of one connection to the reactor, as far as the send queue has room.
     fn flush(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         loop {
             let Some(peer) = self.peers.get_mut(&key) else { return };
@@ -296,7 +305,8 @@ impl Peers {
         }
     }
 
-    /// A name was looked up.
+    /// Handles the result of a DNS lookup: connects to each core that waited for the address of
+    /// `host`, or fails its calls.
     pub(super) fn resolved(&mut self, net: &mut Net, host: &str, ip: Option<IpAddr>, now_ms: u64) {
         let waiting: Vec<Key> = self
             .peers
@@ -349,7 +359,8 @@ impl Peers {
         }
     }
 
-    /// The handshake has succeeded: sends the waiting calls.
+    /// Handles the successful handshake with another core: sends the waiting calls, and starts
+    /// receiving replies.
     pub(super) fn welcomed(&mut self, net: &mut Net, conn: ConnId, now_ms: u64) {
         let Some(&key) = self.conns.get(&conn) else { return };
         let Some(Peer { state: PeerState::Up(link), .. }) = self.peers.get_mut(&key) else {
@@ -393,7 +404,8 @@ impl Peers {
                 link.give_back(buf);
                 return self.end(net, key, "the other side ended it", None, now_ms);
             }
-            // The link has ended already: the data is dropped.
+            // The connection is already closing, so ignore the received data and only take the
+            // buffer back.
             (PeerState::Closing { link, .. }, _) => return link.give_back(buf),
             _ => return,
         };
@@ -435,7 +447,9 @@ impl Peers {
             peer.failures = 0;
         }
         if sent.payload_bytes >= COUNTED_BYTES_MIN {
-            // Later calls have waited for these bytes. A silent core still gets only one timeout.
+            // Extend the deadlines of later calls, which had to wait while this payload was sent.
+            // No deadline moves past one timeout from now, so a core that stops answering is still
+            // detected.
             let waited_ms = (sent.payload_bytes / BYTES_PER_MS_MIN) as u64;
             let extend = |deadline_ms: &mut u64, timeout_ms: u32| {
                 *deadline_ms = (*deadline_ms + waited_ms).min(now_ms + u64::from(timeout_ms));
@@ -468,10 +482,12 @@ impl Peers {
         }
     }
 
-    /// The ring's last event of a connection: it has returned all buffers.
+    /// Handles the reactor's `Closed` event, after which all buffers of the connection are back.
+    /// Fails the calls that were sent on it, and reconnects if new calls wait.
     pub(super) fn closed(&mut self, net: &mut Net, conn: ConnId, now_ms: u64) {
         let Some(key) = self.conns.remove(&conn) else { return };
-        // If the socket ended by itself, an earlier event has already ended the link.
+        // The state is `Closing` here even if the other side closed the socket, because a failed
+        // receive or send was reported first.
         let Some(peer) = self.peers.get_mut(&key) else { return };
         match std::mem::replace(&mut peer.state, PeerState::Down) {
             PeerState::Closing { link, late } => {
@@ -489,7 +505,7 @@ impl Peers {
                 peer.state = other;
             }
         }
-        // Calls that came meanwhile belong to the next link.
+        // Calls that arrived while the connection was closing need a new connection.
         if peer.waiting.is_empty() {
             return;
         }
@@ -503,8 +519,8 @@ impl Peers {
 
     // --- the end of a link -----------------------------------------------------------------------
 
-    /// Ends a link. Its sent calls end when the ring has closed the connection, the others now.
-    /// `late`: the call that timed out.
+    /// Closes the connection to another core. Unsent calls fail now, and sent calls when the
+    /// reactor has closed the socket. `late` is the request id of the call that timed out, if any.
     fn end(&mut self, net: &mut Net, key: Key, why: &'static str, late: Option<u64>, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         match std::mem::replace(&mut peer.state, PeerState::Down) {
@@ -522,7 +538,8 @@ impl Peers {
         self.failed(key, why, now_ms);
     }
 
-    /// Counts a failure. Calls that were not sent end now, and the next link must wait for a pause.
+    /// Records a failure to reach another core: fails the unsent calls, and sets the pause before
+    /// the next attempt to connect.
     fn failed(&mut self, key: Key, why: &'static str, now_ms: u64) {
         let next = self.new_link();
         let Some(peer) = self.peers.get_mut(&key) else { return };
@@ -546,7 +563,7 @@ impl Peers {
         }
     }
 
-    /// Ends links whose handshake or calls take too long.
+    /// Closes the connections to other cores whose handshake or calls have timed out.
     pub(super) fn expire(&mut self, net: &mut Net, now_ms: u64) {
         if now_ms < self.check_at_ms {
             return;
@@ -585,9 +602,10 @@ impl Peers {
         }
     }
 
-    /// Waiting calls timed out. As calls must keep their order without a gap, all waiting ones end,
-    /// and the link gets a new id. A link that is still being opened continues. An open link ends,
-    /// because the calls already sent on it have the old id.
+    /// Fails all unsent calls to a core after one of them timed out, because calls must keep their
+    /// order without a gap. Later calls get a new link id. A connection that is still being opened
+    /// continues under the new id. An open connection is closed, because the calls already sent on
+    /// it have the old id.
     fn expire_waiting(&mut self, net: &mut Net, key: Key, now_ms: u64) {
         let next = self.new_link();
         let Some(peer) = self.peers.get_mut(&key) else { return };

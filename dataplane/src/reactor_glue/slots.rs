@@ -1,17 +1,18 @@
-//! Implements the core's buffers with arena slots: chooses the pool and the size for each purpose.
+//! Provides the core's buffers from the reactor's arena: chooses the pool and the size for each
+//! purpose.
 //!
-//! Fills and edges use the background pool, so clients' requests and background work cannot starve
-//! each other. Upload bodies and checkpoint moves use heap memory that the core counts. Copies of
-//! blocks have an arena of their own.
+//! Cache fills and small temporary reads use the background pool, so clients' requests and
+//! background work cannot starve each other. Upload bodies and data that a checkpoint relocates use
+//! heap memory that the core counts. The `dram` tier has an arena of its own.
 
 use crate::core::{Buffers, Purpose};
 use ebb_ring::{Arena, Buf, Class, Pool};
 
-/// The arenas, by purpose.
+/// Allocates a core's buffers, from the arena and pool that suit each purpose.
 #[derive(Debug)]
 pub(crate) struct Slots {
     arena: Arena,
-    /// For copies of blocks.
+    /// The separate arena for the `dram` tier's cached blocks, if that tier is enabled.
     dram: Option<Arena>,
 }
 
@@ -21,8 +22,8 @@ impl Slots {
     }
 }
 
-/// Takes the smallest free slot that fits, at most one size larger than needed: small requests must
-/// not use up the slots that large ones wait for.
+/// Allocates the smallest free buffer that holds `bytes`, at most one size class larger than
+/// needed: small requests must not use up the buffers that large requests wait for.
 pub(crate) fn take(arena: &Arena, bytes: usize, pool: Pool) -> Option<Buf> {
     let fit = Class::for_len(bytes)?;
     arena.alloc(fit, pool).or_else(|| {

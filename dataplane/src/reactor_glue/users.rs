@@ -1,4 +1,4 @@
-//! Limits each user's share of a core: connections, requests and slots (R122).
+//! Limits each user's share of a core: connections, requests and buffers (R122).
 //!
 //! The requests of a user at the limit are not refused. The user's connections are not read until
 //! one of its replies is sent.
@@ -9,12 +9,12 @@ use ebb_dataplane_protocol::{Header, Opcode, UserId};
 use ebb_ring::{Class, Pool};
 use ebb_store::BLOCK;
 
-/// Counts of requests in progress. Index 0 counts those that need no slot, and the others count by
-/// the slot's size class.
+/// Counts of requests in progress. Index 0 counts the requests that need no data buffer; the other
+/// indexes count by the buffer's size class.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Requests([usize; 1 + Class::ALL.len()]);
 
-/// The index of a request in [`Requests`].
+/// Returns the index in [`RequestCounts`] under which a request is counted.
 fn kind_of(header: &Header) -> usize {
     let bytes = (header.offset as usize % BLOCK + header.length as usize).next_multiple_of(BLOCK);
     let class =
@@ -22,7 +22,7 @@ fn kind_of(header: &Header) -> usize {
     class.map_or(0, |class| 1 + class as usize)
 }
 
-/// One user's share of a core.
+/// The connections and requests in progress that one user has on a core.
 #[derive(Debug, Default)]
 pub(super) struct User {
     conns: usize,
@@ -45,7 +45,8 @@ impl Glue {
         Ok(())
     }
 
-    /// Counts a request of a connection. `false`: it has to wait, and is parsed again later.
+    /// Counts a new request against its user's limits. Returns `false` if the user is at a limit;
+    /// the request is then parsed again later.
     pub(super) fn begin_request(&mut self, key: ConnRef, header: &Header) -> bool {
         let Some(conn) = self.conns.get_mut(&key) else { return false };
         let Some(user) = conn.user.and_then(|id| self.users.get_mut(&id)) else { return true };
@@ -54,7 +55,8 @@ impl Glue {
         let has_slot = kind.checked_sub(1).is_none_or(|class| {
             let size = arena.capacity(Class::ALL[class], Pool::Clients);
             let used = size - arena.available(Class::ALL[class], Pool::Clients);
-            // A read that waits for S3 has no slot yet.
+            // Count the user's requests as used buffers even if they hold none yet, like a read
+            // that waits for S3.
             has_room(size, used.max(own), own)
         });
         if !has_slot || !has_room(crate::core::REQUESTS_MAX, all, all) {
@@ -68,8 +70,8 @@ impl Glue {
         true
     }
 
-    /// Ends a request whose reply was sent. The ring doesn't say which reply it was, so the request
-    /// of the smallest class is subtracted.
+    /// Subtracts an answered request from its user's counts. The reactor doesn't say which reply
+    /// was sent, so the connection's request of the smallest size class is subtracted.
     pub(super) fn end_request(&mut self, key: ConnRef) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         let Some(id) = conn.user else { return };

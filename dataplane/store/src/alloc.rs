@@ -11,22 +11,24 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const REGION: u32 = CHUNK_BLOCKS;
-/// Requests of at least this many blocks count as large (256 KiB).
+/// An allocation of at least this many blocks (256 KiB) counts as large, and is placed in an unused
+/// region.
 const LARGE_BLOCKS: u32 = 64;
 
 #[derive(Debug)]
 pub(crate) struct Allocator {
-    /// Absolute number of the first data block.
+    /// The device block number at which the data area begins.
     base: u32,
     blocks: u32,
-    /// Bit set: in use.
+    /// The bitmap with one bit per data block; a set bit means that the block is in use.
     words: Vec<u64>,
     region_free: Vec<u16>,
     free: u32,
-    /// Region that is being filled: for small and for large requests.
+    /// The 4 MiB regions that allocations currently come from: index 0 for small requests, 1 for
+    /// large ones.
     open: [usize; 2],
-    /// Free regions that are reserved for the zero-filling thread, and the state shared with that
-    /// thread.
+    /// The free regions of a new device file that are left to the zero-filling thread, and the
+    /// state shared with that thread.
     unwritten: Option<(Range<usize>, Arc<Unwritten>)>,
 }
 
@@ -72,7 +74,8 @@ impl Allocator {
         Some(shared)
     }
 
-    /// Notes that the store wrote a batch, so that the zero-filling thread slows down.
+    /// Tells the zero-filling thread that the store wrote a journal batch, so that the thread slows
+    /// down.
     pub(crate) fn batch(&self) {
         if let Some((_, shared)) = &self.unwritten {
             shared.batch();
@@ -83,14 +86,16 @@ impl Allocator {
         self.unwritten.as_ref().is_some_and(|(regions, _)| regions.contains(&r))
     }
 
-    /// Free blocks in the reserved regions.
+    /// Returns the number of free blocks in the regions that are reserved for the zero-filling
+    /// thread.
     fn reserved_blocks(&self) -> u32 {
         let regions = self.unwritten.as_ref().map_or(0..0, |(regions, _)| regions.clone());
         self.region_free[regions].iter().map(|&free| u32::from(free)).sum()
     }
 
-    /// Makes more of the reserved regions available. `false`: there are none, or the last one is
-    /// being zero-filled.
+    /// Makes some of the regions that are reserved for the zero-filling thread available for
+    /// allocation. Returns `false` if none is left, or if the last one is being zero-filled right
+    /// now.
     fn use_more(&mut self) -> bool {
         let Some((regions, shared)) = &mut self.unwritten else { return false };
         let written = shared.first_unwritten().min(regions.end);
@@ -128,8 +133,8 @@ impl Allocator {
         }
     }
 
-    /// Marks blocks as used. `false` if one of them was used already: a block with two owners means
-    /// corruption.
+    /// Marks a range of blocks as used, during recovery. Returns `false` if a block was in use
+    /// already: a block with two owners means corruption.
     pub(crate) fn mark(&mut self, run: BlockRun) -> bool {
         assert!(self.contains(run), "only data blocks are allocated");
         let at = run.start - self.base;
@@ -196,11 +201,13 @@ impl Allocator {
         }
         while self.free - self.reserved_blocks() < n {
             if !self.use_more() {
-                // The last reserved region is being written at this moment.
+                // The allocation fails for now: the missing blocks are in the region that the
+                // zero-filling thread is writing.
                 return None;
             }
         }
-        // Fragmented: take the free runs of region after region.
+        // No contiguous range was found. Collect the longest free ranges, region by region, until
+        // there are enough blocks.
         let mut out: Vec<BlockRun> = Vec::new();
         let mut left = n;
         for r in (0..regions).map(|i| (open + i) % regions).collect::<Vec<_>>() {
@@ -223,7 +230,7 @@ impl Allocator {
         Some(out)
     }
 
-    /// Takes the first free run of `n` blocks in region `r`.
+    /// Allocates `n` contiguous blocks from the first free range of region `r` that is long enough.
     fn fit(&mut self, r: usize, n: u32) -> Option<BlockRun> {
         if u32::from(*self.region_free.get(r)?) < n || self.is_reserved(r) {
             return None;
@@ -235,7 +242,8 @@ impl Allocator {
     fn longest(&self, r: usize) -> Option<(u32, u32)> {
         self.free_runs(r).max_by_key(|(_, len)| *len)
     }
-    /// Free runs (start, length) of a region, relative to the data area.
+    /// Iterates over the ranges of free blocks in region `r`, as (first block, number of blocks),
+    /// counted from the start of the data area.
     fn free_runs(&self, r: usize) -> impl Iterator<Item = (u32, u32)> + '_ {
         let end = (r as u32 + 1) * REGION;
         let mut at = r as u32 * REGION;
@@ -247,7 +255,8 @@ impl Allocator {
             Some(run)
         })
     }
-    /// The next block in `[at, end)` whose bit is `used`, a word at a time.
+    /// Returns the first block in `[at, end)` that is in use if `used` is true, or free otherwise.
+    /// Scans the bitmap 64 bits at a time.
     fn next(&self, mut at: u32, end: u32, used: bool) -> Option<u32> {
         while at < end {
             let word = self.words[(at / 64) as usize];

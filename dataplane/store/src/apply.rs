@@ -13,7 +13,8 @@ use ebb_dataplane_protocol::{
 };
 
 impl Index {
-    /// Applies one record of journal batch `sequence`.
+    /// Applies one record to the index. `sequence` is the sequence number of the record's journal
+    /// batch.
     pub(crate) fn apply(&mut self, record: &Record, sequence: u64) {
         match record {
             Record::Write(w) => self.apply_write(w, sequence),
@@ -87,8 +88,9 @@ impl Index {
                 Ok(i) => x.marks[i].1 = x.marks[i].1.max(end),
                 Err(i) => x.marks.insert(i, (w.generation, end)),
             }
-            // Keeps at most 16 high-water marks by merging the oldest. That is safe: a mark under a
-            // higher generation can only overstate.
+            // Keep at most 16 high-water marks (the end offset of the writes of each write
+            // generation) by merging the two oldest. That is safe: a merged mark can only be too
+            // high, never too low.
             while x.marks.len() > 16 {
                 let (_, low) = x.marks.remove(0);
                 x.marks[0].1 = x.marks[0].1.max(low);
@@ -108,14 +110,16 @@ impl Index {
         });
     }
 
-    /// Fills gaps and older clean data. Never changes dirty data or newer content.
+    /// Adds blocks that were fetched from S3 to the index. They fill gaps and replace clean data of
+    /// an older object, but never dirty data or clean data of the same or a newer object.
     fn apply_fill(&mut self, f: &FillRecord) {
         let scope = self.scope_of((f.inode, f.chunk));
         let stale = self.inodes.get(&scope).is_some_and(|i| i.content() > f.content);
         let origin = Origin::Clean(f.content);
         let extents = Self::extents_of(f.first_block, &f.runs, &f.crcs, origin, f.tail);
         self.mutate((f.inode, f.chunk), |chunk, dropped| {
-            // Blocks of the fill that no extent uses in the end are dropped, too.
+            // List all fetched blocks for freeing. The blocks that an extent uses in the end are
+            // taken off the list again below.
             dropped.extend(f.runs.iter().copied());
             if stale {
                 return;
@@ -150,7 +154,8 @@ impl Index {
 
     fn apply_seal(&mut self, scope: Scope, g: Generation) {
         self.raise_min_generation(scope, g.next());
-        // Only a forged journal has more seals than this; a checkpoint could not hold them.
+        // Ignore the seal if this write generation is sealed already, or if the inode has too many
+        // seals. Only a forged journal has too many, and a checkpoint could not hold them.
         let done = |i: &Inode| i.seals().len() > SEALS_MAX || i.seals().iter().any(|s| s.0 == g);
         if self.inodes.get(&scope).is_some_and(done) {
             return;
@@ -165,7 +170,8 @@ impl Index {
                 .collect();
             if !pinned.is_empty() {
                 self.mutate(key, |chunk, dropped| {
-                    // An interrupted copy may have left pins whose seal was never copied.
+                    // Drop existing pinned extents of this write generation first: an interrupted
+                    // copy from another core may have left them without their seal.
                     unpin_where(chunk, |p| p == g, dropped);
                     chunk.pins.push(Pin { generation: g, extents: ExtentList(pinned) });
                 });
@@ -178,7 +184,8 @@ impl Index {
         });
     }
 
-    /// Drops pins and seals of generations up to `g`.
+    /// Drops an inode's seals for write generations up to `g`, and the extents that they pinned for
+    /// flushing.
     fn unpin(&mut self, scope: Scope, g: Generation) {
         if self.inodes.get(&scope).is_none_or(|i| !i.seals().iter().any(|s| s.0 <= g)) {
             return;
@@ -194,8 +201,8 @@ impl Index {
     fn apply_flush_done(&mut self, pg: PgId, d: &FlushDone) {
         let scope = Scope { inode: d.inode, pg };
         let Some(inode) = self.inodes.get(&scope) else { return };
-        // The object has only the data that was sealed here. Data at or above the minimum
-        // generation was not sealed.
+        // Only data that was sealed on this core is in the new S3 object. Data at or above the
+        // minimum write generation was not sealed, so it stays dirty.
         let flushed =
             |e: Generation, min_generation: Generation| e <= d.generation && e < min_generation;
         let min_generation = inode.min_generation;
@@ -203,8 +210,8 @@ impl Index {
             let start = key.1.start();
             self.mutate(key, |chunk, dropped| {
                 unpin_chunk(chunk, d.generation, dropped);
-                // Clean bytes of the old object are valid up to `old_valid_bytes`, which may be
-                // inside a block.
+                // Clip the cached data of the old S3 object at `old_valid_bytes`, which may be
+                // inside a block. Only the bytes before that offset are part of the new object.
                 let old = |e: &Extent| e.origin == Origin::Clean(d.old_content);
                 if d.old_content != d.content {
                     chunk.extents.truncate(d.old_valid_bytes.saturating_sub(start), dropped, old);
@@ -277,8 +284,9 @@ impl Index {
         }
     }
 
-    /// Replaces the chunk's dirty data, or the pins of one generation, by another core's. Drops
-    /// clean data, because the dirty data over it may differ between the two cores.
+    /// Replaces a chunk's dirty extents, or its pinned extents of one write generation, with those
+    /// copied from another core. Replacing the dirty extents also drops the clean data, because the
+    /// dirty data that covered it may differ between the two cores.
     fn apply_copy_list(&mut self, c: &CopyList, sequence: u64) {
         if let Some(entries) = &c.windows {
             self.replace_windows_of((c.inode, c.chunk), entries, sequence);
@@ -315,9 +323,9 @@ impl Index {
             x.seals.clone_from(&state.seals);
             x.marks.clone_from(&state.marks);
         });
-        // Drop clean data that is left from this core's earlier membership in the group. A repeated
-        // `FlushDone` would give it the new content id, although it lacks the dirty data that only
-        // other members held.
+        // Drop clean data that is left from this core's earlier membership in the placement group.
+        // A repeated `FlushDone` would mark that data as part of the new S3 object, although it
+        // lacks the writes that only other members got.
         for key in self.chunk_keys(scope) {
             self.mutate(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| match e.origin {
@@ -351,7 +359,7 @@ impl Index {
         keys.into_iter().for_each(|k| self.drop_clean(k));
     }
 
-    /// Drops everything of a group: clean, dirty and pinned.
+    /// Drops all data of a placement group from the index: clean, dirty, and pinned for a flush.
     fn drop_group(&mut self, pg: PgId) {
         let keys: Vec<_> = self.chunks.keys().filter(|k| self.pg_of(**k) == pg).copied().collect();
         for key in keys {
@@ -360,8 +368,9 @@ impl Index {
                 unpin_chunk(chunk, Generation(u64::MAX), dropped);
             });
         }
-        // Also drop seals and high-water marks. Seals without pins would count against the limit of
-        // seals, and marks without their data would make a file grow again.
+        // Also drop the inodes' seals and high-water marks (end offsets of unflushed writes). Seals
+        // without data would count against the limit of seals, and marks without data would make a
+        // file grow again.
         let known = self.inodes.iter().filter(|(scope, _)| scope.pg == pg);
         for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
             self.with_extra(scope, |extra| {
@@ -381,7 +390,8 @@ impl Index {
         }
     }
 
-    /// Moves blocks that are still at their old place. Releases targets that aren't needed.
+    /// Points a chunk's extents at the data blocks to which their data was copied from the journal.
+    /// Frees the target blocks whose data was overwritten or dropped meanwhile.
     fn apply_relocate(&mut self, inode: InodeId, chunk: ChunkIndex, moves: &[Move]) {
         let key = (inode, chunk);
         let mut moves = moves.to_vec();
@@ -428,9 +438,11 @@ fn unpin_chunk(chunk: &mut Chunk, g: Generation, dropped: &mut Vec<BlockRun>) {
     });
 }
 
-/// `moves` are sorted by `from`.
+/// Updates the extents of `list` to the new device blocks in `moves`, which must be sorted by
+/// `from`. Adds the old blocks to `dropped`.
 fn relocate_list(list: &mut ExtentList, moves: &[Move], dropped: &mut Vec<BlockRun>) {
-    // Split every extent that a move covers only in part.
+    // Split each extent that was relocated only in part, so that every extent either moves as a
+    // whole or stays.
     let mut splits = Vec::new();
     for e in &list.0 {
         let (start, end) = (e.location, e.run().end());

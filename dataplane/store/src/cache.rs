@@ -27,28 +27,31 @@ use crate::index::ChunkKey;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-/// The small queue's share of the clean bytes: one in this many.
+/// S3-FIFO's small queue is evicted from once it holds all clean blocks divided by this number.
 const SMALL_SHARE: u64 = 10;
-/// The share of the queue of returning chunks: one in this many. It must be long enough for readers
-/// to finish a chunk.
+/// The queue of chunks that are cached again after an eviction is evicted from once it holds all
+/// clean blocks divided by this number. It must be long enough for readers to finish a chunk.
 const BACK_SHARE: u64 = 25;
-/// Limit of the extra passes through the main queue that reads can earn a chunk.
+/// Maximum number of extra passes through S3-FIFO's main queue that a chunk can earn by being read
+/// again.
 const PASSES_MAX: u8 = 3;
-/// Further reads in the small queue that move a chunk to the main one.
+/// Number of repeated reads that promote a chunk from S3-FIFO's small queue to the main queue.
 const PROMOTED_AT: u8 = 1;
-/// Limit of the extra passes that one search for a victim grants. Beyond it the next chunk is
-/// evicted even if it was read again. Otherwise the first search after many reads could walk all
-/// chunks three times.
+/// Maximum number of times that one search for a chunk to evict spares a chunk because it was read
+/// again. After that, the next chunk is evicted regardless. Otherwise the first search after many
+/// reads could walk all chunks three times.
 const PASSES_PER_SEARCH: u32 = 4096;
-/// A read of a returning chunk counts as the same use if it follows within this many ticks.
+/// For a chunk that is cached again after an eviction, a repeated read within this many ticks of
+/// the cache's logical clock counts as the same use.
 const SAME_USE_TICKS: u32 = 16;
-/// The limit of [`LoadClassifier::skew`]. The cache notices a change of the load after about this
-/// many reads.
+/// Maximum absolute value of [`LoadClassifier::skew`]. The cache notices a change of the access
+/// pattern after about this many reads.
 const SKEW_MAX: i8 = 16;
-/// Stale queue entries up to this number never cause a sweep.
+/// Number of outdated entries that the eviction queues may always have without causing a cleanup.
 const STALE_ENTRIES_SLACK: usize = 4096;
 
-/// The cache's clock counts uses of chunks. It wraps, so only differences have a meaning.
+/// A time on the cache's logical clock, which advances by one with each use of a chunk. The clock
+/// wraps around, so only differences have a meaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tick(u32);
 
@@ -60,7 +63,7 @@ impl std::ops::Sub for Tick {
     }
 }
 
-/// The queue that a chunk is in.
+/// The eviction queue that a cached chunk is in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Queue {
     /// In no queue: the chunk has no clean data, or is being evicted.
@@ -71,35 +74,40 @@ pub(crate) enum Queue {
     Back,
 }
 
-/// The cache's state of a chunk, stored in the chunk.
+/// The eviction policy's state for one chunk. It is stored in the chunk's index entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Residency {
     pub(crate) place: Queue,
     passes: u8,
-    /// Block after the last one that was read.
+    /// The end block (exclusive) of the chunk's last read. A read that starts before it counts as a
+    /// new use.
     read_to: u16,
-    /// The last use.
+    /// When the chunk was last used, on the cache's logical clock.
     used: Tick,
 }
 
-/// The cache's access to the chunks.
+/// Lets the eviction policy look up chunks in the index.
 pub(crate) trait Chunks {
-    /// The cache's state of a chunk, and the chunk's number of clean blocks.
+    /// Returns the eviction policy's state for a chunk, and the chunk's number of clean blocks.
     fn entry(&mut self, key: &ChunkKey) -> Option<(&mut Residency, u32)>;
 }
 
-/// Classifies the load as skewed or cyclic, from the age of the chunks that are read in one queue.
+/// Classifies the reads in one eviction queue as skewed (recently used chunks are read again) or
+/// cyclic (long unused chunks are read, as in training epochs).
 #[derive(Debug, Default)]
 struct LoadClassifier {
-    /// The last use of the chunk that was last found at the queue's end.
+    /// The time of last use of the chunk that was most recently next in line for eviction from this
+    /// queue.
     oldest: Tick,
-    /// The last read of an *old* chunk: one that was unused at least half as long as the oldest.
+    /// When an *old* chunk was last read: one that had been unused at least half as long as the
+    /// chunk next in line for eviction.
     old_read_at: Tick,
-    /// The last read of a *young* chunk: unused for a sixteenth to a quarter of that time. Still
-    /// younger ones don't count, so that a few hot chunks don't hide epochs.
+    /// When a *young* chunk was last read: one that had been unused for a sixteenth to a quarter as
+    /// long as the chunk next in line for eviction. Still younger chunks don't count, so that a few
+    /// hot chunks don't hide a cyclic load.
     young_read_at: Tick,
-    /// Reads of young chunks minus reads of old chunks. Negative for cyclic loads, such as training
-    /// epochs.
+    /// Reads of recently used chunks minus reads of long unused chunks. Negative for cyclic loads,
+    /// such as training epochs.
     skew: i8,
 }
 
@@ -114,18 +122,20 @@ impl LoadClassifier {
     }
 }
 
-/// The queues.
+/// The eviction policy for clean chunks: its queues, and its memory of evicted chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
     small: VecDeque<ChunkKey>,
     main: VecDeque<ChunkKey>,
-    /// Returning chunks, each with its uses before the eviction.
+    /// The queue of chunks that are cached again after an eviction, each with its last two uses
+    /// before that eviction.
     back: VecDeque<(ChunkKey, Uses)>,
-    /// Clean blocks of the chunks in `small` and in `back`.
+    /// Number of clean blocks of the chunks in `small_queue`. The next field counts those in
+    /// `returning_queue`.
     small_blocks: u64,
     back_blocks: u64,
     now: Tick,
-    /// When a chunk last entered the small queue.
+    /// When a chunk last entered S3-FIFO's small queue, on the cache's logical clock.
     new_at: Tick,
     small_end: LoadClassifier,
     main_end: LoadClassifier,
@@ -148,12 +158,15 @@ impl Cache {
         }
     }
 
-    /// Notes that blocks were read from the device. A read that continues where the last one ended
-    /// belongs to the same use; otherwise one pass over a file would look like many.
+    /// Records that blocks `first..end` of a chunk were read from the device. A read that continues
+    /// where the last read ended belongs to the same use; otherwise one pass over a file would look
+    /// like many uses.
     pub(crate) fn read(&mut self, r: &mut Residency, first: u32, end: u32) {
         if first < u32::from(r.read_to) {
             let now = self.tick();
-            // Reads that come out of order look like a further use, too.
+            // Reads that arrive out of order look like a repeated use. So a chunk that is cached
+            // again after an eviction earns an extra pass only if some time has passed since its
+            // last read.
             if r.place != Queue::Back
                 || now - r.used > SAME_USE_TICKS.min(self.back.len() as u32 + 1)
             {
@@ -167,7 +180,8 @@ impl Cache {
         r.read_to = end.min(u32::from(u16::MAX)) as u16;
     }
 
-    /// The clean blocks of a chunk changed from `before` to `after`.
+    /// Records that a chunk's number of clean blocks changed from `before` to `after`. A chunk that
+    /// is in no eviction queue and now has clean data enters one.
     pub(crate) fn changed(&mut self, key: ChunkKey, r: &mut Residency, before: u32, after: u32) {
         if r.place != Queue::Out || after == 0 {
             return self.count(r.place, before, after);
@@ -182,20 +196,22 @@ impl Cache {
         if place == Queue::Small {
             self.new_at = used;
         }
-        // A read or write of its beginning brought the chunk here. Another read of the beginning is
-        // a further use.
+        // Treat the start of the chunk as already read, since a read or write brought the chunk
+        // into the cache. The next read of the start then counts as a repeated use.
         *r = Residency { place, read_to: r.read_to.max(1), used, ..*r };
         self.count(place, 0, after);
     }
 
-    /// The queue for a chunk that comes back after these uses.
+    /// Chooses the eviction queue for a chunk that is cached again after an eviction, from its last
+    /// `uses` before that eviction.
     fn place_after(&self, uses: Uses) -> Queue {
         let (away, main) = (self.now - uses.last, &self.main_end);
         if main.skew <= 0 || self.now - main.young_read_at > away {
             return Queue::Back;
         }
-        // The load is skewed, so S3-FIFO's rule applies. The age limit imitates S3-FIFO's ghost
-        // queue, which forgets sooner than ours.
+        // The load is skewed, so do as S3-FIFO does: a chunk that returns soon enters the main
+        // queue. The age limit imitates S3-FIFO's ghost queue, which forgets evicted chunks sooner
+        // than this cache does.
         if away < (self.now - main.oldest) / 4 * 3 { Queue::Main } else { Queue::Small }
     }
 
@@ -208,7 +224,8 @@ impl Cache {
         *blocks = *blocks + u64::from(after) - u64::from(before);
     }
 
-    /// Adds a chunk at startup, when its past use is unknown.
+    /// Adds a chunk that recovery found on the device to the main eviction queue, since its past
+    /// use is unknown.
     pub(crate) fn found(&mut self, key: ChunkKey, r: &mut Residency) {
         *r = Residency { place: Queue::Main, ..Residency::default() };
         self.main.push_back(key);
@@ -218,12 +235,14 @@ impl Cache {
         self.small.len() + self.main.len() + self.back.len()
     }
 
-    /// Whether enough entries are stale that a [`Self::sweep`] is worth its cost.
+    /// Whether the eviction queues have so many outdated entries that [`Self::sweep`] is worth its
+    /// cost. `chunks` is the number of chunks in the index.
     pub(crate) fn is_stale(&self, chunks: usize) -> bool {
         self.queued() > 2 * chunks + STALE_ENTRIES_SLACK
     }
 
-    /// Removes entries of chunks that were not evicted by [`Self::next`] (amortised, I9).
+    /// Removes outdated and duplicate entries from the eviction queues, such as those of deleted
+    /// chunks, so that the queues stay bounded (I9).
     pub(crate) fn sweep(&mut self, place: impl Fn(&ChunkKey) -> Queue) {
         let mut seen = std::collections::BTreeSet::new();
         let mut stays = |key: &ChunkKey, here| place(key) == here && seen.insert(*key);
@@ -232,8 +251,9 @@ impl Cache {
         self.back.retain(|(key, _)| stays(key, Queue::Back));
     }
 
-    /// Removes the next chunk to evict from its queue; returns it, its clean blocks and its former
-    /// queue. `clean_blocks`: of all chunks. `None`: no clean data is left.
+    /// Removes the next chunk to evict from its queue. Returns the chunk, its number of clean
+    /// blocks and its former queue, or `None` if no clean data is left. `clean_blocks` is the total
+    /// of all chunks.
     pub(crate) fn next(
         &mut self,
         clean_blocks: u64,
@@ -267,12 +287,12 @@ impl Cache {
         }
     }
 
-    /// The small queue, or else the main one.
+    /// Returns S3-FIFO's small queue if `place` is `Small`, and else the main queue.
     fn queue(&mut self, place: Queue) -> &mut VecDeque<ChunkKey> {
         if place == Queue::Small { &mut self.small } else { &mut self.main }
     }
 
-    /// The chunk that S3-FIFO evicts next. It stays at the end of its queue.
+    /// Returns the chunk that S3-FIFO would evict next, and leaves it at the front of its queue.
     fn victim(
         &mut self,
         clean_blocks: u64,
@@ -304,21 +324,23 @@ impl Cache {
         }
     }
 
-    /// Whether a returning chunk with these earlier uses is worth more than `victim`, the chunk
-    /// that S3-FIFO would evict.
+    /// Whether a chunk that is cached again after an eviction, with the earlier `uses`, is more
+    /// worth keeping than `victim`, the chunk that S3-FIFO would evict.
     fn displaces(&self, uses: Uses, r: &Residency, victim: Residency) -> bool {
         let age = |at: Tick| self.now - at;
-        // In a cyclic load, no other chunk is used three times between two uses of a chunk.
+        // Keep the returning chunk if it was read again, or was used twice since the victim's last
+        // use. In a cyclic load neither happens.
         if r.passes >= PROMOTED_AT
             || uses.before != uses.last && age(victim.used) > age(uses.before)
         {
             return true;
         }
         match victim.place {
-            // New chunks will soon push the victim out anyway. If no new chunks arrive, the victim
-            // may still be read.
+            // Evict the victim if new chunks keep arriving, since they would soon push it out
+            // anyway. Otherwise the victim may still be read.
             Queue::Small => age(self.new_at) < age(self.small_end.old_read_at),
-            // Since the chunk's last use nobody has read the victim, or any chunk of its age.
+            // Evict the victim if neither it nor any other long unused chunk was read since the
+            // returning chunk's last use before its eviction.
             _ => age(victim.used).min(age(self.main_end.old_read_at)) > age(uses.last),
         }
     }
@@ -329,7 +351,8 @@ impl Cache {
         self.main.push_back(key);
     }
 
-    /// Notes the eviction of a chunk that has left its queue. `before`: its last but one use.
+    /// Records the eviction of a chunk that has left its queue, so that the chunk is recognised if
+    /// it is cached again. `before` is the time of its second-to-last use.
     fn evict(
         &mut self,
         key: ChunkKey,
@@ -344,7 +367,8 @@ impl Cache {
         (key, clean, place)
     }
 
-    /// Returns a chunk whose eviction failed to its queue.
+    /// Puts a chunk back at the front of its eviction queue, after its eviction could not be
+    /// journaled.
     pub(crate) fn put_back(&mut self, key: ChunkKey, place: Queue, r: &mut Residency, clean: u32) {
         r.place = place;
         self.count(place, 0, clean);
@@ -356,14 +380,14 @@ impl Cache {
         }
     }
 
-    /// Notes a miss. If a cache with `more` further blocks would have had the chunk, returns the
-    /// number of misses that this sampled one represents; else 0. An estimate: only the sum over
-    /// many misses is accurate.
+    /// Records a cache miss, to estimate the benefit of a cache with `more` additional blocks. If
+    /// the chunk is in the sample and that cache would have had it, returns the number of misses
+    /// that this one stands for; else 0. Only the sum over many misses is accurate.
     pub(crate) fn missed(&mut self, key: &ChunkKey, more: u64) -> u64 {
         self.evicted.missed(self.hasher.hash_one(key), more)
     }
 
-    /// Heap bytes.
+    /// Returns the heap memory that the eviction policy uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let key = size_of::<ChunkKey>();
         crate::memory::block((self.small.capacity() + self.main.capacity()) * key)

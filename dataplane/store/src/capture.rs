@@ -18,31 +18,35 @@ use ebb_dataplane_protocol::{
 use std::ops::Bound;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"EBBC");
-/// Bytes of a page: one block of the device.
+/// Size in bytes of a checkpoint page: one block of the device.
 pub(crate) const PAGE_BYTES: usize = BLOCK;
-/// Bytes of a page's header.
+/// Size in bytes of the header of a checkpoint page.
 pub(crate) const PAGE_HEADER_BYTES: usize = 64;
 const PAYLOAD: usize = PAGE_BYTES - PAGE_HEADER_BYTES;
-/// Pages in one write: the maximum and the default (1 MiB).
+/// The maximum, and default, number of checkpoint pages in one device write (1 MiB).
 pub(crate) const PAGES_PER_WRITE: usize = 256;
 
-/// Encoded sizes, without the lists.
+/// Size in bytes of an inode's entry in a checkpoint, without its variable-length lists. The next
+/// constants give the sizes of the other entries.
 pub(crate) const INODE_BYTES: usize = 40;
 pub(crate) const SESSION_BYTES: usize = 32;
-/// Size of one applied write in a session.
+/// Size in bytes, in a checkpoint, of the entry of one applied write that a session keeps for
+/// detecting duplicates.
 pub(crate) const APPLIED_BYTES: usize = 30;
 const CHUNK_BYTES: usize = 24;
 const PIN_BYTES: usize = 16;
 const GLOBAL_BYTES: usize = 32;
 const PG_BYTES: usize = 24;
 
-/// Bytes that a chunk takes in the stream, not counting its current extents.
+/// Returns the bytes that a chunk takes in a checkpoint for its header and its pinned extents, that
+/// is, without its current extents.
 pub(crate) fn chunk_overhead(c: &Chunk) -> usize {
     let list = |l: &ExtentList| l.0.iter().map(Extent::encoded_len).sum::<usize>();
     CHUNK_BYTES + c.pins.iter().map(|p| PIN_BYTES + list(&p.extents)).sum::<usize>()
 }
 
-/// Stream bytes that fit into an area of `bytes`, after the global state and one spare page.
+/// Returns how many bytes of index entries fit into a checkpoint area of size `bytes`, leaving room
+/// for the state of `pgs` placement groups and one spare page.
 pub(crate) fn capacity(bytes: u64, pgs: usize) -> u64 {
     let pages = bytes / PAGE_BYTES as u64;
     (pages * PAYLOAD as u64).saturating_sub((GLOBAL_BYTES + pgs * PG_BYTES) as u64 + PAYLOAD as u64)
@@ -56,7 +60,7 @@ enum Cursor {
     End,
 }
 
-/// A checkpoint being written.
+/// The state of serialising the index into a checkpoint.
 #[derive(Debug)]
 pub(crate) struct Capture {
     pub(crate) number: u64,
@@ -143,7 +147,8 @@ impl Capture {
         }
     }
 
-    /// Takes the next write from the stream. Only the stream's last page may be partly full.
+    /// Packs the serialised index bytes into the pages of the next device write. A partly full page
+    /// is made only if `end` says that the whole index is serialised.
     fn pages(&mut self, end: bool) -> Option<AlignedBuf> {
         let full = (self.out.len() / PAYLOAD).min(self.pages_per_write);
         let take = if full < self.pages_per_write && end { self.out.len() } else { full * PAYLOAD };
@@ -174,7 +179,7 @@ impl Capture {
     }
 }
 
-/// Checks a page and returns its payload.
+/// Verifies a checkpoint page's header and checksums, and returns its payload.
 pub(crate) fn page_payload(
     page: &[u8],
     store: u128,
@@ -204,14 +209,14 @@ pub(crate) fn page_payload(
 }
 
 impl Index {
-    /// Starts to save the current state.
+    /// Starts to serialise the current state of the index as checkpoint `number`.
     pub(crate) fn begin_capture(&mut self, number: u64, store: u128) {
         let mut capture = Capture::new(number, store, self.pages_per_write);
         capture.global(self);
         self.capture = Some(capture);
     }
 
-    /// The next bytes to write; `None`: the stream is complete.
+    /// Returns the next checkpoint pages to write, or `None` if the whole index is written.
     pub(crate) fn capture_next(&mut self) -> Option<AlignedBuf> {
         let mut capture = self.capture.take()?;
         let mut budget = 65_536;
@@ -224,7 +229,8 @@ impl Index {
         let end = matches!(capture.cursor, Cursor::End);
         let mut bytes = capture.pages(end);
         while bytes.is_none() && !matches!(capture.cursor, Cursor::End) {
-            // The entries passed so far were saved before: go on until there are bytes to write.
+            // There is no full page yet, because the entries visited were already saved when they
+            // changed. Go on, since returning `None` would end the checkpoint.
             self.capture_entry(&mut capture);
             bytes = capture.pages(matches!(capture.cursor, Cursor::End));
         }
@@ -232,7 +238,8 @@ impl Index {
         bytes
     }
 
-    /// Saves the entry at the cursor and advances the cursor; `false` at the end.
+    /// Serialises the index entry at the checkpoint's cursor, unless it is saved already, and
+    /// advances the cursor. Returns `false` after the last entry.
     fn capture_entry(&mut self, c: &mut Capture) -> bool {
         fn after<K>(last: Option<K>) -> (Bound<K>, Bound<K>) {
             (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
@@ -273,7 +280,8 @@ impl Index {
         true
     }
 
-    /// Loads one entry, in any order; `None` if it is invalid.
+    /// Decodes one checkpoint entry and adds it to the index; entries may come in any order.
+    /// Returns `None` if the entry is invalid or incomplete.
     pub(crate) fn load_entry(&mut self, r: &mut Reader<'_>) -> Option<()> {
         match r.u8()? {
             1 => {
@@ -345,7 +353,7 @@ impl Index {
     }
 }
 
-/// The checkpoint of an empty store.
+/// Returns the pages of the checkpoint of an empty store.
 pub(crate) fn empty(number: u64, store: u128, index: &Index) -> AlignedBuf {
     let mut c = Capture::new(number, store, PAGES_PER_WRITE);
     c.global(index);

@@ -12,14 +12,16 @@ use crate::superblock::Superblock;
 use crate::types::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Blocks copied per relocation step (1 MiB).
+/// Maximum number of blocks that one checkpoint step copies from the journal to the data area (1
+/// MiB).
 const RELOCATE_BLOCKS: u32 = 256;
 
 /// The progress of a checkpoint.
 #[derive(Debug)]
 pub(crate) enum Checkpoint {
     Idle,
-    /// Live in-journal data below `until` is being moved to data blocks.
+    /// Live file data that is stored in the journal before position `until` is being moved to data
+    /// blocks.
     Relocating {
         until: u64,
         step: Relocation,
@@ -28,12 +30,12 @@ pub(crate) enum Checkpoint {
     },
     /// The index is being written.
     Saving(Saving),
-    /// Everything is written, the sync is next or in flight.
+    /// The whole index is written, and the device sync is the next step or in flight.
     Syncing {
         saving: Saving,
         in_flight: Option<CheckpointToken>,
     },
-    /// Copy `copy` of the superblock is next or in flight.
+    /// The write of superblock copy number `copy` is the next step or in flight.
     Superblocks {
         saving: Saving,
         copy: usize,
@@ -48,7 +50,8 @@ pub(crate) enum Relocation {
         token: CheckpointToken,
         moves: BTreeMap<ChunkKey, Vec<Move>>,
     },
-    /// Waits until the record of the moves is durable.
+    /// The data is copied; the relocation waits until the journal record of the new block addresses
+    /// is durable.
     Recorded(Ticket),
 }
 
@@ -78,9 +81,9 @@ impl Store {
         }
     }
 
-    /// Moves the live in-journal data of the journal to data blocks, like the first part of a
-    /// checkpoint, but doesn't save the index. Uses the same steps. Does nothing while a checkpoint
-    /// or another relocation runs.
+    /// Starts moving the live file data that is stored in the journal to data blocks, like the
+    /// first part of a checkpoint, but doesn't save the index. The caller drives this with
+    /// `checkpoint_step`. Does nothing while a checkpoint or another relocation runs.
     pub fn begin_relocation(&mut self) {
         if matches!(self.checkpoint, Checkpoint::Idle) && !self.failed {
             let until = self.journal.applied.at;
@@ -89,7 +92,7 @@ impl Store {
         }
     }
 
-    /// Whether in-journal data is being moved.
+    /// Whether file data is being moved from the journal to data blocks.
     pub fn is_relocating(&self) -> bool {
         matches!(self.checkpoint, Checkpoint::Relocating { .. })
     }
@@ -105,8 +108,8 @@ impl Store {
         CheckpointToken(self.next_id - 1)
     }
 
-    /// The next step. Call again after each `checkpoint_done` and, on `Wait`, after `batch_durable`
-    /// or `release`.
+    /// Returns the next I/O that the caller must do for the checkpoint. Call this again after each
+    /// `checkpoint_done` and, on `Wait`, after `batch_durable` or `release`.
     pub fn checkpoint_step(&mut self) -> CheckpointStep {
         if self.failed {
             return CheckpointStep::Wait;
@@ -152,7 +155,8 @@ impl Store {
             return wait(self, Relocation::Next);
         }
         let Some(moves) = self.plan_moves(until) else {
-            // The state is `Idle` already.
+            // No file data is left to move out of the journal. `checkpoint_step` has already reset
+            // the state to `Idle`, so a mere relocation ends here.
             return if then_save { self.begin_saving(until) } else { CheckpointStep::Idle };
         };
         if moves.is_empty() {
@@ -173,7 +177,8 @@ impl Store {
         CheckpointStep::Relocate { token, moves: list }
     }
 
-    /// Moves for the next step; `None`: no block below `until` is live.
+    /// Chooses the next journal blocks to move to the data area, and allocates their targets.
+    /// `None`: the journal has no live file data before position `until`.
     fn plan_moves(&mut self, until: u64) -> Option<BTreeMap<ChunkKey, Vec<Move>>> {
         let ranges = self.journal.blocks_between(self.journal.tail, until);
         let live = ranges.iter().flat_map(|r| self.index.in_journal.range(r.clone()));
@@ -196,7 +201,8 @@ impl Store {
             if left == 0 {
                 break;
             }
-            // Move blocks in the chunk's order, so that neighbours become one extent.
+            // Relocate the blocks in the order of their offsets in the chunk, so that neighbouring
+            // blocks end up in one extent.
             let mut sources: Vec<BlockRun> = Vec::new();
             let mut known: Vec<BlockRun> = Vec::new();
             let chunk = self.index.chunks.get(&key)?;
@@ -206,7 +212,8 @@ impl Store {
                     break;
                 }
                 if i >= current {
-                    // Pins share blocks with the current list and with each other.
+                    // Pinned extents may share blocks with the current extents and with each other.
+                    // Leave out the blocks that are already listed, so that none is copied twice.
                     known.clone_from(&sources);
                     normalise(&mut known);
                 }
@@ -220,8 +227,8 @@ impl Store {
                 continue;
             }
             let Some(targets) = self.alloc.alloc(n) else {
-                // A data block is reserved for each live in-journal block (`available`): this is a
-                // bug, not a full disk.
+                // This can't happen on a full disk, only through a bug: `available_blocks` reserves
+                // a data block for each live block in the journal.
                 debug_assert!(false, "relocation found no space");
                 break;
             };
@@ -233,7 +240,8 @@ impl Store {
 
     fn begin_saving(&mut self, until: u64) -> CheckpointStep {
         if self.index.counters.encoded > self.index_bytes_max() {
-            // Too many pins at once: flushes must finish first, and writers wait for the journal.
+            // The index doesn't fit into the checkpoint area, because too many extents are pinned
+            // for flushes. Wait until flushes finish; writers meanwhile wait for journal space.
             let step = Relocation::Next;
             self.checkpoint = Checkpoint::Relocating { until, step, then_save: true };
             return CheckpointStep::Wait;
@@ -280,7 +288,7 @@ impl Store {
         }
     }
 
-    /// Reports that the I/O of a step completed.
+    /// Reports that the I/O of the checkpoint step with `token` has completed.
     pub fn checkpoint_done(&mut self, token: CheckpointToken) -> Result<(), CompletionError> {
         let unknown = Err(CompletionError::Checkpoint(token));
         match std::mem::replace(&mut self.checkpoint, Checkpoint::Idle) {
@@ -313,7 +321,8 @@ impl Store {
                 } else {
                     self.number = saving.number;
                     self.checkpoints += 1;
-                    // Reads may still use the old part of the ring.
+                    // Free the old part of the journal only after the running reads have ended,
+                    // because they may still read file data from it.
                     self.deferred.push_back((self.next_id, Deferred::JournalTo(saving.until)));
                     self.drain_deferred();
                 }
@@ -327,7 +336,8 @@ impl Store {
     }
 }
 
-/// Pairs sources and targets, in order, and splits them into moves.
+/// Pairs the source blocks with the target blocks in order, and returns one move for each range
+/// that is contiguous on both sides.
 fn pair_up(sources: &[BlockRun], targets: &[BlockRun]) -> Vec<Move> {
     let mut out = Vec::new();
     let mut sources = sources.iter().copied();

@@ -14,7 +14,8 @@ use ebb_dataplane_protocol::control::{BATCH_MAX, FlushDone, PgHolding};
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::*;
 
-/// Empty scopes may take one part in this many of the index space that is available to writes.
+/// Index entries of inodes without data may take at most the index space for writes divided by this
+/// number.
 const EMPTY_SCOPES_SHARE: u64 = 4;
 
 impl Store {
@@ -26,23 +27,23 @@ impl Store {
         self.control(Record::Node { node }, true, |_| {}).map(Some)
     }
 
-    /// The lowest generation that may write, by all appended records, durable or not. It is above
-    /// every sealed or truncated generation, and not below the generation of any accepted write
-    /// (R7).
+    /// Returns the lowest write generation that the store accepts for the inode, counting all
+    /// appended records, durable or not. It is above every sealed or truncated generation, and not
+    /// below the generation of any accepted write (R7).
     pub fn min_generation(&self, scope: Scope) -> Generation {
         let durable =
             self.index.inodes.get(&scope).map_or(Generation(0), Inode::highest_generation);
         let appended = self.pending_writes.get(&scope).map_or(Generation(0), |t| t.highest);
         self.fenced_below(scope).max(durable).max(appended)
     }
-    /// The minimum generation as raised by seals, truncates and fences alone. Dirty data below it
-    /// was sealed.
+    /// Returns the minimum write generation as raised by seals, truncates and fences alone, not by
+    /// writes. Dirty data of lower generations was sealed.
     fn fenced_below(&self, scope: Scope) -> Generation {
         let durable = self.index.inodes.get(&scope).map_or(Generation(0), |i| i.min_generation);
         self.pending_controls.get(&scope).map_or(durable, |h| h.min_generation)
     }
-    /// Groups in which the store has an entry, an appended record or a plan of the inode,
-    /// ascending.
+    /// Returns the (inode, placement group) pairs, in ascending order, for which the store has an
+    /// index entry, an appended control record, or a write or cache fill in flight.
     pub fn scopes(&self, inode: InodeId) -> Vec<Scope> {
         let all = Scope { inode, pg: PgId(0) }..=Scope { inode, pg: PgId(u16::MAX) };
         let pending_controls = self.pending_controls.range(all).map(|(scope, _)| *scope);
@@ -55,17 +56,18 @@ impl Store {
         known.dedup();
         known
     }
-    /// The scope of a chunk.
+    /// Returns the inode together with the placement group that the chunk belongs to.
     pub fn scope_of(&self, inode: InodeId, chunk: ChunkIndex) -> Scope {
         self.index.scope_of((inode, chunk))
     }
-    /// The newest content id in any durable layout or flush result of the inode, in any group. A
-    /// layout with an older content id can't tell which bytes are holes: data that was dirty under
-    /// that layout may be clean now.
+    /// Returns the newest content id (the version of the file's S3 object) in any durable layout or
+    /// flush result of the inode, in any placement group. A file layout with an older content id
+    /// can't tell which bytes are holes: data that was dirty under that layout may be clean now.
     pub fn content(&self, inode: InodeId) -> ContentId {
         self.index.content(inode)
     }
-    /// Version of the newest layout appended (durable or not), and whether it is durable.
+    /// Returns the version of the inode's newest file layout that was appended to the journal, and
+    /// whether that layout is durable.
     pub fn layout_version(&self, scope: Scope) -> (LayoutVersion, bool) {
         let durable = self.index.inodes.get(&scope).map_or(LayoutVersion(0), |i| i.layout);
         match self.pending_controls.get(&scope) {
@@ -74,8 +76,9 @@ impl Store {
         }
     }
 
-    /// Seals generation `g`: raises the minimum generation to g+1 and pins Dirty(<= g). When that
-    /// is durable, [`Store::sealed`] returns the result.
+    /// Seals write generation `g` of an inode for a flush: refuses further writes of generations up
+    /// to `g`, and pins their dirty data. Once the seal is durable, [`Store::sealed`] returns the
+    /// result.
     ///
     /// The pending truncates of the newest layout must have been appended before (`apply_layout`).
     /// A truncate after the seal shortens the current data but not the pins, and `flush_done` would
@@ -102,7 +105,8 @@ impl Store {
         .map(Some)
     }
 
-    /// The result of the durable seal of `g`; `None` if `g` is not sealed here.
+    /// Returns the dirty byte ranges that the durable seal of write generation `g` pinned, and
+    /// their end offset. `None` if `g` is not sealed here.
     pub fn sealed(&self, scope: Scope, g: Generation) -> Option<Sealed> {
         let known = self.index.inodes.get(&scope)?;
         let high_water = known.seals().iter().find(|s| s.0 == g)?.1;
@@ -119,9 +123,10 @@ impl Store {
         Some(Sealed { extents, high_water })
     }
 
-    /// Applies the commit of the flush of `g`. Dirty(<= g) becomes clean under the new content, and
-    /// so does clean data of the old content below `old_valid_bytes`. Other clean data and the pins
-    /// of <= g are dropped.
+    /// Records that a flush has stored a write generation in S3. Dirty data up to that generation
+    /// becomes clean data of the new object, and so does clean data of the old object below
+    /// `old_valid_bytes`. Other clean data and the pinned extents up to that generation are
+    /// dropped.
     pub fn flush_done(
         &mut self,
         pg: PgId,
@@ -146,8 +151,9 @@ impl Store {
             || self.writes.values().any(|w| w.scope == scope && w.op.generation <= g)
     }
 
-    /// The flush of `g` was aborted: drops the pins of <= g. The data stays dirty, and the minimum
-    /// generation doesn't change.
+    /// Records that the flush of write generation `g` was aborted: drops the extents that were
+    /// pinned for generations up to `g`. The data stays dirty, and the minimum generation doesn't
+    /// change.
     pub fn flush_aborted(
         &mut self,
         scope: Scope,
@@ -161,10 +167,10 @@ impl Store {
         self.control(Record::FlushAborted { scope, generation: g }, true, |_| {}).map(Some)
     }
 
-    /// Installs a newer layout. Applies its pending truncates, each of which raises the minimum
-    /// generation past its own. Then drops clean data of older content ids, and past `valid_bytes`.
-    /// `Ok(None)`: there is nothing to wait for, because the layout is old and durable, or changes
-    /// nothing here.
+    /// Journals a newer file layout. Applies its pending truncates, each of which also makes the
+    /// store refuse writes up to the truncate's write generation. Then drops clean data of older S3
+    /// objects, and clean data past `valid_bytes`. `Ok(None)`: there is nothing to wait for,
+    /// because the layout is already durable, or changes nothing here.
     pub fn apply_layout(&mut self, layout: &LayoutUpdate) -> Result<Option<Ticket>, ControlError> {
         if layout.truncates.len() > PENDING_TRUNCATES_MAX {
             return Err(ControlError::Malformed("more truncates than a layout has"));
@@ -201,7 +207,8 @@ impl Store {
         self.writes.values().any(|w| w.scope == scope)
     }
 
-    /// Raises the minimum generation of a scope (for fences).
+    /// Raises the lowest write generation that the store accepts for an inode in one placement
+    /// group, to fence off older writers.
     pub fn set_min_generation(
         &mut self,
         scope: Scope,
@@ -217,8 +224,8 @@ impl Store {
         .map(Some)
     }
 
-    /// Drops everything of the scope after the inode was deleted. Its writes and fills in flight
-    /// are refused at commit.
+    /// Drops all data and state of a deleted inode in one placement group. The inode's writes and
+    /// cache fills in flight are refused when they are committed.
     pub fn drop_inode(&mut self, scope: Scope) -> Result<Option<Ticket>, ControlError> {
         let busy = self.writes_of(scope) || self.fills.values().any(|f| f.scope == scope);
         if !busy
@@ -233,23 +240,26 @@ impl Store {
         Ok(Some(ticket))
     }
 
-    /// Removes the *empty* scopes, which have only a minimum generation, a layout version and a
-    /// content id left. The caller must refuse all grants that these scopes would have refused
-    /// (R96).
+    /// Removes the index entries of inodes without data (*empty scopes*), which have only a minimum
+    /// write generation, a layout version and a content id left. From then on, the caller must
+    /// itself refuse all grants that these entries would have refused (R96).
     pub fn forget_empty_scopes(&mut self) -> Result<Option<Ticket>, ControlError> {
         if self.index.counters.empty_scopes == 0 {
             return Ok(None);
         }
         self.control(Record::ForgetEmptyScopes, true, |_| {}).map(Some)
     }
-    /// Whether the scope has no durable data, seal or high-water mark.
+    /// Whether the store has no durable data, seal or record of unflushed writes for this inode in
+    /// this placement group.
     pub fn is_empty_scope(&self, scope: Scope) -> bool {
         self.index.inodes.get(&scope).is_none_or(Inode::is_empty_scope)
     }
-    /// Whether empty scopes take too much of the index, on the device or in RAM.
+    /// Whether the entries of inodes without data take too much of the index, on the device or in
+    /// RAM.
     pub fn has_many_empty_scopes(&self) -> bool {
         let empty_scopes = self.index.counters.empty_scopes * EMPTY_SCOPES_SHARE;
-        // On the device, half of the index is reserved for pins.
+        // Compare with half of the index space on the device, because the other half is reserved
+        // for extents that are pinned for flushes.
         empty_scopes * crate::capture::INODE_BYTES as u64 > self.index_bytes_max() / 2
             || empty_scopes * crate::memory::INODE > self.memory_bytes_max
     }
@@ -264,7 +274,8 @@ impl Store {
         }
     }
 
-    /// Freezes a group: refuses its writes from now on, also those already planned.
+    /// Freezes a placement group before it moves to other nodes: refuses its writes from now on,
+    /// including writes that are already planned.
     pub fn freeze(&mut self, pg: PgId, epoch: PgEpoch) -> Result<Option<Ticket>, ControlError> {
         self.check_pg(pg)?;
         if self.index.frozen(pg) == Some(epoch) && self.frozen(pg) == Some(epoch) {
@@ -275,7 +286,8 @@ impl Store {
         self.pg_pending[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
     }
-    /// Lifts a freeze of this epoch; another epoch's freeze stays.
+    /// Allows writes to a placement group again, if the group was frozen in `epoch`. A freeze of
+    /// another epoch stays.
     pub fn thaw(&mut self, pg: PgId, epoch: PgEpoch) -> Result<Option<Ticket>, ControlError> {
         self.check_pg(pg)?;
         if self.frozen(pg) != Some(epoch) {
@@ -286,8 +298,9 @@ impl Store {
         self.pg_pending[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
     }
-    /// Releases a group that other nodes hold as of `epoch`, with its clean data and its freeze.
-    /// Refused while it has dirty data, pins or writes in flight. Frozen until that is durable.
+    /// Drops the clean data and the freeze of a placement group that other nodes hold from `epoch`
+    /// on. Refused while the group has dirty data, pinned extents or writes in flight. The group
+    /// stays frozen until the release is durable.
     pub fn release_pg(&mut self, pg: PgId, epoch: PgEpoch) -> Result<Option<Ticket>, ControlError> {
         self.check_pg(pg)?;
         let state = &self.index.pgs[usize::from(pg.0)];
@@ -298,13 +311,13 @@ impl Store {
         }
         self.append_group_removal(pg, epoch, Record::Release { pg, epoch })
     }
-    /// Drops a group that moved to other nodes as of `epoch` without this node's acknowledgement
-    /// (R24). Its data here, even if dirty or pinned, is in S3, at other nodes, or was given up.
-    /// Refused only while writes to the group are in flight.
+    /// Drops a placement group that moved to other nodes as of `epoch` without this node's
+    /// acknowledgement (R24). Its data here, even if dirty or pinned, is in S3, at other nodes, or
+    /// was given up. Refused only while writes to the group are in flight.
     ///
-    /// If `was_in_sync`, this copy was complete until that epoch, and its clean data goes to the
-    /// handover cache. An incomplete copy is not kept, because its clean data may have the wrong
-    /// content ids.
+    /// If `was_in_sync`, this core had a complete copy of the group until that epoch, and the clean
+    /// data goes to the handover cache, from which the new primary can read it. An incomplete copy
+    /// is not kept, because its clean data may have the wrong content ids.
     pub fn discard_pg(
         &mut self,
         pg: PgId,
@@ -334,11 +347,13 @@ impl Store {
         self.fills.values_mut().filter(|f| f.scope.pg == pg).for_each(|f| f.dropped = true);
         Ok(Some(ticket))
     }
-    /// Epoch of the group's freeze, durable or not.
+    /// Returns the epoch in which the placement group was frozen, whether or not the freeze is
+    /// durable yet. `None`: the group is not frozen.
     pub fn frozen(&self, pg: PgId) -> Option<PgEpoch> {
         self.frozen.get(usize::from(pg.0)).copied().flatten()
     }
-    /// What the store holds of a group.
+    /// Returns how much dirty and pinned data the store has of a placement group, and whether the
+    /// group is frozen.
     pub fn pg_status(&self, pg: PgId) -> PgHolding {
         let Some(state) = self.index.pgs.get(usize::from(pg.0)) else {
             return PgHolding::default();
@@ -353,9 +368,9 @@ impl Store {
 
     // --- eviction --------------------------------------------------------------------------------
 
-    /// Appends evictions of about `bytes` of clean chunks, in the cache's order. The space is free
-    /// once the ticket is durable and no reader uses it. `None`: no clean data is left that isn't
-    /// being evicted already.
+    /// Evicts about `bytes` of clean chunks, in the eviction policy's order. Returns the bytes
+    /// evicted and a journal ticket; the space is free once that ticket is durable and no read uses
+    /// the blocks. `None`: no clean data is left that isn't being evicted already.
     pub fn evict(&mut self, bytes: u64) -> Result<Option<(u64, Ticket)>, ControlError> {
         const CHUNKS_PER_CALL: usize = 256;
         let want = bytes.div_ceil(BLOCK as u64);
@@ -387,8 +402,9 @@ impl Store {
         Ok(last.map(|t| (got * BLOCK as u64, t)))
     }
 
-    /// Notes that a read missed `bytes` of a chunk, and returns how many of them would be here if
-    /// the store had `more_bytes` more. An estimate: the sum over many misses is right.
+    /// Records that a read did not find `bytes` of a chunk in the cache. Returns an estimate of how
+    /// many of these bytes a store with `more_bytes` of extra capacity would have had. Only the sum
+    /// over many misses is accurate.
     pub fn missed(
         &mut self,
         inode: InodeId,

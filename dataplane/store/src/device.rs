@@ -8,7 +8,7 @@ use std::io;
 /// that `O_DIRECT` files can implement it.
 #[allow(clippy::len_without_is_empty, reason = "a device is never empty")]
 pub trait OpenDevice {
-    /// Bytes of the device.
+    /// Returns the size of the device in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Fills `buf` from `offset`.
     fn read_at(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
@@ -26,10 +26,10 @@ pub struct AlignedBuf {
 }
 
 impl AlignedBuf {
-    /// `len` zero bytes.
+    /// Allocates an aligned buffer of `len` zero bytes.
     pub fn zeroed(len: usize) -> Self {
         let bytes = vec![0u8; len + BLOCK];
-        // The Vec is never resized, so its heap block never moves.
+        // The alignment stays valid: the Vec is never resized, so its heap block never moves.
         let start = bytes.as_ptr().align_offset(BLOCK);
         assert!(start <= BLOCK, "align_offset of a byte pointer is bounded");
         Self { bytes, start, len }
@@ -63,12 +63,12 @@ impl std::fmt::Debug for AlignedBuf {
     }
 }
 
-/// One write of `format`.
+/// One of the device writes that create an empty store, as returned by `format`.
 #[derive(Debug)]
 pub struct DeviceWrite {
     /// Device offset, a multiple of 4096.
     pub offset: u64,
-    /// Aligned bytes.
+    /// The bytes to write, aligned for direct I/O.
     pub bytes: AlignedBuf,
 }
 

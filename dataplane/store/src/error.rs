@@ -14,37 +14,37 @@ pub enum OpenError {
     /// The store belongs to another cluster.
     #[error("the store belongs to cluster {found}, not to {expected}")]
     OtherCluster {
-        /// In the superblock.
+        /// The cluster id in the superblock.
         found: ClusterId,
         /// The caller's cluster.
         expected: ClusterId,
     },
-    /// Another version of the format.
+    /// The store was written with another version of the on-disk format.
     #[error("the store has format version {found}, this program reads version {expected}")]
     OtherVersion {
-        /// In the superblock.
+        /// The format version in the superblock.
         found: u32,
-        /// [`crate::geometry::FORMAT_VERSION`].
+        /// The format version that this program reads: [`crate::geometry::FORMAT_VERSION`].
         expected: u32,
     },
-    /// A feature that this program does not know.
+    /// The superblock has feature bits that this program does not know.
     #[error("the store uses features that this program does not know (bits {bits:#x})")]
     UnknownFeatures {
-        /// In the superblock.
+        /// The feature bits in the superblock.
         bits: u64,
     },
     /// The device is shorter than when it was formatted.
     #[error("the device has {found} bytes, the store was made on {expected}: it was cut short")]
     Shorter {
-        /// Bytes now.
+        /// The device's size now, in bytes.
         found: u64,
-        /// Bytes at format time.
+        /// The device's size when it was formatted, in bytes.
         expected: u64,
     },
     /// Fewer than two identical valid superblocks.
     #[error("the superblocks are damaged: {valid} of 4 readable, no two agree")]
     Superblocks {
-        /// Readable ones.
+        /// Number of superblock copies that are valid.
         valid: usize,
     },
     /// A page of the live checkpoint is damaged.
@@ -57,16 +57,17 @@ pub enum OpenError {
         /// The kind of damage.
         reason: String,
     },
-    /// A batch is damaged, but later ones exist: not a torn tail, acknowledged data is lost.
+    /// A journal batch is damaged, but later batches exist. So this is not a write torn by a crash:
+    /// acknowledged data is lost.
     #[error(
         "the journal is damaged at batch {missing} (byte {offset}): batch {later} exists after it"
     )]
     Journal {
-        /// Sequence of the batch that cannot be read.
+        /// Sequence number of the journal batch that cannot be read.
         missing: u64,
-        /// Where the damaged batch should be.
+        /// The device offset at which the damaged journal batch should be.
         offset: u64,
-        /// Sequence of a later batch that can be read.
+        /// Sequence number of a later journal batch that can be read.
         later: u64,
     },
     /// The checksum is valid, but the contents are impossible: a bug or a forgery.
@@ -77,7 +78,7 @@ pub enum OpenError {
     Io {
         /// The operation that failed.
         doing: &'static str,
-        /// The cause.
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
@@ -116,20 +117,20 @@ impl OpenError {
 /// Why a device can't be formatted with this geometry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GeometryError {
-    /// Too small.
+    /// The device is too small for a store.
     #[error("a store needs at least {least} bytes, the device has {found}")]
     TooSmall {
-        /// Bytes needed.
+        /// The minimum size of the device, in bytes.
         least: u64,
-        /// Bytes given.
+        /// The actual size of the device, in bytes.
         found: u64,
     },
-    /// A part is not aligned, too small or too large.
+    /// A parameter of the geometry is not aligned, too small or too large.
     #[error("{what} is {found}, must be {rule}")]
     Bad {
-        /// The part.
+        /// The name of the parameter.
         what: &'static str,
-        /// Its value.
+        /// The value that the parameter has.
         found: u64,
         /// The allowed values.
         rule: &'static str,
@@ -139,24 +140,26 @@ pub enum GeometryError {
 /// What a refused mutation has to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitFor {
-    /// The same (session, sequence), or an overlapping write, is in flight. Retry after
-    /// `batch_durable` returned any ticket or any plan was aborted.
+    /// A write with the same session and sequence number, or to overlapping blocks, is in flight.
+    /// Retry after `batch_durable` returned any ticket, or after any write was aborted.
     Overlap,
     /// A control record of the inode is not durable yet: retry after the next `batch_durable`.
     Control,
     /// The journal is full until a checkpoint completes: drive `checkpoint_step`.
     Journal,
-    /// Too many records wait for a batch: take a batch.
+    /// Too many records wait to be written to the journal. Retry after `take_batch`.
     Backlog,
 }
 
 /// Why a write or fill was refused. Its plan, if there was one, is dropped and its space is free.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// Empty, or past the chunk's end, or more checksums or bytes than planned.
+    /// The write is empty, reaches past the chunk's end, or has other checksums or bytes than
+    /// planned.
     #[error("malformed write: {0}")]
     Malformed(&'static str),
-    /// The generation is sealed or truncated.
+    /// The write's generation is below the inode's minimum, for example because that generation was
+    /// sealed for a flush or truncated.
     #[error("generation is below the minimum generation {min_generation}")]
     StaleGeneration {
         /// The lowest generation that may write.
@@ -165,49 +168,52 @@ pub enum WriteError {
     /// The placement group is frozen.
     #[error("placement group {pg} is frozen in epoch {epoch}")]
     Frozen {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch of the freeze.
+        /// The placement group's epoch in which it was frozen.
         epoch: PgEpoch,
     },
-    /// This (session, sequence) is applied and durable. Reply that it is done, under the given
-    /// generation (R19).
+    /// The write with this session and sequence number is already applied and durable. Reply with
+    /// success, and the given write generation (R19).
     #[error("already applied under generation {generation}")]
     Duplicate {
         /// The generation under which the write was applied.
         generation: Generation,
     },
-    /// The session said that it has the answer to this sequence: the write is refused.
+    /// The write is a late duplicate: its session has already confirmed that it received the reply
+    /// for this sequence number.
     #[error("the session already has the answer to this write")]
     Answered,
     /// The write has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(WaitFor),
-    /// No space. If `evictable` > 0, call `evict` and retry when its ticket is durable. Else wait
-    /// for flushes.
+    /// The device or the index has no space. If `evictable` > 0, call `evict` and retry when the
+    /// eviction is durable. Otherwise only flushes can free space.
     #[error("no space for {needed} bytes ({evictable} can be evicted)")]
     NoSpace {
-        /// Bytes needed.
+        /// Number of bytes that must be free.
         needed: u64,
         /// Clean bytes that can be evicted.
         evictable: u64,
     },
-    /// The session has too many unanswered sequences: it must raise `answered_below`.
+    /// The session has too many writes whose replies it has not confirmed. It must raise
+    /// `answered_below` first.
     #[error("the session's window of unanswered writes is full")]
     WindowFull,
     /// The inode was dropped while the write was in flight.
     #[error("the inode was dropped")]
     Dropped,
-    /// In-journal bytes do not match their checksum.
+    /// The data of a small write, which would be stored in the journal, does not match its
+    /// checksum.
     #[error("block {block} of the payload does not match its checksum")]
     Corrupt {
-        /// Block of the chunk.
+        /// The number of the mismatching block within the chunk.
         block: u32,
     },
-    /// No such plan.
+    /// No write with this id is planned and uncommitted.
     #[error("unknown write plan {0:?}")]
     UnknownWrite(WriteId),
-    /// No such plan.
+    /// No cache fill with this id is planned and uncommitted.
     #[error("unknown fill plan {0:?}")]
     UnknownFill(FillId),
     /// A device error happened earlier: nothing is written any more.
@@ -221,42 +227,46 @@ pub enum ControlError {
     /// The mutation has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(WaitFor),
-    /// A FlushDone for a generation that has dirty data here but was not sealed here.
+    /// A flush of a write generation was reported as done, but this store has dirty data of that
+    /// generation which was never sealed.
     #[error("inode {inode}: generation {generation} is not sealed here")]
     NotSealed {
-        /// The inode.
+        /// The inode that was flushed.
         inode: InodeId,
-        /// The generation.
+        /// The write generation that was flushed.
         generation: Generation,
     },
-    /// Too many generations of the inode are pinned at once: finish or abort a flush.
+    /// The inode has too many write generations sealed at once. A flush must finish or abort first.
     #[error("inode {inode} has too many sealed generations")]
     TooManySeals {
-        /// The inode.
+        /// The inode that was to be sealed.
         inode: InodeId,
     },
-    /// A group can't be released while it has dirty data, pins, or writes in flight.
+    /// The placement group can't be released, because it has dirty data, data pinned for a flush,
+    /// or writes in flight.
     #[error("placement group {pg} still holds {dirty_bytes} dirty bytes and {pins} pins")]
     StillDirty {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Dirty bytes.
+        /// Number of dirty bytes that the placement group still has here.
         dirty_bytes: u64,
-        /// Pinned inodes (plus writes in flight).
+        /// Number of inodes with data pinned for a flush, or else the number of writes in flight.
         pins: u64,
     },
-    /// The windows of a group can be read only while it is frozen: else they may still change.
+    /// A placement group's deduplication entries were requested while the group is not frozen, so
+    /// they could still change.
     #[error("placement group {pg} is not frozen in epoch {epoch}")]
     NotFrozen {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// The epoch.
+        /// The epoch in which the placement group should have been frozen.
         epoch: PgEpoch,
     },
-    /// The index is too full to take over windows.
+    /// The index has no room for the deduplication entries of a placement group that moves here.
     #[error("no room in the index")]
     NoRoom,
-    /// The group number is past the store's count, or the layout has too many pending truncates.
+    /// The request is invalid: for example, its placement group doesn't exist, or its file layout
+    /// has too many pending truncates.
     #[error("malformed request: {0}")]
     Malformed(&'static str),
     /// A device error happened earlier.
@@ -267,10 +277,10 @@ pub enum ControlError {
 /// The caller misused a completion call: a bug of the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CompletionError {
-    /// Not the batch in flight.
+    /// The journal batch that was reported as complete is not the one in flight.
     #[error("{0:?} is not the batch in flight")]
     Batch(BatchId),
-    /// Not the checkpoint step in flight.
+    /// The checkpoint step that was reported as complete is not the one in flight.
     #[error("{0:?} is not the checkpoint step in flight")]
     Checkpoint(CheckpointToken),
 }
@@ -278,7 +288,7 @@ pub enum CompletionError {
 /// Why formatting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// The sizes do not fit.
+    /// The sizes of the store's areas are invalid, or don't fit on the device.
     #[error(transparent)]
     Geometry(#[from] GeometryError),
     /// The device failed.

@@ -12,29 +12,32 @@
 use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::VecDeque;
 
-/// Evictions remembered.
+/// Maximum number of evictions that the sample remembers.
 const SAMPLE_MAX: usize = 4_096;
 
-/// The sample of evicted chunks.
+/// A sample of recently evicted chunks, used to estimate how many misses a larger cache would
+/// avoid.
 #[derive(Debug, Default)]
 pub(crate) struct Evicted {
-    /// Hash of the chunk, and the eviction's number; oldest first.
+    /// The sampled evictions, oldest first, as (hash of the chunk, sequence number of the
+    /// eviction).
     queue: VecDeque<(u64, u64)>,
-    /// By hash: the number of the chunk's last eviction, and its blocks. 0 blocks: the chunk is
-    /// cached again.
+    /// For each sampled chunk, by hash: the sequence number of its last eviction, and its number of
+    /// blocks. 0 blocks means that the chunk is cached again.
     chunks: HashMap<u64, (u64, u64)>,
-    /// The last eviction's number.
+    /// The sequence number of the last sampled eviction.
     last: u64,
-    /// Blocks of `chunks`.
+    /// The total number of blocks of the evicted chunks in the sample.
     blocks: u64,
-    /// By how many blocks the larger cache exceeds the real one.
+    /// By how many blocks the simulated larger cache exceeds the real cache.
     extra_blocks: u64,
-    /// Zero bits at the end of a sampled hash.
+    /// A chunk is sampled only if its hash ends in this many zero bits, so the sampling rate is 1
+    /// in 2 to this power.
     zeros: u32,
 }
 
 impl Evicted {
-    /// Notes an eviction.
+    /// Records the eviction of the chunk with this hash, if the chunk belongs to the sample.
     pub(crate) fn add(&mut self, hash: u64, blocks: u32) {
         if hash.trailing_zeros() < self.zeros {
             return;
@@ -63,7 +66,8 @@ impl Evicted {
         }
     }
 
-    /// Forgets evictions that later ones replaced. If that is not enough, halves the sampling rate.
+    /// Shrinks the sample: forgets evictions of chunks that were evicted again later. If that is
+    /// not enough, halves the sampling rate.
     fn shorten(&mut self) {
         let chunks = &mut self.chunks;
         self.queue.retain(|(hash, number)| chunks.get(hash).is_some_and(|c| c.0 == *number));
@@ -75,9 +79,9 @@ impl Evicted {
         }
     }
 
-    /// Notes a miss, after which the chunk is cached again. If a cache with `extra_blocks` further
-    /// blocks would have had the chunk, returns the number of misses that this sampled one
-    /// represents; else 0. Further misses in the same chunk count as well.
+    /// Records a cache miss, after which the chunk is cached again. If the chunk is in the sample,
+    /// a cache with `extra_blocks` more blocks would have had it; then returns the number of misses
+    /// that this one stands for, else 0. Further misses in the same chunk count as well.
     pub(crate) fn missed(&mut self, hash: u64, extra_blocks: u64) -> u64 {
         self.extra_blocks = extra_blocks;
         let Some((_, blocks)) = self.chunks.get_mut(&hash) else { return 0 };
@@ -85,7 +89,7 @@ impl Evicted {
         1 << self.zeros
     }
 
-    /// Heap bytes.
+    /// Returns the heap memory that the sample uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         crate::memory::block(self.queue.capacity() * size_of::<(u64, u64)>())
             + crate::memory::block(self.chunks.capacity() * (size_of::<[u64; 3]>() + 1) * 8 / 7)

@@ -9,7 +9,7 @@ use crate::types::{BLOCK, CHUNK_BLOCKS};
 use ebb_dataplane_protocol::{ContentId, Generation};
 use std::ops::Range;
 
-/// Contiguous device blocks, by absolute block number.
+/// A range of contiguous device blocks, numbered from the start of the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BlockRun {
     pub(crate) start: u32,
@@ -25,12 +25,13 @@ impl BlockRun {
     }
 }
 
-/// Where the bytes of an extent come from.
+/// Whether an extent's data is a cached copy of S3 data, or was written by a client and is not
+/// flushed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The bytes are in S3, in the object with this content id.
     Clean(ContentId),
-    /// Written here under this generation, not in S3.
+    /// The bytes were written by a client under this write generation, and are not in S3 yet.
     Dirty(Generation),
 }
 
@@ -43,7 +44,8 @@ impl Origin {
     }
 }
 
-/// Blocks `first .. first + crcs.len()` of a chunk, stored from device block `location` on.
+/// A range of a chunk's blocks that is contiguous on the device: blocks
+/// `first .. first + crcs.len()`, stored from `device_block` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub(crate) first: u16,
@@ -54,7 +56,7 @@ pub(crate) struct Extent {
     pub(crate) crcs: Box<[u32]>,
 }
 
-/// Bytes of an encoded extent without its checksums.
+/// Size in bytes of an extent's on-disk encoding, without its checksums.
 pub(crate) const EXTENT_BYTES: usize = 20;
 const FULL: u16 = BLOCK as u16;
 const _: () = assert!(std::mem::size_of::<Extent>() <= 48, "the index must stay small");
@@ -78,7 +80,8 @@ impl Extent {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        // The kind is stored in the top bit of the tail, which is at most 4096.
+        // The dirty flag is stored in the top bit of the `tail` field. That bit is free, because
+        // `tail` is at most 4096.
         let (kind, id) = match self.origin {
             Origin::Clean(c) => (0u16, c.0),
             Origin::Dirty(g) => (1u16, g.0),
@@ -112,7 +115,8 @@ impl Extent {
         sound.then_some(Self { first, tail, location, origin, crcs })
     }
 
-    /// Splits at block `at` of the chunk, strictly inside.
+    /// Splits the extent in two at block `at` of the chunk, which must lie strictly inside the
+    /// extent.
     fn split(self, at: u32) -> (Self, Self) {
         let k = (at - self.first()) as usize;
         assert!(k > 0 && k < self.crcs.len(), "split inside the extent");
@@ -148,7 +152,7 @@ impl ExtentList {
     pub(crate) fn find(&self, block: u32) -> Option<&Extent> {
         self.0.get(self.position(block)).filter(|e| e.first() <= block)
     }
-    /// Splits the extent that contains `block`, so that one starts there.
+    /// Splits the extent that contains `block`, if any, so that an extent starts at `block`.
     pub(crate) fn split_at(&mut self, block: u32) {
         let i = self.position(block);
         if self.0.get(i).is_some_and(|e| e.first() < block) {
@@ -158,7 +162,8 @@ impl ExtentList {
             self.0.insert(i + 1, right);
         }
     }
-    /// Removes every block of the range; their runs go to `released`.
+    /// Removes a range of the chunk's blocks from the list, and adds the device blocks that held
+    /// them to `released`.
     pub(crate) fn carve(&mut self, range: Range<u32>, released: &mut Vec<BlockRun>) {
         self.split_at(range.start);
         self.split_at(range.end);
@@ -176,7 +181,8 @@ impl ExtentList {
         self.make_room();
         self.0.insert(i, e);
     }
-    /// Keeps the extents for which `f` returns true; the runs of the others go to `released`.
+    /// Keeps the extents for which `f` returns true, and adds the device blocks of the others to
+    /// `released`.
     pub(crate) fn retain(
         &mut self,
         released: &mut Vec<BlockRun>,
@@ -220,20 +226,21 @@ impl ExtentList {
         }
         self.coalesce();
     }
-    /// Makes room for one more extent. Most chunks are small files with one extent; the usual
-    /// growth would reserve three more for each.
+    /// Reserves memory for one more extent, growing the list only by a quarter. Most chunks are
+    /// small files with one extent, and `Vec`'s own growth would reserve four for each.
     fn make_room(&mut self) {
         if self.0.len() == self.0.capacity() {
             self.0.reserve_exact((self.0.len() / 4).max(1));
         }
     }
-    /// Returns memory that a change needed only temporarily.
+    /// Frees the list's spare capacity if it is more than half of the list's length.
     pub(crate) fn tighten(&mut self) {
         if self.0.capacity() > self.0.len() + self.0.len() / 2 {
             self.0.shrink_to_fit();
         }
     }
-    /// Joins neighbours that continue each other.
+    /// Merges neighbouring extents that are contiguous both in the chunk and on the device, and
+    /// have the same origin.
     pub(crate) fn coalesce(&mut self) {
         if !self.0.windows(2).any(|w| w[0].continues(&w[1])) {
             return;
@@ -259,7 +266,8 @@ impl ExtentList {
         out.shrink_to_fit();
         self.0 = out;
     }
-    /// Checks order, bounds and tails (after every change in debug builds, and at open).
+    /// Whether the extents are sorted, don't overlap, lie inside the chunk, and have valid
+    /// last-block lengths. Checked when a store is opened, and after every change in debug builds.
     pub(crate) fn is_sound(&self) -> bool {
         self.0.windows(2).all(|w| w[0].end() <= w[1].first())
             && self.0.iter().all(|e| {
@@ -269,7 +277,8 @@ impl ExtentList {
 }
 
 fn joined_continues(last: &Extent, joined: usize, next: &Extent) -> bool {
-    // While a join is open, `joined` has the checksums, and so the length.
+    // While extents are being merged into `last`, their checksums are collected separately, so
+    // `joined` gives the length, not `last.crcs`.
     let blocks = if joined == 0 { last.crcs.len() } else { joined } as u32;
     last.tail == FULL
         && last.first() + blocks == next.first()
@@ -286,7 +295,7 @@ fn flush_joined(out: &mut [Extent], joined: &mut Vec<u32>) {
     }
 }
 
-/// Sorts and joins runs. Overlapping blocks count once.
+/// Sorts ranges of device blocks, and merges those that touch or overlap.
 pub(crate) fn normalise(runs: &mut Vec<BlockRun>) {
     runs.sort_unstable();
     let mut out: Vec<BlockRun> = Vec::with_capacity(runs.len());
@@ -299,7 +308,8 @@ pub(crate) fn normalise(runs: &mut Vec<BlockRun>) {
     *runs = out;
 }
 
-/// Blocks of `from` that are not in `holes`; both must be normalised.
+/// Returns the block ranges of `from` without the blocks in `holes`. Both lists must be sorted and
+/// merged.
 pub(crate) fn subtract(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockRun> {
     let mut out = Vec::with_capacity(from.len());
     for r in from {
@@ -318,7 +328,7 @@ pub(crate) fn subtract(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockRun> {
     out
 }
 
-/// Blocks in runs.
+/// Returns the total number of blocks in these ranges.
 pub(crate) fn total(runs: &[BlockRun]) -> u32 {
     runs.iter().map(|r| r.blocks).sum()
 }

@@ -6,19 +6,21 @@ use ebb_dataplane_protocol::{CHUNK_BYTES, ClusterId, CoreId, NodeId, PgCount};
 
 /// Version of the device format.
 pub const FORMAT_VERSION: u32 = 4;
-/// Bytes before the journal: superblock copies 0 and 1.
+/// Bytes at the start of the device, before the journal, that are reserved for superblock copies 0
+/// and 1.
 pub const HEAD_BYTES: u64 = 1 << 20;
-/// Bytes after the data: superblock copies 2 and 3.
+/// Bytes at the end of the device, after the data area, that are reserved for superblock copies 2
+/// and 3.
 pub const TAIL_BYTES: u64 = 1 << 20;
-/// Smallest journal: sixteen batches of the smallest size.
+/// Minimum size of the journal in bytes. A batch may take a sixteenth of the journal, here 64 KiB.
 pub const JOURNAL_BYTES_MIN: u64 = 1 << 20;
-/// Largest journal of the default geometry.
+/// Maximum size in bytes of the journal that [`Geometry::for_device`] chooses.
 const JOURNAL_BYTES_DEFAULT_MAX: u64 = 256 << 20;
 /// Smallest checkpoint area.
 pub const CHECKPOINT_BYTES_MIN: u64 = 256 << 10;
-/// Checkpoint area for some two million small files.
+/// Size in bytes of a checkpoint area that holds the index of about two million small files.
 pub const SMALL_FILES_INDEX_BYTES: u64 = 512 << 20;
-/// Largest device, since locations are 32-bit block numbers.
+/// Maximum size of a device in bytes (16 TiB), since block numbers have 32 bits.
 pub const DEVICE_BYTES_MAX: u64 = (u32::MAX as u64) * BLOCK as u64;
 
 const B: u64 = BLOCK as u64;
@@ -27,19 +29,20 @@ const REGION: u64 = CHUNK_BYTES as u64;
 /// Sizes chosen at format time, stored in the superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
-    /// Bytes of the device.
+    /// The size of the device in bytes.
     pub device_bytes: u64,
-    /// Bytes of the journal ring.
+    /// The size of the circular journal in bytes.
     pub journal_bytes: u64,
     /// Bytes of each of the two checkpoint areas: bounds the index (I9).
     pub checkpoint_bytes: u64,
 }
 
 impl Geometry {
-    /// The default geometry for a device. The journal takes 1/64 (1 MiB to 256 MiB), each
-    /// checkpoint area 16 bytes per data block (large extents need 4). Up to
-    /// [`SMALL_FILES_INDEX_BYTES`] this suffices for a device full of one-block files: they take
-    /// about 115 bytes each, and half of the area is for pins. No node has RAM for a larger index.
+    /// Returns the default geometry for a device. The journal takes 1/64 of it (1 MiB to 256 MiB),
+    /// and each checkpoint area at least 16 bytes per data block (large extents need 4). Up to
+    /// [`SMALL_FILES_INDEX_BYTES`], the area is large enough for a device full of one-block files:
+    /// they take about 115 bytes each, and half of the area is for extents pinned by flushes. No
+    /// node has RAM for a larger index.
     pub fn for_device(device_bytes: u64) -> Result<Self, GeometryError> {
         let device_bytes = device_bytes / B * B;
         let journal_bytes =
@@ -98,7 +101,7 @@ impl Geometry {
     pub const fn data_start(&self) -> u64 {
         self.checkpoint_start(2).next_multiple_of(REGION)
     }
-    /// Blocks of the data area.
+    /// Returns the number of blocks in the data area.
     pub const fn data_blocks(&self) -> u32 {
         ((self.device_bytes - TAIL_BYTES - self.data_start()) / B) as u32
     }
@@ -112,15 +115,15 @@ impl Geometry {
 /// The identity of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster that the store belongs to.
     pub cluster: ClusterId,
-    /// Random identity of this store; a wiped device gets another.
+    /// A random id of this store. A device that is wiped and formatted again gets a new id.
     pub store: u128,
     /// The node; `NodeId(0)` until the metadata plane assigned an id (`Store::set_node`).
     pub node: NodeId,
     /// The core that owns this store.
     pub core: CoreId,
-    /// Placement groups of the cluster; the number never changes.
+    /// The number of placement groups in the cluster, which never changes.
     pub pg_count: PgCount,
 }
 

@@ -6,23 +6,24 @@
 
 use crate::cache::Tick;
 
-/// Slots of a set.
+/// Number of slots in each set of the set-associative table of evicted chunks.
 const WAYS: usize = 8;
-/// Slots for each chunk in the cache. A cycle over more chunks than there are slots looks like a
-/// scan.
+/// Number of slots in the table of evicted chunks for each chunk in the cache. If a cyclic load
+/// reads more chunks than there are slots, it looks like a one-time scan.
 const SLOTS_PER_CHUNK: usize = 4;
-/// Chunks remembered, at most.
+/// Maximum number of evicted chunks whose last uses are remembered.
 pub(crate) const GHOST_MAX: usize = 524_288;
 
 /// The last two uses of a chunk that was evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Uses {
     pub(crate) last: Tick,
-    /// The same as `last` if no earlier use is known.
+    /// When the chunk was used before `last`. Equal to `last` if no earlier use is known.
     pub(crate) before: Tick,
 }
 
-/// Slots with a part of the chunk's hash; 0: the slot is free.
+/// A set-associative table of recently evicted chunks and their last uses. Each slot is tagged with
+/// 32 bits of the chunk's hash; tag 0 means that the slot is free.
 #[derive(Debug, Default)]
 pub(crate) struct Ghost(Vec<[(u32, Uses); WAYS]>);
 
@@ -31,7 +32,8 @@ fn tag(hash: u64) -> u32 {
 }
 
 impl Ghost {
-    /// Remembers a chunk. `chunks`: how many the cache has.
+    /// Remembers an evicted chunk and its last uses. The table grows with `chunks`, the number of
+    /// chunks in the cache.
     pub(crate) fn add(&mut self, hash: u64, uses: Uses, now: Tick, chunks: usize) {
         let sets = (chunks * SLOTS_PER_CHUNK).clamp(WAYS, GHOST_MAX).next_power_of_two() / WAYS;
         if sets > self.0.len() {
@@ -51,14 +53,15 @@ impl Ghost {
         }
     }
 
-    /// Forgets a chunk that has come back, and returns its uses.
+    /// Removes a chunk that is being cached again from the table of evicted chunks, and returns its
+    /// last uses before the eviction.
     pub(crate) fn take(&mut self, hash: u64) -> Option<Uses> {
         let at = (tag(hash) as usize).checked_rem(self.0.len())?;
         let slot = self.0[at].iter_mut().find(|slot| slot.0 == tag(hash))?;
         Some(std::mem::take(slot).1)
     }
 
-    /// Heap bytes.
+    /// Returns the heap memory that the table uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         crate::memory::block(size_of_val(self.0.as_slice()))
     }

@@ -1,11 +1,12 @@
-//! The handover cache: clean data of released groups, kept for the nodes that hold the groups now.
+//! The handover cache: clean data of released placement groups, kept for the nodes that hold the
+//! groups now.
 //!
-//! A release, or a discard of a complete copy, removes the group's clean data from the index and
-//! the journal. So a restart, a checkpoint or a return of the group doesn't see it. But its blocks
-//! on the device stay unchanged until the space is needed: they count as free, and are reused first
-//! (I11). The entries are identified by content id (R34) and have checksums (I10), so they can't be
-//! stale. Nothing changes an entry, not even a flush or a new layout of the same inode in other
-//! groups.
+//! A release, or a discard of a complete copy, removes the placement group's clean data from the
+//! index and the journal. So a restart, a checkpoint or a return of the group doesn't see it. But
+//! its blocks on the device stay unchanged until the space is needed: they count as free, and are
+//! reused first (I11). The entries are identified by content id (R34) and have checksums (I10), so
+//! they can't be stale. Nothing changes an entry, not even a flush or a new layout of the same
+//! inode in other groups.
 //!
 //! Chunks and blocks are limited (I9); the oldest entries are dropped first.
 
@@ -18,21 +19,26 @@ use ebb_dataplane_protocol::{ChunkIndex, InodeId, PgId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-/// Chunks kept, at most.
+/// Maximum number of chunks that are kept of placement groups that moved to other nodes.
 const CHUNKS_MAX: usize = 16_384;
-/// Extents kept, at most. With the blocks' checksums they take less than 16 MiB of memory.
+/// Maximum number of extents that are kept of placement groups that moved to other nodes. With
+/// their checksums they take less than 16 MiB of memory.
 const EXTENTS_MAX: usize = 65_536;
-/// Blocks kept, at most (4 GiB). This limits the memory of their checksums.
+/// Maximum number of blocks (4 GiB) that are kept of placement groups that moved to other nodes.
+/// This limits the memory for their checksums.
 const BLOCKS_MAX: u64 = 1 << 20;
-/// The handover cache takes at most one in this many blocks of the device.
+/// The data of placement groups that moved to other nodes may take at most the device's capacity
+/// divided by this number.
 const SHARE: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct HandoverCache {
     chunks: BTreeMap<ChunkKey, (u64, ExtentList)>,
-    /// Oldest first. An entry whose number differs from its chunk's is obsolete.
+    /// The cached chunks with their entry numbers, oldest first. An entry is outdated if `chunks`
+    /// has another number for its chunk.
     order: VecDeque<(u64, ChunkKey)>,
-    /// Groups that are being discarded, and were in-sync until then.
+    /// Placement groups whose discard is not applied yet, and whose clean data should then be kept,
+    /// because this core was an in-sync member.
     expected: BTreeSet<PgId>,
     last: u64,
     blocks: u64,
@@ -79,8 +85,9 @@ impl HandoverCache {
 }
 
 impl Store {
-    /// The clean extents of a group that this record drops from the index. Extents in the journal
-    /// ring are left out, because the ring overwrites their blocks.
+    /// If `record` gives up a placement group whose clean data should stay readable for its new
+    /// primary, returns the group's clean extents. Extents that are stored in the journal are left
+    /// out, because the journal will overwrite their blocks.
     pub(crate) fn extents_for_handover(&mut self, record: &Record) -> Vec<(ChunkKey, ExtentList)> {
         let pg = match record {
             Record::Release { pg, .. } => pg,
@@ -100,8 +107,9 @@ impl Store {
             .collect()
     }
 
-    /// Adds the extents that [`Self::extents_for_handover`] returned to the handover cache, after
-    /// the record was applied. If the record drops or evicts inodes, removes their entries instead.
+    /// Updates the cache of moved-away placement groups after `record` was applied: adds `left`,
+    /// the extents from [`Self::extents_for_handover`]. If the record drops or evicts inodes,
+    /// removes their cached data instead.
     pub(crate) fn update_handover_cache(
         &mut self,
         left: Vec<(ChunkKey, ExtentList)>,
@@ -130,7 +138,8 @@ impl Store {
             kept.extend(runs);
             self.handover_cache.keep(key, list);
         }
-        // The blocks that went to the handover cache must not be released.
+        // Applying the record listed all of the placement group's blocks for freeing. Take those
+        // that this cache keeps off that list.
         normalise(&mut kept);
         normalise(&mut self.index.released);
         self.index.released = subtract(&self.index.released, &kept);
@@ -143,8 +152,8 @@ impl Store {
         }
     }
 
-    /// Evicts from the handover cache, oldest first, until `blocks` are free or about to be, or the
-    /// cache is empty.
+    /// Drops cached data of placement groups that moved to other nodes, oldest first, until
+    /// `blocks` blocks are free or about to be, or no such data is left.
     pub(crate) fn make_room(&mut self, blocks: u32) {
         while u64::from(self.available()) + self.deferred_blocks < u64::from(blocks) {
             let Some(oldest) = self.handover_cache.take_oldest() else { return };
@@ -162,7 +171,8 @@ impl Store {
         }
     }
 
-    /// Drops a group from the handover cache, when its retention time is over.
+    /// Drops the data that was kept of a placement group after it moved to other nodes. Called when
+    /// the retention time is over.
     pub fn drop_handover_group(&mut self, pg: PgId) {
         let count = self.index.pg_count;
         self.drop_handover_where(|key| PgId::of_chunk(key.0, key.1, count) == pg);
@@ -176,9 +186,9 @@ impl Store {
         self.collect();
     }
 
-    /// Plans a read from the handover cache, for one content id. If the group isn't released yet,
-    /// reads its clean data from the index instead, because the new primary may ask before the
-    /// release. `None`: a part of the range is missing.
+    /// Plans a read of clean data of the S3 object in `base`, for the new primary of a placement
+    /// group that moved away. If the group isn't released yet, the data comes from the index
+    /// instead of the handover cache. `None`: a part of the range is missing.
     pub fn plan_handover_read(
         &mut self,
         inode: InodeId,
@@ -198,8 +208,8 @@ impl Store {
         let whole = pieces.iter().all(|p| match &p.source {
             PieceSource::Zero => true,
             PieceSource::Miss => false,
-            // If the last block is shorter than the caller's layout says, it belongs to another
-            // state of the file.
+            // The last block must have as many valid bytes as the caller's file layout says.
+            // Otherwise the block belongs to another state of the file, and is not served.
             PieceSource::Device { tail_valid, .. } => {
                 let last = chunk.start() + u64::from(p.blocks.end - 1) * BLOCK as u64;
                 let counts = base.valid_bytes.saturating_sub(last).min(BLOCK as u64);

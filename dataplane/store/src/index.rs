@@ -1,5 +1,5 @@
-//! The index, all in RAM: chunks, inodes, session windows and placement groups. A checkpoint saves
-//! it.
+//! The index, all in RAM: chunks, inodes, session deduplication windows and placement groups. A
+//! checkpoint saves it.
 //!
 //! Every change goes through [`Index::mutate`], [`Index::inode_mut`] or [`Index::session_mut`].
 //! They keep the counters and hand freed blocks to `released`. They also save the old state of an
@@ -22,25 +22,27 @@ use std::ops::Range;
 
 pub(crate) type ChunkKey = (InodeId, ChunkIndex);
 
-/// Limit of deduplication windows. Beyond it, the window that was idle longest is removed (its
-/// inodes' generations are fenced).
+/// Maximum number of sessions for which applied writes are remembered to detect duplicates. Beyond
+/// it, the session that was idle longest is forgotten (the write generations of its inodes are
+/// fenced).
 pub(crate) const SESSIONS_MAX: usize = 65_536;
 
-/// A sealed generation's extents in one chunk.
+/// The dirty extents of one chunk as they were when a write generation was sealed. They stay
+/// readable for the flush even if newer writes replace them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pin {
     pub(crate) generation: Generation,
     pub(crate) extents: ExtentList,
 }
 
-/// A chunk.
+/// The index entry of a chunk: its current extents, and the extents that are pinned for flushes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chunk {
     pub(crate) extents: ExtentList,
     pub(crate) pins: Vec<Pin>,
     /// Number of the last checkpoint that includes the chunk.
     pub(crate) captured: u64,
-    /// The cache's state of the chunk.
+    /// The eviction policy's state for this chunk.
     pub(crate) residency: Residency,
 }
 
@@ -64,7 +66,8 @@ impl Chunk {
         if self.is_empty() {
             return s;
         }
-        // A chunk of small writes has a thousand extents, and each write calls this: use one pass.
+        // Compute all sums in one pass: this runs for every write, and a chunk of small writes has
+        // a thousand extents.
         for e in &self.extents.0 {
             if e.origin.is_dirty() {
                 s.dirty += e.blocks();
@@ -104,10 +107,10 @@ impl Chunks for BTreeMap<ChunkKey, Chunk> {
     }
 }
 
-/// A chunk's contribution to the counters.
+/// What one chunk contributes to the index's counters of blocks, extents and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
-    /// Blocks that only this node holds.
+    /// Number of the chunk's blocks that are not in S3 yet, including blocks pinned for a flush.
     dirty: u32,
     clean: u32,
     has_dirty: bool,
@@ -117,14 +120,15 @@ pub(crate) struct Summary {
     heap: u64,
 }
 
-/// Summaries of chunks with many extents. Small writes change such a chunk again and again, and a
-/// stored summary saves a pass over a thousand extents before each change.
+/// Caches the block and memory counts of chunks with many extents. Small writes change such a chunk
+/// again and again, and the cache saves a pass over a thousand extents before each change.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries(HashMap<ChunkKey, Summary>);
 
-/// Below this number of extents a summary is computed anew: that is fast enough.
+/// Minimum number of extents for which a chunk's summary is cached. For fewer, computing it each
+/// time is fast enough.
 const SUMMED_EXTENTS_MIN: usize = 32;
-/// Summaries kept: 128 KiB.
+/// Maximum number of cached chunk summaries; they take 128 KiB.
 const SUMMARIES_MAX: usize = 2048;
 
 impl Summaries {
@@ -149,18 +153,18 @@ impl Summaries {
     }
 }
 
-/// Caches the newest content id of recently used inodes. Each read needs it, and computing it
-/// visits the inode's entry in every group.
+/// Caches the newest content id (the version of a file's S3 object) of recently used inodes. Each
+/// read needs that id, and computing it visits the inode's entry in every placement group.
 #[derive(Debug)]
 struct ContentCache {
     /// Counts the changes of any inode's content id. A change invalidates all cached entries.
     changes: u64,
-    /// Indexed by the low bits of the inode number: the inode, `changes` at that time, and the
-    /// content id.
+    /// A direct-mapped table, indexed by the low bits of the inode number. An entry has the inode,
+    /// the value of `content_changes` when it was cached, and the content id.
     known: [Cell<(InodeId, u64, ContentId)>; CONTENT_CACHE_ENTRIES],
 }
 
-/// Entries of the cache, which then takes 2 KiB.
+/// Number of entries in the cache of inodes' content ids, which then takes 2 KiB.
 const CONTENT_CACHE_ENTRIES: usize = 64;
 
 impl Default for ContentCache {
@@ -169,16 +173,19 @@ impl Default for ContentCache {
     }
 }
 
-/// The part of a scope's state that most scopes don't have.
+/// The part of an inode's index entry that is needed only while the inode has unflushed writes or
+/// seals. It is allocated separately to keep other entries small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InodeExtra {
-    /// Sealed generations and their high-water marks, ascending.
+    /// The sealed write generations in ascending order, each with the end offset of the data
+    /// written up to that generation.
     pub(crate) seals: Vec<(Generation, u64)>,
-    /// High-water mark per unflushed generation, ascending.
+    /// The unflushed write generations in ascending order, each with the highest end offset of its
+    /// writes (its high-water mark).
     pub(crate) marks: Vec<(Generation, u64)>,
 }
 
-/// An inode in one group: the state that stays when its chunks are gone.
+/// The index entry of an inode in one placement group. It outlives the inode's chunks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inode {
     pub(crate) min_generation: Generation,
@@ -196,18 +203,19 @@ impl Inode {
     pub(crate) fn marks(&self) -> &[(Generation, u64)] {
         self.extra.as_ref().map_or(&[], |e| &e.marks)
     }
-    /// The content id of the scope's clean data. Only [`Index`] may change it, because the index
-    /// caches each inode's newest content id.
+    /// Returns the content id of the S3 object that the inode's clean data belongs to. Only
+    /// [`Index`] may change this id, because the index caches each inode's newest content id.
     pub(crate) fn content(&self) -> ContentId {
         self.content
     }
-    /// The highest generation of the accepted writes that are not flushed. A write of a lower
+    /// Returns the highest write generation among the inode's unflushed writes. A write of a lower
     /// generation is refused (R7). Flushed writes don't matter here: their seal has raised the
     /// minimum generation past them.
     pub(crate) fn highest_generation(&self) -> Generation {
         self.marks().last().map_or(Generation(0), |m| m.0)
     }
-    /// Whether the scope has only its minimum generation, layout version and content id left.
+    /// Whether the inode has no data in this placement group, so that its entry holds only a
+    /// minimum write generation, a layout version and a content id.
     pub(crate) fn is_empty_scope(&self) -> bool {
         self.chunks == 0 && self.extra.is_none()
     }
@@ -221,17 +229,18 @@ impl Inode {
     }
 }
 
-/// A placement group.
+/// The index's state of one placement group: its freeze, and its dirty and pinned data.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pg {
     pub(crate) frozen: Option<PgEpoch>,
-    /// The epoch in which the group last moved to this core together with its deduplication
-    /// windows.
+    /// The epoch in which the placement group last moved to this core together with its entries for
+    /// detecting duplicate writes.
     pub(crate) taken: PgEpoch,
     pub(crate) dirty_blocks: u64,
-    /// Chunks with dirty extents, per inode.
+    /// For each inode, the number of its chunks in this placement group that have dirty data.
     pub(crate) dirty: BTreeMap<InodeId, u32>,
-    /// Chunks with pins, per inode.
+    /// For each inode, the number of its chunks in this placement group that have data pinned for a
+    /// flush.
     pub(crate) pinned: BTreeMap<InodeId, u32>,
 }
 
@@ -240,21 +249,21 @@ pub(crate) struct Counters {
     pub(crate) dirty_blocks: u64,
     pub(crate) clean_blocks: u64,
     pub(crate) extents: u64,
-    /// Entries of all windows.
+    /// Number of applied writes that are remembered for detecting duplicates, over all sessions.
     pub(crate) applied: u64,
-    /// Serialised bytes of all entries.
+    /// Number of bytes that all index entries take in a checkpoint.
     pub(crate) encoded: u64,
-    /// Heap of all chunks, inodes and windows.
+    /// Bytes of heap memory that the entries of all chunks, inodes and sessions own.
     pub(crate) heap: u64,
-    /// Entries of all groups' tables of dirty and pinned inodes.
+    /// Total number of entries in the placement groups' tables of dirty and of pinned inodes.
     pub(crate) tallies: u64,
-    /// Empty scopes: those without data, seals and high-water marks.
+    /// Number of inode entries that have no data, no seal and no unflushed write.
     pub(crate) empty_scopes: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Index {
-    /// Device blocks of the journal ring.
+    /// The device blocks that the circular journal occupies.
     pub(crate) ring: Range<u32>,
     pub(crate) node: NodeId,
     pub(crate) chunks: BTreeMap<ChunkKey, Chunk>,
@@ -262,14 +271,15 @@ pub(crate) struct Index {
     pub(crate) sessions: BTreeMap<SessionId, Window>,
     pub(crate) pg_count: PgCount,
     pub(crate) pgs: Vec<Pg>,
-    /// Live journal blocks and the chunk that holds each.
+    /// For each journal block that holds live file data, the chunk that the data belongs to.
     pub(crate) in_journal: BTreeMap<u32, ChunkKey>,
     /// Decides which clean data is evicted first.
     pub(crate) cache: Cache,
     pub(crate) counters: Counters,
     summaries: Summaries,
     contents: ContentCache,
-    /// Data blocks that no extent refers to any more.
+    /// Data blocks that no extent refers to any more. The store frees them once no running read can
+    /// use them.
     pub(crate) released: Vec<BlockRun>,
     pub(crate) capture: Option<Capture>,
     pub(crate) pages_per_write: usize,
@@ -311,8 +321,8 @@ impl Index {
             .map(|(k, _)| *k)
             .collect()
     }
-    /// Chunks of a scope. All chunks of a stripe are in one group, so one hash per stripe is
-    /// enough.
+    /// Returns the keys of an inode's chunks that belong to one placement group. All chunks of a
+    /// stripe are in the same group, so the group is computed once per stripe.
     pub(crate) fn chunk_keys(&self, scope: Scope) -> Vec<ChunkKey> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let mut last = None;
@@ -326,13 +336,14 @@ impl Index {
         };
         self.chunks.range(all).map(|(k, _)| *k).filter(|k| inside(k)).collect()
     }
-    /// Groups that have an entry of the inode.
+    /// Iterates over the (inode, placement group) pairs for which the index has an entry of this
+    /// inode.
     pub(crate) fn scopes(&self, inode: InodeId) -> impl Iterator<Item = Scope> {
         let all = Scope { inode, pg: PgId(0) }..=Scope { inode, pg: PgId(u16::MAX) };
         self.inodes.range(all).map(|(scope, _)| *scope)
     }
 
-    /// The newest content id in the inode's entries of all groups.
+    /// The newest content id in the inode's entries of all placement groups.
     pub(crate) fn content(&self, inode: InodeId) -> ContentId {
         let newest = || {
             let all = self.scopes(inode).filter_map(|scope| self.inodes.get(&scope));
@@ -349,19 +360,22 @@ impl Index {
         content
     }
 
-    /// Raises the scope's content id to the one from a layout or a flush result.
+    /// Raises the content id (the version of the file's S3 object) of an inode's entry to
+    /// `content`, unless the entry has a newer one.
     pub(crate) fn newer_content(&mut self, id: Scope, content: ContentId) {
         let newest = self.inode_mut(id).content.max(content);
         self.set_content(id, newest);
     }
 
-    /// Sets the content id of a scope, even to an older one.
+    /// Sets the content id (the version of the file's S3 object) of an inode's entry, even to an
+    /// older one.
     pub(crate) fn set_content(&mut self, id: Scope, content: ContentId) {
         let before = std::mem::replace(&mut self.inode_mut(id).content, content);
         self.contents.changes += u64::from(before != content);
     }
 
-    /// The scope's entry; creates it if it is missing.
+    /// Returns the entry of an inode in a placement group for changing, and creates it if it is
+    /// missing. A running checkpoint gets the entry's old state first.
     pub(crate) fn inode_mut(&mut self, id: Scope) -> &mut Inode {
         let number = self.captured();
         if let Some(inode) = self.inodes.get_mut(&id) {
@@ -377,14 +391,15 @@ impl Index {
         }
         self.inodes.entry(id).or_insert_with(|| Inode { captured: number, ..Inode::default() })
     }
-    /// Changes seals and marks of a scope.
+    /// Changes the lists of an inode's sealed and unflushed write generations with `f`.
     pub(crate) fn with_extra(&mut self, id: Scope, f: impl FnOnce(&mut InodeExtra)) {
         self.change_inode(id, |inode| {
             f(inode.extra_mut());
             inode.trim();
         });
     }
-    /// Changes a scope, and updates the counters.
+    /// Changes the entry of an inode in a placement group with `f`, and updates the index's
+    /// counters.
     fn change_inode(&mut self, id: Scope, f: impl FnOnce(&mut Inode)) {
         let measure = |i: &Inode| {
             let encoded = 16 * (i.seals().len() + i.marks().len()) as u64;
@@ -409,7 +424,8 @@ impl Index {
         }
     }
 
-    /// Changes the session's window with `f`; creates the window if it is missing.
+    /// Changes a session's entry of applied writes (its deduplication window) with `f`. Creates the
+    /// entry if it is missing.
     pub(crate) fn session_mut(&mut self, id: SessionId, f: impl FnOnce(&mut Window)) {
         let number = self.captured();
         if let Some(w) = self.sessions.get_mut(&id) {
@@ -434,8 +450,8 @@ impl Index {
             .or_insert_with(|| Window { captured: number, ..Window::default() });
         let (before, heap_before) = (w.applied.len() as u64, crate::memory::window_heap(w));
         f(w);
-        // Without shrinking, each session would keep the RAM of its largest window, and one token
-        // can have thousands of sessions (R122).
+        // Free unused capacity. Otherwise each session would keep the RAM of its longest list of
+        // applied writes, and one access token can have thousands of sessions (R122).
         if w.applied.capacity() > 4 * w.applied.len().max(8) {
             w.applied.shrink_to(2 * w.applied.len());
         }
@@ -453,8 +469,9 @@ impl Index {
         }
     }
 
-    /// Changes a chunk. Creates it if it is missing and removes it when it is empty. `f` pushes the
-    /// runs that it drops; runs that no list of the chunk refers to any more are released.
+    /// Changes a chunk's entry with `f`. Creates the entry if it is missing, and removes it if it
+    /// ends up empty. `f` must push the block ranges that it drops; those that no current or pinned
+    /// extent uses any more are freed.
     pub(crate) fn mutate(&mut self, key: ChunkKey, f: impl FnOnce(&mut Chunk, &mut Vec<BlockRun>)) {
         let number = self.captured();
         let fresh = !self.chunks.contains_key(&key);
@@ -498,14 +515,16 @@ impl Index {
         }
     }
 
-    /// Whether a run is partly in the journal and partly not. No store writes such a run.
+    /// Whether a range of device blocks lies partly inside the journal and partly outside. A
+    /// correct store never writes such a range.
     pub(crate) fn straddles(&self, run: BlockRun) -> bool {
         let inside = self.ring.contains(&run.start);
         inside != self.ring.contains(&run.end().saturating_sub(1))
             || (!inside && run.start < self.ring.start && run.end() > self.ring.start)
     }
 
-    /// Adds a chunk from a checkpoint and counts it; `false` if it is invalid.
+    /// Adds a chunk that was read from a checkpoint to the index and its counters. Returns `false`
+    /// if the chunk is invalid.
     pub(crate) fn load_chunk(&mut self, key: ChunkKey, mut chunk: Chunk) -> bool {
         let torn = chunk.all_extents().any(|e| self.straddles(e.run()));
         if torn || chunk.is_empty() || self.chunks.contains_key(&key) {
@@ -529,7 +548,8 @@ impl Index {
         true
     }
 
-    /// Removes the entry of an inode that has no data, no minimum generation and no seal.
+    /// Removes an inode's index entry if it has no data, no seal and no minimum write generation to
+    /// remember.
     pub(crate) fn remove_if_unused(&mut self, id: Scope) {
         let idle = |i: &Inode| i.is_empty_scope() && i.min_generation == Generation(0);
         if self.inodes.get(&id).is_some_and(idle) {
@@ -554,8 +574,8 @@ impl Index {
         self.counters.tallies = self.counters.tallies + now - tallies;
     }
 
-    /// Frees a run that no extent refers to: data blocks go to `released`, journal blocks stop
-    /// being live.
+    /// Frees a range of device blocks that no extent refers to. Data blocks are queued in
+    /// `released_runs`; blocks inside the journal just stop being live.
     pub(crate) fn forget(&mut self, run: BlockRun) {
         if self.ring.contains(&run.start) {
             assert!(run.end() <= self.ring.end, "a run is in the journal or not");
@@ -567,7 +587,8 @@ impl Index {
         }
     }
 
-    /// Builds the extents of blocks written to `runs`, in block order.
+    /// Builds one extent for each range of device blocks in `runs`. Together they hold the chunk's
+    /// consecutive blocks from `first` on.
     pub(crate) fn extents_of(
         first: u32,
         runs: &[BlockRun],

@@ -1,9 +1,9 @@
 //! The journal ring: batches of records, chained by checksum, one write each (docs/change/FORMAT.md §4).
 //!
 //! Positions are virtual page numbers that only grow. The ring page is the position modulo the
-//! ring's size. A batch never wraps: if it doesn't fit before the ring's end, it starts at the next
-//! lap. One batch is in flight at a time, so that no valid batch can follow a torn one. Recovery
-//! relies on that.
+//! ring's size. A journal batch never wraps: if it doesn't fit before the ring's end, it starts at
+//! the next lap. One batch is in flight at a time, so that no valid batch can follow a torn one.
+//! Recovery relies on that.
 
 use crate::codec::{Put, Reader};
 use crate::device::AlignedBuf;
@@ -15,18 +15,19 @@ use ebb_dataplane_protocol::crc32c;
 use std::collections::VecDeque;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"EBBJ");
-/// Bytes of a batch header.
+/// Bytes of a journal batch header.
 pub(crate) const BATCH_HEADER_BYTES: usize = 64;
 pub(crate) const BATCH_PAGES_MAX: u32 = 256;
 const _: () = assert!(BATCH_PAGES_MAX as usize * BLOCK == 1 << 20);
 
-/// A batch's header.
+/// The header of a journal batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
-    /// Header checksum of the batch before.
+    /// The header checksum of the previous journal batch, which chains the batches together.
     pub(crate) previous: u32,
-    /// Ring page that the batch was written for; reveals a misdirected write.
+    /// The page of the circular journal that the batch was written for. It lets recovery detect a
+    /// misdirected write.
     pub(crate) page: u32,
     pub(crate) record_bytes: u32,
     pub(crate) records: u32,
@@ -85,7 +86,7 @@ impl BatchHeader {
     }
 }
 
-/// A mutation that waits for a batch.
+/// A record that is appended to the journal but not yet part of a batch.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) ticket: Ticket,
@@ -96,7 +97,7 @@ pub(crate) struct Entry {
     pub(crate) needs_sync: bool,
 }
 
-/// The batch in flight.
+/// The journal batch that is being written to the device.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pub(crate) sequence: u64,
@@ -105,7 +106,8 @@ pub(crate) struct InFlight {
     crc: u32,
 }
 
-/// A position in the journal, with what a replay needs to continue from there.
+/// A position in the journal, with the sequence number and the chained checksum that the next batch
+/// must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) at: u64,
@@ -113,30 +115,33 @@ pub(crate) struct Position {
     pub(crate) previous: u32,
 }
 
-/// How much of the journal each kind of record may use.
+/// The kind of a journal record, which decides how full the journal may be when the record is
+/// appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Share {
-    /// Client writes and fills: three quarters.
+    /// Client writes and cache fills may use three quarters of the journal.
     Data,
-    /// Control records: seven eighths, so that flushes continue when writers wait.
+    /// Control records may use seven eighths of the journal, so that flushes continue while writers
+    /// wait.
     Control,
-    /// Relocations: everything, so that a checkpoint can always finish.
+    /// The records of a checkpoint's data relocation may use the whole journal, so that a
+    /// checkpoint can always finish.
     Internal,
 }
 
 #[derive(Debug)]
 pub(crate) struct Journal {
     store: u128,
-    /// Absolute device block of ring page 0.
+    /// The device block at which the journal begins.
     first_block: u32,
-    /// Pages of the ring.
+    /// The size of the circular journal, in pages of 4 KiB.
     pub(crate) pages: u32,
     batch_pages_max: u32,
-    /// First page in use.
+    /// The position of the oldest journal page that is still in use.
     pub(crate) tail: u64,
-    /// Next free page.
+    /// The position of the next free journal page.
     head: u64,
-    /// Position after the last applied batch.
+    /// The journal position after the last durable batch.
     pub(crate) applied: Position,
     pub(crate) waiting: VecDeque<Entry>,
     waiting_record_bytes: usize,
@@ -145,12 +150,13 @@ pub(crate) struct Journal {
     urgent: usize,
     next_ticket: u64,
     pub(crate) batches: u64,
-    /// Records in these batches.
+    /// Number of records in all batches that were completed since the store was opened.
     pub(crate) records: u64,
 }
 
 impl Journal {
-    /// A journal with live data from `tail` on, where the replay ended at `applied`.
+    /// Creates the state of a recovered journal, which has live data from position `tail` on and
+    /// whose replay ended at `applied`.
     pub(crate) fn new(geometry: &Geometry, store: u128, tail: u64, applied: Position) -> Self {
         let pages = (geometry.journal_bytes / BLOCK as u64) as u32;
         assert!(applied.at >= tail && applied.at - tail <= u64::from(pages), "the ring's bounds");
@@ -182,11 +188,12 @@ impl Journal {
     pub(crate) fn block_of(&self, position: u64) -> u32 {
         self.first_block + self.ring_page(position)
     }
-    /// Whether a device block is inside the ring.
+    /// Whether a device block lies inside the journal.
     pub(crate) fn contains(&self, block: u32) -> bool {
         (self.first_block..self.first_block + self.pages).contains(&block)
     }
-    /// Device blocks of positions `[from, to)`: at most two ranges.
+    /// Returns the device blocks of the journal positions `[from, to)`: one range, or two if the
+    /// positions wrap around.
     pub(crate) fn blocks_between(&self, from: u64, to: u64) -> Vec<std::ops::Range<u32>> {
         assert!(to - from <= u64::from(self.pages));
         if from == to {
@@ -201,12 +208,14 @@ impl Journal {
         }
         out
     }
-    /// Where a batch of `pages` starts if the next free position is `at`.
+    /// Returns the journal position at which a batch of `pages` pages starts, if the next free
+    /// position is `at`.
     pub(crate) fn place(&self, at: u64, pages: u32) -> u64 {
         place(at, pages, self.pages)
     }
 
-    /// Whether a record may be appended now.
+    /// Whether a record with `data_pages` pages of file data fits into the part of the journal that
+    /// its kind may use.
     pub(crate) fn has_room(&self, share: Share, data_pages: u32) -> bool {
         let limit = match share {
             Share::Data => self.pages / 4 * 3,
@@ -215,7 +224,8 @@ impl Journal {
         };
         self.projected_pages() + data_pages < limit
     }
-    /// The number of waiting records, and the number of those that a caller waits for.
+    /// Returns the number of records that are not in a batch yet, and how many of them a caller
+    /// waits for.
     pub(crate) fn waiting_counts(&self) -> (usize, usize) {
         (self.waiting.len(), self.urgent)
     }
@@ -227,12 +237,14 @@ impl Journal {
         self.waiting_data_pages + self.waiting_record_bytes.div_ceil(BLOCK) as u32
     }
     fn projected_pages(&self) -> u32 {
-        // Each batch may round up by a page, and one batch may skip the end of the ring.
+        // Add a margin to the estimate: each batch may be rounded up by a page, and one batch may
+        // skip the pages at the end of the circular journal.
         let waiting = self.waiting_pages();
         self.used_pages() + waiting + 2 * (waiting / self.batch_pages_max + 1)
     }
 
-    /// Pages of a batch with only this record; `None` if it doesn't fit into one.
+    /// Returns the number of pages that a journal batch with only this record would take. `None` if
+    /// the record is too large for any batch.
     pub(crate) fn pages_of(&self, record: &Record) -> Option<u32> {
         let mut scratch = Vec::new();
         record.encode(&mut scratch);
@@ -240,12 +252,13 @@ impl Journal {
         (pages <= self.batch_pages_max).then_some(pages)
     }
 
-    /// The newest ticket.
+    /// Returns the ticket of the record that was appended last.
     pub(crate) fn newest(&self) -> Ticket {
         Ticket(self.next_ticket - 1)
     }
 
-    /// Appends a record.
+    /// Queues a record, and any file data that is stored with it, for the next journal batch.
+    /// Returns the record's ticket.
     pub(crate) fn append(
         &mut self,
         record: Record,
@@ -269,7 +282,8 @@ impl Journal {
         ticket
     }
 
-    /// Closes a batch over as many waiting records as fit.
+    /// Builds the next journal batch from as many queued records as fit. `None` if a batch is in
+    /// flight, no record is queued, or the journal has no room.
     pub(crate) fn take(&mut self) -> Option<JournalBatch> {
         if self.in_flight.is_some() || self.waiting.is_empty() {
             return None;
@@ -344,7 +358,7 @@ impl Journal {
         })
     }
 
-    /// Ends the batch in flight, which is durable.
+    /// Records that the journal batch in flight is durable, and returns that batch.
     pub(crate) fn complete(&mut self) -> Option<InFlight> {
         let done = self.in_flight.take()?;
         self.applied = Position { at: done.end, sequence: done.sequence + 1, previous: done.crc };
@@ -353,14 +367,15 @@ impl Journal {
         Some(done)
     }
 
-    /// Frees everything before `tail`.
+    /// Frees the journal pages before position `tail` for reuse.
     pub(crate) fn release_to(&mut self, tail: u64) {
         assert!(tail >= self.tail && tail <= self.applied.at, "the tail only moves forward");
         self.tail = tail;
     }
 }
 
-/// Where a batch of `pages` starts: at `at`, or at the next lap if it would cross the ring's end.
+/// Returns the position at which a journal batch of `pages` pages starts: `at`, or the next
+/// wrap-around if the batch would cross the end of the circular journal.
 pub(crate) fn place(at: u64, pages: u32, ring: u32) -> u64 {
     let page = at % u64::from(ring);
     if page + u64::from(pages) <= u64::from(ring) { at } else { at + u64::from(ring) - page }
@@ -383,7 +398,8 @@ pub(crate) fn decode_batch(header: &BatchHeader, bytes: &[u8], block: u32) -> Op
         if !w.in_journal {
             continue;
         }
-        // The checksums in the records cover the in-journal data.
+        // File data inside the journal is not covered by the batch's checksum. Verify it with the
+        // block checksums in its write record, to detect a torn batch.
         let [run] = w.runs.as_slice() else { return None };
         if run.start != block + data_at {
             return None;

@@ -17,10 +17,12 @@
 //! 5. Later `checkpoint.rs` moves in-journal data to data blocks, saves the index (`capture.rs`)
 //!    and updates `superblock.rs`. After a crash, `recovery.rs` replays the journal from there.
 //!
-//! Control mutations begin at step 2: they append their record at once.
+//! Control mutations, such as seals and truncates, begin at step 2: they append their record at
+//! once.
 //!
-//! Refusals (minimum generations, freezes, windows) take every *appended* record into account.
-//! Reads, replies to seals and reads for a flush see only what is *durable*.
+//! Checks that refuse a write (minimum write generation, frozen placement group, duplicate) take
+//! every *appended* record into account. Reads, replies to seals and reads for a flush see only
+//! what is *durable*.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

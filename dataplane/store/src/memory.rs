@@ -12,7 +12,8 @@ use crate::window::{Applied, Window};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::mem::size_of;
 
-/// Bytes that an allocation of `bytes` takes: a header of 8 bytes, in steps of 16, at least 32.
+/// Returns the heap memory that glibc uses for an allocation of `bytes`: it adds a header of 8
+/// bytes, rounds up to a multiple of 16, and takes at least 32.
 pub(crate) const fn block(bytes: usize) -> u64 {
     if bytes == 0 {
         return 0;
@@ -21,9 +22,10 @@ pub(crate) const fn block(bytes: usize) -> u64 {
     (if taken < 32 { 32 } else { taken }) as u64
 }
 
-/// An entry's share of a B-tree (std: eleven entries a node). With growing keys, such as inode
-/// numbers, a node has seven entries, one of which is in its parent. With random keys it has more
-/// than eight. Counted as seven and a half.
+/// Estimates the bytes that one entry of size `entry` takes in a `BTreeMap`, whose nodes have room
+/// for eleven entries. With growing keys, such as inode numbers, a node has seven entries, one of
+/// which is in its parent. With random keys it has more than eight. The estimate assumes seven and
+/// a half.
 const fn tree(entry: usize) -> u64 {
     let leaf = block(11 * entry + 16);
     let inner = block(11 * entry + 16 + 12 * 8);
@@ -34,10 +36,11 @@ const CHUNK: u64 = tree(size_of::<(ChunkKey, Chunk)>());
 pub(crate) const INODE: u64 = tree(size_of::<(Scope, Inode)>());
 const SESSION: u64 = tree(size_of::<(SessionId, Window)>());
 const TALLY: u64 = tree(size_of::<InodeId>() + size_of::<u32>());
-// Live journal blocks are added and removed in runs: nodes are emptier than in a growing tree.
+// Add a quarter for the tree of live journal blocks: its entries are added and removed in ranges,
+// which leaves its nodes emptier than in a growing tree.
 const IN_JOURNAL: u64 = tree(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
 
-/// Heap of an extent's checksums.
+/// Returns the heap bytes that an extent's checksums take.
 pub(crate) fn extent_heap(e: &Extent) -> u64 {
     block(e.crcs.len() * 4)
 }
@@ -46,7 +49,7 @@ fn list(l: &ExtentList) -> u64 {
     block(l.0.capacity() * size_of::<Extent>())
 }
 
-/// Heap of a chunk, without the checksums of its current extents.
+/// Returns the heap bytes that a chunk's entry owns, without the checksums of its current extents.
 pub(crate) fn chunk_heap(c: &Chunk) -> u64 {
     list(&c.extents)
         + block(c.pins.capacity() * size_of::<Pin>())
@@ -56,7 +59,7 @@ pub(crate) fn chunk_heap(c: &Chunk) -> u64 {
             .sum::<u64>()
 }
 
-/// Heap of a scope.
+/// Returns the heap bytes that an inode's entry owns.
 pub(crate) fn inode_heap(i: &Inode) -> u64 {
     let each = size_of::<(ebb_dataplane_protocol::Generation, u64)>();
     i.extra.as_ref().map_or(0, |x| {
@@ -66,13 +69,13 @@ pub(crate) fn inode_heap(i: &Inode) -> u64 {
     })
 }
 
-/// Heap of a window.
+/// Returns the heap bytes that a session's list of applied writes takes.
 pub(crate) fn window_heap(w: &Window) -> u64 {
     block(w.applied.capacity() * size_of::<Applied>())
 }
 
 impl Index {
-    /// RAM of the index.
+    /// Returns an estimate of the RAM that the index uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.counters.heap
             + self.chunks.len() as u64 * CHUNK

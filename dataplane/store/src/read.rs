@@ -7,11 +7,12 @@ use crate::types::*;
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId};
 use std::ops::Range;
 
-/// The position of a scrub; the default is the beginning.
+/// How far a scrub (the background check of all checksums) has come in the index. The default value
+/// is the beginning.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScrubAt {
     key: ChunkKey,
-    /// Extent of the chunk, and the number of its blocks that are done.
+    /// The index of the extent, within the chunk, at which the scrub continues.
     extent: usize,
     block: u32,
 }
@@ -19,15 +20,15 @@ pub struct ScrubAt {
 /// Blocks that are contiguous on the device, and their expected checksums.
 #[derive(Debug)]
 pub struct ScrubPiece {
-    /// The inode.
+    /// The file's inode.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
-    /// Device offset, bytes.
+    /// The byte offset of the first block on the device.
     pub offset: u64,
     /// CRC-32C of each block.
     pub crcs: Vec<u32>,
-    /// Dirty: S3 doesn't have it.
+    /// Whether the blocks are dirty, so that S3 has no copy of them.
     pub dirty: bool,
     /// Where the scrub continues.
     pub next: ScrubAt,
@@ -60,8 +61,9 @@ impl Store {
         self.guarded(pieces)
     }
 
-    /// Plans a read of a sealed generation: its pinned blocks, and clean data where it has none.
-    /// `None`: generation `g` is not sealed here (answer `NotSealed`).
+    /// Plans a read of a chunk as it was when a write generation was sealed: its pinned dirty
+    /// blocks, and clean data elsewhere. `None`: that generation is not sealed here (answer
+    /// `NotSealed`).
     pub fn plan_read_pinned(
         &mut self,
         inode: InodeId,
@@ -74,8 +76,8 @@ impl Store {
         known.seals().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
-            // Where newer dirty data has replaced clean data in the current list, the blocks are
-            // misses here.
+            // If a newer write has replaced clean blocks that the sealed state needs, these blocks
+            // are reported as misses, and come from S3.
             Some(c) => {
                 let pin = c.pin(generation).unwrap_or(&empty);
                 list_pieces(pin, Some(&c.extents), chunk, blocks, base)
@@ -85,8 +87,9 @@ impl Store {
         Some(self.guarded(pieces))
     }
 
-    /// The next blocks to compare with their checksums, at most `blocks`, in the order of the
-    /// index. `None`: the scrub is complete. Release the guard when the blocks are read.
+    /// Returns the next blocks, at most `blocks`, that the scrub should read and compare with their
+    /// checksums. `None`: the pass over the index is complete. Release the returned guard when the
+    /// blocks are read.
     pub fn plan_scrub(&mut self, at: ScrubAt, blocks: u32) -> Option<ScrubPiece> {
         let (inode, chunk, extent, piece) =
             self.index.chunks.range(at.key..).find_map(|(key, c)| {
@@ -114,7 +117,8 @@ impl Store {
     }
 }
 
-/// Lists the pieces of a range: extents of `top`, clean extents of `under`, then holes and misses.
+/// Splits a range of a chunk's blocks into pieces by where their data is. Extents of `top` come
+/// first, then clean extents of `under`; the remaining blocks are holes or cache misses.
 pub(crate) fn list_pieces(
     top: &ExtentList,
     under: Option<&ExtentList>,
@@ -123,7 +127,8 @@ pub(crate) fn list_pieces(
     base: BaseLayout,
 ) -> Vec<ReadPiece> {
     let end = blocks.end.min(CHUNK_BLOCKS);
-    // Number of blocks of this chunk that the backing object has, and bytes of the last one.
+    // Compute how many blocks of this chunk the file's S3 object has, and how many bytes of the
+    // last one.
     let in_chunk = base.valid_bytes.saturating_sub(chunk.start());
     let valid_blocks = in_chunk.div_ceil(BLOCK as u64).min(u64::from(CHUNK_BLOCKS)) as u32;
     let valid_tail = |block: u32| -> u32 {
@@ -140,7 +145,8 @@ pub(crate) fn list_pieces(
             .find(at)
             .filter(|e| usable(e))
             .or_else(|| under?.find(at).filter(|e| !e.origin.is_dirty() && usable(e)));
-        // A usable extent of the lower list ends where an extent of the upper list begins.
+        // End the piece at the next extent boundary in either list, because the source of the data
+        // may change there.
         let mut stop = end;
         for list in std::iter::once(top).chain(under) {
             let next = list.0[list.position(at)..].iter().find(|e| e.first() > at);

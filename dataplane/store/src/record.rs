@@ -16,17 +16,20 @@ use ebb_dataplane_protocol::{
 
 /// Bytes of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
-/// Window entries of one chunk in a copy, at most: a batch has room for them.
+/// Maximum number of deduplication entries that the journal record of one copied chunk may carry,
+/// so that it fits into a batch.
 pub(crate) const ENTRIES_MAX: usize = 20_000;
-/// Moves in one relocation record.
+/// Maximum number of block ranges that one `Relocate` record moves from the journal to the data
+/// area.
 pub(crate) const MOVES_MAX: usize = 256;
 
-/// Blocks written to a chunk.
+/// The journal record of a client's write to a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WriteRecord {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
-    /// First byte and length of what the client wrote (for the high-water mark).
+    /// The offset in the chunk of the first byte that the client wrote. With `len`, it gives the
+    /// exact end offset of the write.
     pub(crate) offset: u32,
     pub(crate) len: u32,
     pub(crate) generation: Generation,
@@ -39,7 +42,7 @@ pub(crate) struct WriteRecord {
     pub(crate) crcs: Box<[u32]>,
 }
 
-/// Clean blocks fetched from S3.
+/// The journal record of clean blocks that were fetched from S3 and cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FillRecord {
     pub(crate) inode: InodeId,
@@ -51,7 +54,8 @@ pub(crate) struct FillRecord {
     pub(crate) crcs: Box<[u32]>,
 }
 
-/// A move of `blocks` device blocks.
+/// The relocation of `blocks` contiguous device blocks from block number `from` to block number
+/// `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Move {
     pub(crate) from: u32,
@@ -109,7 +113,8 @@ pub(crate) enum Record {
         pg: PgId,
         epoch: PgEpoch,
     },
-    /// Like Release, but also drops dirty and pinned data.
+    /// Gives up a placement group like `Release`, but also drops its dirty data and the data pinned
+    /// for flushes.
     Discard {
         pg: PgId,
         epoch: PgEpoch,
@@ -122,32 +127,37 @@ pub(crate) enum Record {
     Node {
         node: NodeId,
     },
-    /// Removes the empty scopes: those without data and seals (R96).
+    /// Removes the index entries of all inodes that have no data and no seals (R96).
     ForgetEmptyScopes,
     Windows {
         pg: PgId,
         epoch: PgEpoch,
         entries: Vec<WindowEntry>,
     },
-    /// One list of a chunk, copied from another core.
+    /// Installs a chunk's dirty extents, or its pinned extents of one write generation, copied from
+    /// another core.
     CopyList(CopyList),
-    /// State of an inode that stays when its chunks are gone, copied from another core.
+    /// Installs an inode's state in a placement group (minimum write generation, layout version,
+    /// seals), copied from another core.
     CopyScope {
         pg: PgId,
         state: CopiedScope,
     },
 }
 
-/// Replaces the dirty extents, or the pins of one generation, of a chunk.
+/// A journal record that replaces a chunk's dirty extents, or its pinned extents of one write
+/// generation, with those copied from another core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CopyList {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) pin: Option<Generation>,
     pub(crate) extents: Vec<Extent>,
-    /// Only with the last list of the chunk: the generations whose pins are kept.
+    /// The write generations whose pinned extents the chunk keeps. Set only in the last record of a
+    /// chunk's copy.
     pub(crate) pins_left: Option<Vec<Generation>>,
-    /// Only with the last list: the writes that were applied to the chunk.
+    /// The deduplication entries of the writes that were applied to the chunk. Set only in the last
+    /// record of a chunk's copy.
     pub(crate) windows: Option<Vec<WindowEntry>>,
 }
 
@@ -349,7 +359,8 @@ impl Record {
                 out.u32(c.chunk.0);
                 out.u16(c.extents.len() as u16);
                 out.u8(u8::from(c.pin.is_some()));
-                // 255: this isn't the last list. Else: how many pins stay.
+                // This byte is the number of write generations that stay pinned, or 255 if the
+                // record is not the last one of the chunk's copy.
                 out.u8(c.pins_left.as_ref().map_or(255, |p| p.len() as u8));
                 out.u64(c.pin.map_or(0, |g| g.0));
                 c.pins_left.iter().flatten().for_each(|g| out.u64(g.0));

@@ -102,7 +102,8 @@ fn read_superblocks(
         Ok(Superblock::decode(&buf))
     };
     let mut copies = vec![(0, read(0)?), (HEAD_BYTES / 2, read(HEAD_BYTES / 2)?)];
-    // The head copies say where the device ends. Without a valid one, use the device's length.
+    // The last two superblock copies are found from the device size in the first two. If neither of
+    // those is valid, use the device's actual length.
     let bytes = copies
         .iter()
         .find_map(
@@ -126,7 +127,8 @@ fn read_superblocks(
     Ok((chosen, copies))
 }
 
-/// Recovers from superblock, checkpoint and journal, and rebuilds the bitmap. Writes nothing.
+/// Recovers the index from superblock, checkpoint and journal, and rebuilds the bitmap of used
+/// blocks. Writes nothing to the device.
 pub(crate) fn recover(
     device: &mut dyn OpenDevice,
     cluster: Option<ClusterId>,
@@ -149,7 +151,8 @@ pub(crate) fn recover(
     Ok(Recovered { superblock, copies, index, alloc, journal, batches })
 }
 
-/// Rewrites the copies that differ from the chosen one, each durable before the next.
+/// Rewrites the superblock copies that differ from the one that recovery chose. Each is made
+/// durable before the next is written.
 pub(crate) fn repair_superblocks(
     device: &mut dyn OpenDevice,
     recovered: &Recovered,
@@ -205,7 +208,8 @@ fn load_checkpoint(
     if stream.is_empty() && page > 0 { Ok(()) } else { Err(bad(start, "invalid entry")) }
 }
 
-/// Reads the journal's pages ahead. Most batches are small, and each read waits for the device.
+/// Reads the journal during recovery, with read-ahead. Most batches are small, and reading them one
+/// by one would wait for the device each time.
 struct JournalReader<'a> {
     device: &'a mut dyn OpenDevice,
     geometry: Geometry,
@@ -224,7 +228,8 @@ impl<'a> JournalReader<'a> {
         }
     }
 
-    /// `pages` pages from `first` on. At most those of one batch, and not across the ring's end.
+    /// Returns `pages` journal pages from page `first` on. The range must not exceed one batch's
+    /// maximum size, or wrap around the journal's end.
     fn read(&mut self, first: u32, pages: u32) -> Result<&[u8], OpenError> {
         let (start, len) = (u64::from(first) * BLOCK as u64, pages as usize * BLOCK);
         if start < self.held.start || start + len as u64 > self.held.end {
@@ -237,7 +242,8 @@ impl<'a> JournalReader<'a> {
     }
 }
 
-/// Replays the journal. Returns the tail, the position after the last batch, and the batches read.
+/// Replays the journal into the index. Returns the position of the oldest page in use, the position
+/// after the last batch, and the number of batches replayed.
 fn replay(
     device: &mut dyn OpenDevice,
     superblock: &Superblock,
@@ -273,7 +279,8 @@ fn replay(
     Ok((tail, position, batches))
 }
 
-/// The batch at a position, if it exists and is complete.
+/// Reads the journal batch at position `expected`. Returns its records and the next position, or
+/// `None` if there is no complete batch.
 #[allow(clippy::type_complexity, reason = "used once")]
 fn read_batch(
     reader: &mut JournalReader<'_>,
@@ -283,7 +290,8 @@ fn read_batch(
 ) -> Result<Option<(Vec<crate::record::Record>, Position)>, OpenError> {
     let geometry = superblock.geometry;
     let ring = (geometry.journal_bytes / BLOCK as u64) as u32;
-    // The batch is either at this position or, if it didn't fit there, at the next lap's start.
+    // The batch is either at the expected position or, if it didn't fit before the end of the
+    // circular journal, at the journal's start.
     for at in [expected.at, expected.at.next_multiple_of(u64::from(ring))] {
         let page = (at % u64::from(ring)) as u32;
         let Some((h, crc)) = BatchHeader::decode(reader.read(page, 1)?, superblock.identity.store)
@@ -309,9 +317,9 @@ fn read_batch(
     Ok(None)
 }
 
-/// Checks that no batch follows the last complete one. Only a torn batch n+1 may follow batch n,
-/// because it is written only after batch n is durable. A header of a later batch, or one at a
-/// wrong place, means that acknowledged batches are damaged.
+/// Checks that no journal batch follows the last complete one. Only a torn batch n+1 may follow
+/// batch n, because it is written only after batch n is durable. A header of a later batch, or one
+/// at a wrong place, means that acknowledged batches are damaged.
 fn check_no_later_batch(
     reader: &mut JournalReader<'_>,
     superblock: &Superblock,
@@ -334,7 +342,8 @@ fn check_no_later_batch(
     Ok(())
 }
 
-/// Builds the bitmap from the index. Refuses blocks with two owners and blocks outside.
+/// Builds the allocator's bitmap from the extents in the index. Fails if a block has two owners, or
+/// is neither in the data area nor in the live part of the journal.
 fn rebuild(geometry: &Geometry, index: &Index, journal: &Journal) -> Result<Allocator, OpenError> {
     let base = (geometry.data_start() / BLOCK as u64) as u32;
     let mut alloc = Allocator::new(base, geometry.data_blocks());

@@ -17,22 +17,26 @@ use ebb_dataplane_protocol::replica::{CopiedExtent, CopiedList, CopiedScope};
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The copy of a chunk: the blocks to read, each once, and the lists that refer to them.
+/// The plan for copying a chunk to another core: the device blocks to read, each once, and the
+/// extent lists that refer to them.
 #[derive(Debug)]
 pub struct ChunkCopy {
-    /// Device offset and checksum of each block. The lists refer to a block by its index here.
+    /// The device offset and checksum of each block to read. The extent lists refer to a block by
+    /// its index in this vector.
     pub blocks: Vec<(u64, u32)>,
-    /// The chunk's lists; the last one is marked as the last.
+    /// The chunk's extent lists: one per sealed write generation, then the current dirty extents,
+    /// whose list is marked as the last.
     pub lists: Vec<CopiedList>,
-    /// Release it when the blocks were read.
+    /// Keeps the blocks from being reused. Pass it to [`Store::release`] once the blocks are read.
     pub guard: ReadGuard,
 }
 
-/// Blocks that were allocated for a copy and belong to no list yet.
+/// Device blocks that are allocated for data copied from another core, and that no extent refers to
+/// yet.
 #[derive(Debug)]
 pub struct Staged {
     runs: Vec<BlockRun>,
-    /// Device writes that fill them.
+    /// The device writes that store the copied data in these blocks.
     pub writes: Vec<PlannedWrite>,
     index_bytes: u64,
 }
@@ -40,8 +44,8 @@ pub struct Staged {
 impl Store {
     // --- the source of a copy --------------------------------------------------------------------
 
-    /// Returns scopes of a group after `after`. Scans at most `budget` scopes of all groups, and
-    /// also returns where to continue; `None`: there are no more.
+    /// Lists the inodes that have an entry in a placement group, starting after `after`. Scans at
+    /// most `budget` entries of all groups. Also returns where to continue, or `None` at the end.
     pub fn scopes_of_group(
         &self,
         pg: PgId,
@@ -64,14 +68,16 @@ impl Store {
         (found, None)
     }
 
-    /// Whether everything appended for a scope is durable, and no write to it is in flight.
+    /// Whether an inode has no write in flight in a placement group, and all its appended records
+    /// are durable.
     pub fn is_quiet(&self, scope: Scope) -> bool {
         !self.pending_controls.contains_key(&scope)
             && !self.pending_writes.contains_key(&scope)
             && !self.writes.values().any(|w| w.scope == scope)
     }
 
-    /// State of a scope that stays when its chunks are gone.
+    /// Returns an inode's state in a placement group apart from its chunks, to be copied to another
+    /// core.
     pub fn scope_state(&self, scope: Scope) -> CopiedScope {
         let Some(i) = self.index.inodes.get(&scope) else {
             return CopiedScope { inode: scope.inode, ..CopiedScope::default() };
@@ -86,7 +92,8 @@ impl Store {
         }
     }
 
-    /// Chunks of a scope with dirty or pinned data, which only members of the group have.
+    /// Returns an inode's chunks in one placement group that have dirty or pinned data, which S3
+    /// doesn't have yet.
     pub fn unflushed_chunks(&self, scope: Scope) -> Vec<ChunkIndex> {
         let holds = |key: &crate::index::ChunkKey| {
             let c = &self.index.chunks[key];
@@ -95,7 +102,8 @@ impl Store {
         self.index.chunk_keys(scope).into_iter().filter(holds).map(|k| k.1).collect()
     }
 
-    /// Plans the copy of a chunk.
+    /// Lists the blocks and extents that must be sent to copy a chunk's unflushed data to another
+    /// core.
     pub fn plan_copy(&mut self, inode: InodeId, chunk: ChunkIndex) -> ChunkCopy {
         let mut number: BTreeMap<u32, u16> = BTreeMap::new();
         let mut blocks: Vec<(u64, u32)> = Vec::new();
@@ -138,14 +146,15 @@ impl Store {
                 }
                 lists.push(CopiedList { inode, chunk, pin, extents: out, last: false });
             };
-            // Pins come before the current list: the seal is sent only after all of its pins.
+            // List the pinned extents before the current ones. The seal that they belong to is sent
+            // only after all of them.
             for p in &c.pins {
                 copied(Some(p.generation), &p.extents.0);
             }
             copied(None, &c.extents.0);
         }
-        // A chunk that was just flushed gets an empty list, because the target may hold other data
-        // for it.
+        // A chunk with no data left still gets an empty extent list, so that the receiving core
+        // drops whatever it has of the chunk.
         match lists.last_mut() {
             Some(list) => list.last = true,
             None => {
@@ -156,7 +165,8 @@ impl Store {
         ChunkCopy { blocks, lists, guard: self.guard() }
     }
 
-    /// A page of a group's windows after `after`. The last one has fewer than [`WINDOW_PAGE`].
+    /// Returns up to [`WINDOW_PAGE`] of a placement group's deduplication entries, starting after
+    /// the session and sequence number `after`. Fewer entries mean that there are no more.
     pub fn window_page(&self, pg: PgId, after: Option<(SessionId, Sequence)>) -> Vec<WindowEntry> {
         let from = after.map_or(SessionId(0), |a| a.0);
         let entries = self.index.sessions.range(from..).flat_map(|(id, w)| {
@@ -168,7 +178,8 @@ impl Store {
 
     // --- the target of a copy --------------------------------------------------------------------
 
-    /// Allocates blocks for a copy. Pass them to [`Store::copy_list`] or [`Store::unstage`].
+    /// Allocates device blocks for data that is copied from another core. Pass the result to
+    /// [`Store::copy_list`], or free it with [`Store::unstage`].
     pub fn stage(&mut self, blocks: u32) -> Result<Staged, WriteError> {
         if blocks == 0 || blocks > CHUNK_BLOCKS {
             return Err(WriteError::Malformed("blocks to stage"));
@@ -182,8 +193,8 @@ impl Store {
         Ok(Staged { writes: planned(&runs), runs, index_bytes })
     }
 
-    /// Frees staged blocks that no appended list uses; none of their device I/O may be in flight.
-    /// `used`: numbers of the blocks that a list uses.
+    /// Frees the blocks that were allocated for an aborted copy, except those whose index is in
+    /// `used`, which a journal record refers to. No device I/O on the blocks may be in flight.
     pub fn unstage(&mut self, staged: Vec<Staged>, used: &BTreeSet<u16>) {
         let mut number = 0u16;
         for s in staged {
@@ -197,11 +208,12 @@ impl Store {
         }
     }
 
-    /// Replaces a list of a chunk by one over staged blocks (`crcs`: one per staged block). The
-    /// blocks still count as staged: the caller calls [`Store::staged_done`] after the last list.
+    /// Journals one extent list of a chunk that was copied from another core, replacing the chunk's
+    /// own list. The data is in the `staged` blocks, with one checksum each in `crcs`. After the
+    /// chunk's last list, the caller must call [`Store::staged_done`].
     ///
-    /// With the last list (`pins_left`: the chunk's remaining pins), `entries` replace the window
-    /// entries of the chunk, in the same record.
+    /// With the chunk's last list, `pins_left` names the write generations that stay pinned, and
+    /// `entries` replace the chunk's deduplication entries in the same journal record.
     pub fn copy_list(
         &mut self,
         list: &CopiedList,
@@ -264,7 +276,8 @@ impl Store {
         Ok(self.journal.append(record, Vec::new(), true, !list.extents.is_empty()))
     }
 
-    /// Drops the dirty data and pins of a chunk that the copy doesn't include.
+    /// Drops the dirty and pinned data of a chunk that the primary's copy doesn't include, and
+    /// replaces the chunk's deduplication entries with `entries`.
     pub fn copy_nothing(
         &mut self,
         inode: InodeId,
@@ -275,22 +288,24 @@ impl Store {
         self.copy_list(&list, &[], &[], Some(Vec::new()), entries)
     }
 
-    /// The newest mutation that was appended, of all groups.
+    /// Returns the ticket of the journal record that was appended last, in any placement group.
     pub fn newest(&self) -> Ticket {
         self.journal.newest()
     }
 
-    /// Whether a mutation took effect.
+    /// Whether the journal record with this ticket is durable and applied to the index.
     pub fn is_durable(&self, ticket: Ticket) -> bool {
         ticket <= self.durable
     }
 
-    /// Ends the staging, after every list over these blocks was appended.
+    /// Releases the index space that was reserved for a copied chunk's blocks, once all of the
+    /// chunk's extent lists are appended.
     pub fn staged_done(&mut self, staged: Vec<Staged>) {
         self.reserved_index -= staged.iter().map(|s| s.index_bytes).sum::<u64>();
     }
 
-    /// Installs an inode's state in a group that stays when its chunks are gone.
+    /// Journals an inode's state in a placement group (minimum write generation, layout version,
+    /// seals) that was copied from another core.
     pub fn copy_scope(&mut self, pg: PgId, state: &CopiedScope) -> Result<Ticket, ControlError> {
         if state.seals.len() > SEALS_MAX || state.marks.len() > 16 {
             return Err(ControlError::Malformed("more seals or marks than a scope has"));

@@ -18,16 +18,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// RAM that the index may take, unless [`Store::set_memory_limit`] sets another limit.
+/// Maximum bytes of RAM for the index, unless [`Store::set_memory_limit`] sets another limit.
 pub const MEMORY_BYTES_DEFAULT: u64 = 144 << 20;
-/// No batch is closed while more than this waits to be written to a checkpoint.
+/// Maximum number of serialised index bytes that may wait to be written to a running checkpoint.
+/// Above that, no new journal batch is started.
 const CAPTURE_BACKLOG_BYTES: usize = 8 << 20;
 
 /// A write that was planned and is not durable yet.
 #[derive(Debug)]
 pub(crate) struct InFlightWrite {
     pub(crate) op: WriteOp,
-    /// The write came from the group's primary, which has already checked it.
+    /// The write came from the placement group's primary, which has already checked it.
     pub(crate) shipped: bool,
     pub(crate) scope: Scope,
     pub(crate) blocks: Range<u32>,
@@ -40,7 +41,7 @@ pub(crate) struct InFlightWrite {
     pub(crate) journal_pages: u32,
 }
 
-/// A fill that was planned and not committed.
+/// A cache fill (a write of blocks fetched from S3) that was planned and is not committed yet.
 #[derive(Debug)]
 pub(crate) struct InFlightFill {
     pub(crate) op: FillOp,
@@ -50,8 +51,8 @@ pub(crate) struct InFlightFill {
     pub(crate) index_bytes: u64,
 }
 
-/// A scope's minimum generation and layout version, including its control records that are appended
-/// but not durable yet.
+/// An inode's minimum write generation and layout version in one placement group, as they will be
+/// once its appended control records are durable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingControl {
     pub(crate) min_generation: Generation,
@@ -60,10 +61,12 @@ pub(crate) struct PendingControl {
     pub(crate) last: Ticket,
 }
 
-/// The generations of a scope's writes that are appended but not durable yet.
+/// Tracks an inode's writes in one placement group that are appended to the journal but not durable
+/// yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PendingWrites {
-    /// The highest generation of a write since `pending` was last 0.
+    /// The highest write generation among the writes that were appended since `write_count` was
+    /// last 0.
     pub(crate) highest: Generation,
     pending: u32,
 }
@@ -75,7 +78,8 @@ impl PendingWrites {
     }
 }
 
-/// A resource that is freed when every read that began before it was released has ended.
+/// Data blocks or journal space that can be reused only after all reads that were running when it
+/// was released have ended.
 #[derive(Debug)]
 pub(crate) enum Deferred {
     Blocks(BlockRun),
@@ -94,28 +98,35 @@ pub struct Store {
     pub(crate) alloc: Allocator,
     pub(crate) writes: BTreeMap<WriteId, InFlightWrite>,
     pub(crate) fills: BTreeMap<FillId, InFlightFill>,
-    /// Blocks locked by writes from begin to durable.
+    /// For each chunk, the block ranges that writes have locked. A write holds its lock from
+    /// `begin_write` until it is durable.
     pub(crate) locks: BTreeMap<ChunkKey, Vec<(Range<u32>, WriteId)>>,
-    /// (session, sequence) of the writes in flight.
+    /// The session and sequence number of each client write in flight, to detect a duplicate that
+    /// arrives meanwhile.
     pub(crate) sequences: BTreeSet<(SessionId, Sequence)>,
-    /// Committed writes by ticket.
+    /// The writes whose record is appended but not durable yet, by journal ticket.
     pub(crate) committed: BTreeMap<Ticket, WriteId>,
     pub(crate) pending_controls: BTreeMap<Scope, PendingControl>,
     pub(crate) pending_writes: BTreeMap<Scope, PendingWrites>,
-    /// The freeze of each group, including freezes that are appended but not durable.
+    /// For each placement group, the epoch in which it was frozen, if it is. Includes freezes that
+    /// are not durable yet.
     pub(crate) frozen: Vec<Option<PgEpoch>>,
-    /// Freeze, thaw and release records that are not durable yet, per group.
+    /// For each placement group, the number of its freeze, thaw, release and discard records that
+    /// are not durable yet.
     pub(crate) pg_pending: Vec<u32>,
-    /// Blocks that in-journal writes in flight will need when they are relocated.
+    /// Number of data blocks that are reserved for small writes in flight. Their data goes into the
+    /// journal first, and needs these blocks when it is moved out.
     pub(crate) reserved_for_relocation: u32,
-    /// Index bytes that writes and fills in flight may add.
+    /// Bytes of index space that are reserved for the writes, cache fills and copied blocks in
+    /// flight.
     pub(crate) reserved_index: u64,
     pub(crate) memory_bytes_max: u64,
-    /// Clean blocks that are being evicted, by ticket.
+    /// The number of clean blocks that each eviction frees once it is durable, by journal ticket.
     pub(crate) evicting: BTreeMap<Ticket, u64>,
-    /// A batch that is durable but not applied yet.
+    /// A journal batch that is durable but not applied yet.
     written: Option<InFlight>,
-    /// Journal pages that writes and fills in flight will take.
+    /// Number of journal pages that are reserved for writes and cache fills that are not committed
+    /// yet.
     pub(crate) reserved_pages: u32,
     pub(crate) guards: BTreeSet<u64>,
     pub(crate) next_id: u64,
@@ -125,7 +136,7 @@ pub struct Store {
     pub(crate) durable: Ticket,
     pub(crate) checkpoints: u64,
     pub(crate) failed: bool,
-    /// Clean data of groups that other nodes hold now.
+    /// Clean data of placement groups that other nodes hold now.
     pub(crate) handover_cache: HandoverCache,
 }
 
@@ -185,9 +196,9 @@ impl Store {
     pub fn set_memory_limit(&mut self, bytes: u64) {
         self.memory_bytes_max = bytes;
     }
-    /// Declares that the device was never written from byte `hole` on, except where blocks are in
-    /// use. The returned value tells the caller which ranges to fill with zeros. `None`: there are
-    /// none.
+    /// Tells the store that the device was never written from byte `hole` on, except where blocks
+    /// are in use. Returns the handle from which a background thread takes the ranges to fill with
+    /// zeros, or `None` if there are no such ranges.
     pub fn leave_unwritten(&mut self, hole: u64) -> Option<Arc<Unwritten>> {
         let start = self.geometry.data_start();
         let end = start + u64::from(self.geometry.data_blocks()) * BLOCK as u64;
@@ -198,7 +209,7 @@ impl Store {
         self.alloc.leave_unwritten(first, |regions| Unwritten::new(start..end, regions))
     }
     /// Marks the store as failed after a failed device write or sync. From now on every mutation is
-    /// refused and no batch is returned. Only opening the device again ends this.
+    /// refused and no journal batch is returned. Only opening the device again ends this.
     pub fn fail(&mut self) {
         self.failed = true;
     }
@@ -213,7 +224,9 @@ impl Store {
             self.index.pgs.iter().flat_map(|p| p.pinned.keys().copied()).collect();
         StoreStats { pinned_inodes: pinned.len() as u64, ..self.stats_without_pins() }
     }
-    /// [`StoreStats::dirty_permille`], with the blocks of writes in flight. Takes constant time.
+    /// Returns the share of the capacity that can't be evicted, in thousandths: like
+    /// [`StoreStats::dirty_permille`], but including the blocks of writes in flight. Takes constant
+    /// time.
     pub fn taken_permille(&self) -> u16 {
         let s = self.stats_without_pins();
         let taken = s.capacity_bytes.saturating_sub(s.free_bytes + s.clean_bytes + s.waiting_bytes);
@@ -247,8 +260,9 @@ impl Store {
     pub(crate) fn index_bytes_max(&self) -> u64 {
         crate::capture::capacity(self.geometry.checkpoint_bytes, self.index.pgs.len())
     }
-    /// Free blocks that aren't reserved. Each live in-journal block needs a data block when the
-    /// journal wraps, or a full device could never complete a checkpoint.
+    /// Returns the number of free blocks that aren't reserved. One data block is reserved for each
+    /// block of file data in the journal; otherwise a full device could never complete a
+    /// checkpoint.
     pub(crate) fn available(&self) -> u32 {
         self.alloc
             .free_blocks()
@@ -258,20 +272,22 @@ impl Store {
 
     // --- the journal ----------------------------------------------------------------------------
 
-    /// Records that wait for a batch, and whether a caller waits for one of them. If not, all are
-    /// lazy records such as fills, and their batch may wait for more records.
+    /// Returns how many records wait for a journal batch, and whether a caller waits for any of
+    /// them. If no caller does, as with cache fills, the batch may be delayed to collect more
+    /// records.
     pub fn pending(&self) -> Pending {
         let (records, urgent) = self.journal.waiting_counts();
         Pending { records, urgent: urgent > 0 }
     }
 
-    /// Sequence of the next batch. It grows by one per batch, across restarts.
+    /// Returns the sequence number of the next journal batch. It grows by one per batch, across
+    /// restarts.
     pub fn batch_sequence(&self) -> u64 {
         self.journal.applied.sequence
     }
 
-    /// Closes the open batch. `None`: no record waits, a batch is in flight, or the journal or the
-    /// checkpoint must be driven first.
+    /// Returns the next journal batch for the caller to write. `None`: no record waits, a batch is
+    /// in flight, or the checkpoint must make progress first.
     pub fn take_batch(&mut self) -> Option<JournalBatch> {
         let backlog = self.index.capture.as_ref().map_or(0, |c| c.out.len());
         if self.failed || backlog > CAPTURE_BACKLOG_BYTES {
@@ -282,8 +298,8 @@ impl Store {
         Some(batch)
     }
 
-    /// Notes that the batch is durable, so that `take_batch` can return the next one to write
-    /// meanwhile. No other method may be called before `batch_durable`.
+    /// Records that a journal batch is durable, so that `take_batch` can return the next batch to
+    /// write meanwhile. No other method may be called before `batch_durable`.
     pub fn batch_written(&mut self, id: BatchId) -> Result<(), CompletionError> {
         let unknown = self.journal.in_flight.as_ref().is_none_or(|b| b.sequence != id.0);
         if unknown || self.written.is_some() {
@@ -293,8 +309,9 @@ impl Store {
         Ok(())
     }
 
-    /// Applies a durable batch and returns its tickets in order. Send the acks in this order: a
-    /// torn batch loses all of its records or none, and never those of an earlier batch.
+    /// Applies a durable journal batch to the index, and returns the tickets of its records in
+    /// order. Send the acks in this order: a torn batch loses all of its records or none, and never
+    /// those of an earlier batch.
     pub fn batch_durable(&mut self, id: BatchId) -> Result<Vec<Ticket>, CompletionError> {
         if self.written.as_ref().is_none_or(|b| b.sequence != id.0) {
             self.batch_written(id)?;
@@ -317,7 +334,8 @@ impl Store {
     fn after_apply(&mut self, ticket: Ticket, record: &Record) {
         match record {
             Record::Write(w) => {
-                // From here on the index accounts for the write's generation.
+                // The index now has this write's generation, so the write no longer needs to be
+                // tracked as pending.
                 let scope = self.index.scope_of((w.inode, w.chunk));
                 if let Some(pending_writes) = self.pending_writes.get_mut(&scope) {
                     pending_writes.pending -= 1;
@@ -379,7 +397,8 @@ impl Store {
 
     // --- freeing space ------------------------------------------------------------------------
 
-    /// Frees the blocks that the last batch released, as soon as no older read can use them (I11).
+    /// Frees the blocks that the index no longer refers to, as soon as no running read can use them
+    /// (I11).
     pub(crate) fn collect(&mut self) {
         for run in std::mem::take(&mut self.index.released) {
             self.deferred_blocks += u64::from(run.blocks);
@@ -406,7 +425,8 @@ impl Store {
         self.guards.insert(id);
         ReadGuard(id)
     }
-    /// Ends a read whose device I/O is done.
+    /// Releases a read's guard once its device I/O is done, so that blocks that were freed
+    /// meanwhile can be reused.
     pub fn release(&mut self, guard: ReadGuard) {
         assert!(self.guards.remove(&guard.0), "a guard is released once, to its own store");
         self.drain_deferred();
@@ -414,8 +434,9 @@ impl Store {
 
     // --- appending -------------------------------------------------------------------------------
 
-    /// Appends a control record. `head` updates the minimum generation or layout that later
-    /// refusals use.
+    /// Appends a control record to the journal. `head` updates the inode's pending minimum write
+    /// generation or layout version, so that later writes are checked against the record before it
+    /// is durable.
     pub(crate) fn control(
         &mut self,
         record: Record,
@@ -466,7 +487,8 @@ impl Store {
     }
 }
 
-/// The scope whose `PendingControl` counts this record until it is durable.
+/// Returns the inode and placement group that a control record changes. The record is counted in
+/// their `PendingControl` until it is durable.
 fn control_scope(record: &Record) -> Option<Scope> {
     match record {
         Record::Seal { scope, .. }

@@ -22,17 +22,18 @@ const _: () = assert!(BODY_BYTES <= CRC_AT);
 pub(crate) struct Superblock {
     pub(crate) geometry: Geometry,
     pub(crate) identity: Identity,
-    /// Number of the checkpoint; area = number % 2.
+    /// The sequence number of the live checkpoint, which is stored in checkpoint area `number % 2`.
     pub(crate) number: u64,
     /// Bytes of the checkpoint; always whole pages.
     pub(crate) checkpoint_bytes: u64,
-    /// Ring page of the first batch after the checkpoint.
+    /// The journal page at which replay starts: that of the first batch after the checkpoint.
     pub(crate) replay_page: u32,
-    /// Ring pages before `replay_page` that may hold live in-journal data.
+    /// Number of journal pages before `replay_page` that may still hold live file data.
     pub(crate) live_pages: u32,
-    /// Sequence of the first batch after the checkpoint.
+    /// The sequence number of the first journal batch after the checkpoint.
     pub(crate) replay_sequence: u64,
-    /// Header checksum of the batch before that one.
+    /// The header checksum of the last journal batch before the checkpoint, to which the first
+    /// replayed batch must be chained.
     pub(crate) replay_previous: u32,
 }
 
@@ -129,18 +130,19 @@ impl Superblock {
     }
 }
 
-/// One copy, as read.
+/// The result of reading one of the four copies of the superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Copy {
     Absent,
     Damaged,
     OtherVersion(u32),
-    /// This version, but with unknown feature bits.
+    /// The superblock has this program's format version, but feature bits that it doesn't know.
     UnknownFeatures(u64),
     Valid(Superblock),
 }
 
-/// Chooses the highest number that two identical copies have.
+/// Chooses the superblock with the highest checkpoint number of which two identical valid copies
+/// exist.
 pub(crate) fn choose(copies: &[Copy]) -> Result<Superblock, OpenError> {
     let valid: Vec<&Superblock> = copies
         .iter()

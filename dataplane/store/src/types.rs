@@ -1,4 +1,4 @@
-//! The plain data types of the store's API: operations, plans, pieces, tickets.
+//! The plain data types of the store's API: operations, plans, pieces, journal tickets.
 
 use crate::device::AlignedBuf;
 use ebb_dataplane_protocol::{
@@ -7,19 +7,22 @@ use ebb_dataplane_protocol::{
 };
 use std::ops::Range;
 
-/// Payloads up to this size are stored inside the journal: one I/O instead of two and a flush.
+/// Maximum size of a write whose data is stored inside the journal. Such a write needs one device
+/// write, instead of two writes and a sync.
 pub const IN_JOURNAL_BYTES_MAX: u32 = 32 << 10;
-/// Blocks of a chunk.
+/// Number of blocks in a chunk.
 pub const CHUNK_BLOCKS: u32 =
     ebb_dataplane_protocol::CHUNK_BYTES / ebb_dataplane_protocol::BLOCK_BYTES;
-/// Bytes of a block, as a length.
+/// The size of a block in bytes, as a `usize`.
 pub const BLOCK: usize = ebb_dataplane_protocol::BLOCK_BYTES as usize;
-/// Applied sequences kept per session. Further unanswered writes of the session are refused.
+/// Maximum number of applied writes that are remembered per session to detect duplicates. At this
+/// limit, the session's writes are refused until it confirms replies.
 pub const WINDOW_MAX: usize = 4096;
-/// Window entries in one page of a hand-over, and in its record. A page fits into a batch of the
-/// smallest journal.
+/// Maximum number of deduplication entries in one message between cores, and in one journal record.
+/// That many fit into a batch of the smallest journal.
 pub const WINDOW_PAGE: usize = ebb_dataplane_protocol::control::WINDOW_PAGE;
-/// Generations of one scope that may be sealed at once.
+/// Maximum number of write generations of one inode that may be sealed for flushing at once in a
+/// placement group.
 pub const SEALS_MAX: usize = 4;
 
 /// An inode in one placement group. Minimum generations, layouts, seals and pins are kept per
@@ -29,12 +32,12 @@ pub const SEALS_MAX: usize = 4;
 pub struct Scope {
     /// The inode.
     pub inode: InodeId,
-    /// The group.
+    /// The placement group that holds this part of the inode.
     pub pg: PgId,
 }
 
 impl Scope {
-    /// The scope of a chunk.
+    /// Returns the inode together with the placement group that the chunk belongs to.
     pub fn of(inode: InodeId, chunk: ChunkIndex, pg_count: impl Into<PgCount>) -> Self {
         Self { inode, pg: PgId::of_chunk(inode, chunk, pg_count) }
     }
@@ -46,64 +49,70 @@ impl std::fmt::Display for Scope {
     }
 }
 
-/// A mutation's number, in journal order. It takes effect, and may be acked, when
-/// `batch_durable` returns it.
+/// The sequence number of a journal record. The record's mutation takes effect, and may be acked,
+/// when `batch_durable` returns its ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
-/// A write between `begin_write` and `commit_write` or `abort_write`.
+/// Identifies a write between `begin_write` and `commit_write` or `abort_write`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
-/// A fill between `begin_fill` and `commit_fill` or `abort_fill`.
+/// Identifies a cache fill between `begin_fill` and `commit_fill` or `abort_fill`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FillId(pub u64);
-/// A journal batch; also its sequence in the journal.
+/// Identifies a journal batch by its sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchId(pub u64);
-/// A checkpoint step in flight.
+/// Identifies a checkpoint step whose I/O is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckpointToken(pub u64);
 
-/// What a session's deduplication window knows of a write.
+/// Whether the store has already seen a write with a given session and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
     /// The write was not applied here.
     New,
     /// The write was applied, under this generation.
     Applied(Generation),
-    /// The session said that it has the answer to this write, or gave it up: no caller waits.
+    /// The session has confirmed that it got the reply to this write, or gave the write up, so
+    /// nobody waits for a reply.
     Answered,
 }
 
-/// Which part of the file is in S3, according to the caller's layout.
+/// Says which part of a file is in S3, according to the caller's file layout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BaseLayout {
-    /// Clean extents with any other content id are ignored.
+    /// The content id of the file's S3 object. Cached clean data with any other content id is
+    /// ignored.
     pub content: ContentId,
-    /// `Backing::valid_bytes()`, 0 without a backing. At or past it, blocks that are not dirty are
-    /// holes (I4). Below it, blocks that the store lacks are misses.
+    /// Number of bytes of the file that its S3 object supplies; 0 without an object. At or past
+    /// this offset, blocks that are not dirty are holes (I4). Below it, blocks that the store lacks
+    /// are cache misses.
     pub valid_bytes: u64,
 }
 
 /// A write to one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteOp {
-    /// The inode.
+    /// The file's inode.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
-    /// First byte in the chunk.
+    /// The offset of the write's first byte within the chunk.
     pub offset: u32,
-    /// Bytes, at least 1.
+    /// The length of the write in bytes, at least 1.
     pub len: u32,
-    /// Generation of the writer's grant.
+    /// The write generation of the writer's grant.
     pub generation: Generation,
     /// The writer's session.
     pub session: SessionId,
-    /// Its sequence: (session, sequence) is applied once.
+    /// The write's sequence number in its session. A write with the same session and sequence
+    /// number is applied only once.
     pub sequence: Sequence,
-    /// The session has the answers to all sequences below this one; the store may forget them.
+    /// The client has received the replies to all of its writes with a lower sequence number than
+    /// this, so the store may forget those writes.
     pub answered_below: Sequence,
-    /// The object in S3 under the dirty data; partly written blocks take their other bytes from it.
+    /// The file's S3 object. A partly overwritten block that is not on the device takes its other
+    /// bytes from that object.
     pub base: BaseLayout,
 }
 
@@ -116,19 +125,20 @@ pub struct WriteOp {
 ///    ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritePlan {
-    /// For commit or abort.
+    /// The id to pass to `commit_write` or `abort_write`.
     pub id: WriteId,
     /// First block of the chunk that is written.
     pub first_block: u32,
-    /// Blocks written.
+    /// Number of blocks that the write touches.
     pub blocks: u32,
     /// Where the payload starts in the buffer (`offset % 4096`).
     pub head: usize,
-    /// The buffer goes into the journal record; `writes` is empty.
+    /// Whether the write is small enough to be stored in the journal with its record. If so,
+    /// `writes` is empty.
     pub in_journal: bool,
-    /// Device writes, in any order.
+    /// The device writes that the caller must do, in any order.
     pub writes: Vec<PlannedWrite>,
-    /// At most two blocks that are written in part.
+    /// The blocks that the write covers only partly: at most the first and the last.
     pub edges: Vec<Edge>,
 }
 
@@ -137,14 +147,15 @@ pub struct WritePlan {
 pub struct PlannedWrite {
     /// Device offset, a multiple of 4096.
     pub offset: u64,
-    /// Bytes of the plan's buffer, a multiple of 4096.
+    /// The byte range of the plan's buffer to write; its length is a multiple of 4096.
     pub range: Range<usize>,
 }
 
-/// A block of which the payload covers only a part. The rest comes from the old block.
+/// A block that a write covers only partly. The rest of the block must be filled with its old
+/// bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edge {
-    /// Block of the chunk.
+    /// The number of the block within the chunk.
     pub block: u32,
     /// Where the block starts in the plan's buffer.
     pub at: usize,
@@ -154,13 +165,13 @@ pub struct Edge {
     pub source: EdgeSource,
 }
 
-/// Old bytes of an edge.
+/// Where to get the old bytes of a block that a write covers only partly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EdgeSource {
-    /// A hole: zeros.
+    /// The old bytes are a hole, so they are zeros.
     Zero,
-    /// On the device. The block stays readable until the plan is committed or aborted. Check `crc`
-    /// over the whole block as read, then treat bytes from `valid` on as zeros.
+    /// The old block is on the device, and stays readable until the write is committed or aborted.
+    /// Check `crc` over the whole block as read, then treat bytes from `valid` on as zeros.
     Device {
         /// Device offset of the block.
         offset: u64,
@@ -176,58 +187,60 @@ pub enum EdgeSource {
     },
 }
 
-/// A fill's plan: like a [`WritePlan`], block-aligned, never in the journal.
+/// How to cache blocks that were fetched from S3. Like a [`WritePlan`], but the blocks are always
+/// whole, and never stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FillPlan {
-    /// For commit or abort.
+    /// The id to pass to `commit_fill` or `abort_fill`.
     pub id: FillId,
-    /// First block of the chunk.
+    /// The number, within the chunk, of the first block to cache.
     pub first_block: u32,
-    /// Blocks.
+    /// Number of blocks to cache.
     pub blocks: u32,
-    /// Device writes.
+    /// The device writes that the caller must do before `commit_fill`.
     pub writes: Vec<PlannedWrite>,
 }
 
 /// Clean data fetched from S3, to be cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FillOp {
-    /// The inode.
+    /// The file's inode.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
-    /// First block.
+    /// The number, within the chunk, of the first block to cache.
     pub first_block: u32,
-    /// Blocks.
+    /// Number of blocks to cache.
     pub blocks: u32,
-    /// The content id of the object that the data came from.
+    /// The content id of the S3 object that the data came from.
     pub content: ContentId,
     /// Bytes of the last block that are in the object (1..=4096).
     pub tail_valid: u32,
 }
 
-/// How to read a range.
+/// Says where each block of a requested range is: on the device, in S3, or in a hole.
 #[derive(Debug)]
 pub struct ReadPlan {
     /// Pieces in order; they cover the range exactly.
     pub pieces: Vec<ReadPiece>,
-    /// Keeps the device pieces from being reused until it is released; `None`: no device piece.
+    /// Keeps the device blocks of this plan from being reused until it is passed to
+    /// `Store::release`. `None` if no piece is on the device.
     pub guard: Option<ReadGuard>,
 }
 
-/// A part of a read.
+/// Consecutive blocks of a read that all come from the same place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadPiece {
-    /// Blocks of the chunk.
+    /// The block numbers within the chunk.
     pub blocks: Range<u32>,
-    /// Where they are.
+    /// Where the data of these blocks is.
     pub source: PieceSource,
 }
 
 /// Where the blocks of a piece are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PieceSource {
-    /// On the device, contiguous.
+    /// The blocks are on the device, and contiguous.
     Device {
         /// Device offset of the first block.
         offset: u64,
@@ -236,7 +249,8 @@ pub enum PieceSource {
         /// Valid bytes of the *last* block; if below 4096, zero the rest after the check and
         /// compute that block's checksum anew.
         tail_valid: u32,
-        /// Dirty data: S3 doesn't have it, so a damaged block can't be repaired from there.
+        /// Whether the data is dirty. S3 doesn't have dirty data, so a damaged block can't be
+        /// repaired from S3.
         dirty: bool,
     },
     /// A known hole: zeros; each block's checksum is [`crate::zero_block_crc`].
@@ -253,23 +267,23 @@ pub struct ReadGuard(pub(crate) u64);
 /// A newer layout of an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutUpdate {
-    /// The scope that the layout applies to.
+    /// The inode and the placement group that the file layout applies to.
     pub scope: Scope,
     /// Version of the layout.
     pub version: LayoutVersion,
-    /// Content and valid bytes of the layout.
+    /// The content id and the valid length of the file's S3 object under the new layout.
     pub base: BaseLayout,
     /// The layout's pending truncates, at most `PENDING_TRUNCATES_MAX`.
     pub truncates: Vec<PendingTruncate>,
 }
 
-/// The result of a seal.
+/// The dirty data that was pinned for a flush when a write generation was sealed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
     /// Pinned dirty ranges in bytes of the file, coalesced.
     pub extents: Vec<ByteRange>,
-    /// One past the last byte that was written under generations ≤ g and not truncated before the
-    /// seal. 0 if there is no such byte.
+    /// The end offset of the last byte that was written under the sealed write generation or an
+    /// earlier one, and not truncated before the seal. 0 if there is no such byte.
     pub high_water: u64,
 }
 
@@ -277,27 +291,28 @@ pub struct Sealed {
 /// with `RWF_DSYNC`; then `batch_durable(id)`.
 #[derive(Debug)]
 pub struct JournalBatch {
-    /// For `batch_durable`.
+    /// The id to pass to `batch_durable` once the batch is written.
     pub id: BatchId,
     /// Device offset, a multiple of 4096.
     pub offset: u64,
-    /// A multiple of 4096 bytes, aligned to 4096.
+    /// The encoded batch. Its address and its length are multiples of 4096.
     pub bytes: AlignedBuf,
-    /// Data writes named by these records must be made durable first.
+    /// Whether the device must be synced before this batch is written, because its records refer to
+    /// file data that may not be durable yet.
     pub sync_data_first: bool,
-    /// The batch has in-journal data, which later moves to data blocks. A caller that keeps `bytes`
-    /// until then doesn't have to read them back.
+    /// Whether the batch contains file data of small writes, which later moves to data blocks. A
+    /// caller that keeps `bytes` until then doesn't have to read that data back.
     pub in_journal: bool,
 }
 
-/// One move of live in-journal data from the journal to a data block.
+/// A range of live file data to copy from the journal to data blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelocationMove {
     /// Device offset to read.
     pub from: u64,
     /// Device offset to write.
     pub to: u64,
-    /// Bytes, a multiple of 4096.
+    /// Number of bytes to copy, a multiple of 4096.
     pub bytes: u32,
 }
 
@@ -307,38 +322,39 @@ pub struct RelocationMove {
 pub enum CheckpointStep {
     /// No checkpoint is running.
     Idle,
-    /// Waits until a batch is durable, a read is released, or the step in flight is done.
+    /// Waits until a journal batch is durable, a read is released, or the step in flight is done.
     Wait,
-    /// Copy the bytes of each move unchanged, and make the copies durable. Don't verify them:
-    /// readers check the checksums, and a damaged block must not stop a checkpoint. Don't sync them
-    /// together with a batch, or every write of the batch waits for the copies.
+    /// Copy file data from the journal to data blocks unchanged, and make the copies durable. Don't
+    /// verify the data: readers check the checksums, and a damaged block must not stop a
+    /// checkpoint. Don't sync the copies together with a journal batch, or every write of that
+    /// batch waits for them.
     Relocate {
-        /// For `checkpoint_done`.
+        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
         token: CheckpointToken,
-        /// Moves, at most 1 MiB in all.
+        /// The ranges to copy, at most 1 MiB in all.
         moves: Vec<RelocationMove>,
     },
-    /// Write without sync.
+    /// Write a part of the serialised index to the device, without a sync.
     Write {
-        /// For `checkpoint_done`.
+        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
         token: CheckpointToken,
-        /// Device offset.
+        /// The byte offset on the device.
         offset: u64,
-        /// Aligned bytes, at most 1 MiB.
+        /// The checkpoint pages to write: aligned, and at most 1 MiB.
         bytes: AlignedBuf,
     },
     /// fdatasync the device.
     Sync {
-        /// For `checkpoint_done`.
+        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
         token: CheckpointToken,
     },
     /// Write with `RWF_DSYNC` (a superblock; the four go one after another).
     WriteDurable {
-        /// For `checkpoint_done`.
+        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
         token: CheckpointToken,
-        /// Device offset.
+        /// The byte offset on the device.
         offset: u64,
-        /// One block.
+        /// The encoded superblock, one block long.
         bytes: AlignedBuf,
     },
 }
@@ -346,45 +362,48 @@ pub enum CheckpointStep {
 /// How full the store is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Bytes of the data area.
+    /// The size of the data area in bytes.
     pub capacity_bytes: u64,
     /// Bytes that a write could take now without an eviction.
     pub free_bytes: u64,
-    /// The part of `free_bytes` that the handover cache uses.
+    /// The part of `free_bytes` that still holds clean data of placement groups that moved to other
+    /// nodes. That data is dropped when the space is needed.
     pub handover_bytes: u64,
-    /// Dirty bytes, counted once per block that only this node holds (pins included).
+    /// Bytes of the blocks that are not in S3 yet, including blocks pinned for a flush. Each block
+    /// counts once.
     pub dirty_bytes: u64,
-    /// Clean bytes.
+    /// Bytes of cached data that S3 has too, and that can be evicted.
     pub clean_bytes: u64,
-    /// Inodes with pins.
+    /// Number of inodes that have data pinned for a flush.
     pub pinned_inodes: u64,
-    /// Live bytes inside the journal.
+    /// Bytes of live file data that are stored inside the journal.
     pub in_journal_bytes: u64,
-    /// Bytes of the journal ring.
+    /// The size of the circular journal in bytes.
     pub journal_bytes: u64,
-    /// Bytes of it that are in use.
+    /// Bytes of the journal that are in use.
     pub journal_used_bytes: u64,
-    /// Known inodes, including those that have only a minimum generation left.
+    /// Number of inode entries in the index, one per inode and placement group. Includes entries
+    /// without data.
     pub inodes: u64,
-    /// Chunks known.
+    /// Number of chunks in the index.
     pub chunks: u64,
-    /// Extents of all chunks.
+    /// Number of extents in the index, over all chunks.
     pub extents: u64,
     /// Serialised size of the index: what a checkpoint takes.
     pub index_bytes: u64,
-    /// Limit of `index_bytes`.
+    /// The maximum of `index_bytes`: what fits into a checkpoint area.
     pub index_bytes_max: u64,
-    /// RAM of index, bitmap and windows, within 15 % of what an allocator gives.
+    /// Estimated bytes of RAM for the index and the block bitmap, within 15 % of the true value.
     pub memory_bytes: u64,
     /// Limit of `memory_bytes` ([`crate::Store::set_memory_limit`]).
     pub memory_bytes_max: u64,
-    /// Batches written since open.
+    /// Number of journal batches written since the store was opened.
     pub batches: u64,
-    /// Records in these batches.
+    /// Number of journal records written since the store was opened.
     pub records: u64,
     /// Checkpoints completed since open.
     pub checkpoints: u64,
-    /// Freed bytes that wait for readers.
+    /// Bytes of blocks that are freed, but can't be reused until running reads have ended.
     pub waiting_bytes: u64,
 }
 
@@ -395,7 +414,8 @@ impl StoreStats {
     /// needs the space.
     pub fn dirty_permille(&self) -> u16 {
         let of = |part: u64, whole: u64| part.saturating_mul(1000) / whole.max(1);
-        // Writes leave the other half of the index to pins.
+        // Compare with half of the index space: writes leave the other half for extents that are
+        // pinned for flushes.
         let index = of(self.index_bytes, self.index_bytes_max / 2)
             .max(of(self.memory_bytes, self.memory_bytes_max));
         // The index doesn't count dirty and clean entries separately: estimate by their bytes.
@@ -405,12 +425,12 @@ impl StoreStats {
     }
 }
 
-/// Records that wait for a batch.
+/// The records that are appended to the journal but not yet part of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
-    /// How many.
+    /// Number of records that wait for a journal batch.
     pub records: usize,
-    /// A caller waits for one of them.
+    /// Whether a caller waits for any of these records to become durable.
     pub urgent: bool,
 }
 

@@ -11,17 +11,18 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 const REGION_BYTES: u64 = CHUNK_BLOCKS as u64 * BLOCK as u64;
 
-/// Regions of 4 MiB, shared by the zero-filling thread and the store's allocator.
+/// The never-written 4 MiB regions of a new device file. The zero-filling thread takes regions from
+/// the front, and the store's allocator from the back.
 #[derive(Debug)]
 pub struct Unwritten {
-    /// Byte of the device where region 0 begins, and where the last one ends.
+    /// The byte range of the device that is divided into regions; region 0 begins at its start.
     bytes: Range<u64>,
-    /// Regions that neither side has taken: the first one in the low half, the end in the high
-    /// half.
+    /// The range of regions that neither the zero-filling thread nor the allocator has taken. The
+    /// low 32 bits are its start, the high 32 bits its end.
     untaken: AtomicU64,
-    /// Regions before this one were written.
+    /// The zero-filling thread has finished all regions before the one with this number.
     written: AtomicU32,
-    /// Batches that the store wrote since [`Self::batches`] was called last.
+    /// Number of journal batches that the store wrote since [`Self::batches`] was last called.
     batches: AtomicU32,
 }
 
@@ -56,14 +57,16 @@ impl Unwritten {
     pub fn written(&self) {
         self.written.fetch_add(1, Ordering::Release);
     }
-    /// Batches that the store wrote since the last call. Zero-filling slows those writes down.
+    /// Returns the number of journal batches that the store wrote since the last call. The
+    /// zero-filling thread slows down if there are many.
     pub fn batches(&self) -> u32 {
         self.batches.swap(0, Ordering::Relaxed)
     }
     pub(crate) fn batch(&self) {
         self.batches.fetch_add(1, Ordering::Relaxed);
     }
-    /// Bytes that neither side has taken.
+    /// Returns the bytes of the regions that neither the zero-filling thread nor the allocator has
+    /// taken yet.
     pub fn left(&self) -> u64 {
         let both = self.untaken.load(Ordering::Acquire);
         u64::from((both >> 32) as u32 - both as u32) * REGION_BYTES

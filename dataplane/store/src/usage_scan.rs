@@ -11,11 +11,13 @@ use crate::types::BLOCK;
 use ebb_dataplane_protocol::control::{FileUsage, USAGE_SCAN_FILES, UsageScan, UsageScanCursor};
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
-/// After this many chunks, a page ends at the next file boundary. A page takes about a millisecond.
+/// One call of a usage scan visits about this many chunks, which takes about a millisecond. A scan
+/// of all files stops only at the next file boundary.
 const PAGE_CHUNKS: usize = 16_384;
 
-/// Returns the file's entry in the sample, if it has one. `phase` is the position within a unit at
-/// which the previous files ended.
+/// Decides whether a file is reported. A file of at least `unit` bytes always is. Of the smaller
+/// files, one per `unit` bytes is reported, scaled up to that size; `phase` carries the bytes left
+/// over from the previous files.
 fn sample(file: FileUsage, unit: u64, phase: &mut u64) -> Option<FileUsage> {
     if file.bytes >= unit {
         return Some(file);
@@ -26,7 +28,8 @@ fn sample(file: FileUsage, unit: u64, phase: &mut u64) -> Option<FileUsage> {
 }
 
 impl Store {
-    /// Returns a page of the usage scan.
+    /// Returns the next part of the list of files in this store and the space that each takes.
+    /// Small files are only sampled.
     pub fn usage_scan(&self, UsageScanCursor { from, mut phase }: UsageScanCursor) -> UsageScan {
         let index = &self.index;
         let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
@@ -57,8 +60,9 @@ impl Store {
         UsageScan { files, next: None }
     }
 
-    /// Sums the blocks of one file over a page of its chunks, for the chunks that `counts` selects.
-    /// Also returns where the next page begins.
+    /// Sums up the cached and dirty bytes of one file, over a limited number of its chunks starting
+    /// at `from`. Only chunks that `counts` selects are included. Also returns the chunk at which
+    /// to continue.
     pub fn file_usage(
         &self,
         inode: InodeId,

@@ -11,15 +11,16 @@ use ebb_dataplane_protocol::{ChunkIndex, InodeId, crc32c};
 /// A block whose bytes do not match the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BadBlock {
-    /// The inode.
+    /// The file's inode.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
-    /// The block of the chunk.
+    /// The number of the damaged block within the chunk.
     pub block: u32,
-    /// Device offset of the block.
+    /// The byte offset of the damaged block on the device.
     pub offset: u64,
-    /// Dirty: S3 doesn't have it, and it is lost unless a replica has it.
+    /// Whether the block is dirty. If so, S3 doesn't have it, and it is lost unless a replica has
+    /// it.
     pub dirty: bool,
 }
 
@@ -34,21 +35,21 @@ pub struct Report {
     pub superblocks: usize,
     /// Number of the live checkpoint.
     pub checkpoint: u64,
-    /// Journal batches after it.
+    /// Number of journal batches that were replayed after the checkpoint.
     pub batches: u64,
-    /// Inodes with an entry.
+    /// Number of inode entries in the index, one per inode and placement group.
     pub inodes: u64,
-    /// Chunks.
+    /// Number of chunks in the index.
     pub chunks: u64,
-    /// Extents, pins included.
+    /// Number of extents in the index, including those pinned for flushes.
     pub extents: u64,
-    /// Blocks read and compared.
+    /// Number of blocks that were read and compared with their checksums.
     pub blocks: u64,
     /// Data blocks in use.
     pub used_blocks: u64,
     /// Data blocks that the index refers to. If this differs from `used_blocks`, space leaked.
     pub reachable_blocks: u64,
-    /// Blocks whose checksum is wrong.
+    /// The blocks that don't match their checksums.
     pub bad: Vec<BadBlock>,
 }
 

@@ -1,10 +1,11 @@
 //! The deduplication window of each session: which writes were applied, under which generation and
-//! in which group (R19, R27, I7).
+//! in which placement group (R19, R27, I7).
 //!
-//! A window answers a repeated write with the generation under which it was applied, instead of
-//! applying it again. Entries are removed when the session has the answers, and move with their
-//! placement group. A window doesn't limit itself: writes are refused at `WINDOW_MAX` (`write.rs`).
-//! Entries that move here are always taken, because the sum over all cores stays the same.
+//! A deduplication window answers a repeated write with the generation under which it was applied,
+//! instead of applying it again. Entries are removed when the session has the answers, and move
+//! with their placement group. A window doesn't limit itself: writes are refused at `WINDOW_MAX`
+//! (`write.rs`). Entries that move here are always taken, because the sum over all cores stays the
+//! same.
 
 use crate::error::ControlError;
 use crate::index::{ChunkKey, Index};
@@ -14,28 +15,29 @@ use crate::types::{Seen, Ticket, WINDOW_PAGE};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Sequence, SessionId};
 
-/// A write that was applied.
+/// The entry of a client's write that was applied, kept to recognise a retry of that write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Applied {
     pub(crate) sequence: u64,
-    /// The write's generation. A client that repeats the write records the end of its bytes under
-    /// this generation (R15).
+    /// The write generation under which the write was applied. A client that retries the write is
+    /// told this generation, and records the write's end offset under it (R15).
     pub(crate) generation: Generation,
-    /// The placement group that the entry moves with.
+    /// The write's placement group. When that group moves to other nodes, this entry moves with it.
     pub(crate) pg: PgId,
-    /// The chunk that the write changed.
+    /// The file that the write changed.
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
 }
 
-/// Applied writes of a session.
+/// The writes of one client session that were applied and whose replies the client has not
+/// confirmed yet. A retried write is recognised here, and not applied twice.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Window {
     pub(crate) below: Sequence,
-    /// Sorted by sequence; all are at or above `below`.
+    /// The applied writes, sorted by sequence number. All are at or above `answered_below`.
     pub(crate) applied: Vec<Applied>,
     pub(crate) captured: u64,
-    /// Journal sequence of the last use.
+    /// The sequence number of the journal batch that last changed this session's entry.
     pub(crate) used: u64,
 }
 
@@ -83,7 +85,7 @@ impl Window {
 }
 
 impl Index {
-    /// Takes over entries that another core handed over.
+    /// Adds the deduplication entries that another core sent for a placement group that moves here.
     pub(crate) fn take_windows(
         &mut self,
         pg: PgId,
@@ -103,7 +105,8 @@ impl Index {
         }
     }
 
-    /// Replaces the entries of a chunk by those of another core.
+    /// Replaces the deduplication entries of the writes to one chunk with those copied from another
+    /// core.
     pub(crate) fn replace_windows_of(
         &mut self,
         key: ChunkKey,
@@ -127,8 +130,9 @@ impl Index {
         }
     }
 
-    /// Drops the entries of a group that other nodes hold as of `epoch`, since they have them
-    /// (R27). If the group came back in that epoch or later, its entries stay.
+    /// Drops the deduplication entries of a placement group that other nodes hold from `epoch` on,
+    /// since those nodes have the entries (R27). If the group came back here in that epoch or
+    /// later, its entries stay.
     pub(crate) fn drop_windows(&mut self, pg: PgId, epoch: PgEpoch) {
         if self.pgs.get(usize::from(pg.0)).is_none_or(|pg| pg.taken >= epoch) {
             return;
@@ -143,23 +147,25 @@ impl Index {
 }
 
 impl Store {
-    /// Drops the windows of sessions that have ended. This is not journaled: after a restart the
-    /// caller reports these sessions again.
+    /// Drops the deduplication entries of sessions that have ended. This is not journaled: after a
+    /// restart the caller reports these sessions again.
     pub fn forget_sessions(&mut self, has_ended: impl Fn(SessionId) -> bool) {
         let ended: Vec<_> =
             self.index.sessions.keys().copied().filter(|id| has_ended(*id)).collect();
         ended.into_iter().for_each(|id| self.index.remove_session(id));
     }
 
-    /// The durable state of a write. Check it before minimum generations and layouts: an applied
-    /// write is answered as done, whatever happened after it (R19).
+    /// Returns whether the write with this session and sequence number is already durable. Check
+    /// this before minimum write generations and file layouts: an applied write is answered with
+    /// success, whatever happened after it (R19).
     pub fn seen(&self, session: SessionId, sequence: Sequence) -> Seen {
         self.index.sessions.get(&session).map_or(Seen::New, |w| w.seen(sequence))
     }
 
-    /// A page of the windows of a group that is durably frozen in this epoch. The entries are
-    /// final, because no write of the group is applied any more. Sorted by (session, sequence),
-    /// starting after `after`; the last page has fewer than [`WINDOW_PAGE`].
+    /// Returns up to [`WINDOW_PAGE`] deduplication entries of a placement group that is durably
+    /// frozen in `epoch`; fewer mean that there are no more. The entries are final, because no
+    /// write of the group is applied any more. They are sorted by session and sequence number, and
+    /// start after `after`.
     pub fn windows(
         &self,
         pg: PgId,
@@ -177,9 +183,9 @@ impl Store {
         Ok(entries.filter(past).take(WINDOW_PAGE).collect())
     }
 
-    /// Takes over window entries, at most [`WINDOW_PAGE`], of a group that comes to this core in
-    /// `epoch`. The caller does this before the group moves. A late release of an older epoch
-    /// doesn't remove them.
+    /// Journals up to [`WINDOW_PAGE`] deduplication entries of a placement group that moves to this
+    /// core in `epoch`. Call this before the group moves. A delayed release of the group for an
+    /// older epoch doesn't remove these entries.
     pub fn take_windows(
         &mut self,
         pg: PgId,

@@ -1,7 +1,8 @@
-//! Writes and fills: plan, commit, abort (I5, I7, I10).
+//! Plans, commits and aborts clients' writes and cache fills (I5, I7, I10).
 //!
-//! A write's blocks are locked from begin until it is durable. So the old bytes at its edges can't
-//! change meanwhile, and overlapping writes take effect in the order in which they began.
+//! A write's blocks are locked from `begin_write` until the write is durable. So the old bytes of a
+//! partly covered block can't change meanwhile, and overlapping writes take effect in the order in
+//! which they began.
 
 use crate::error::{WaitFor, WriteError};
 use crate::extent::{BlockRun, Origin, total};
@@ -10,7 +11,8 @@ use crate::store::{InFlightFill, InFlightWrite, Store};
 use crate::types::*;
 use ebb_dataplane_protocol::{Generation, Sequence, crc32c};
 
-/// Journal pages that a record without in-journal data takes at most (1024 checksums and runs).
+/// Maximum number of journal pages that the record of a write or cache fill takes, not counting
+/// file data. That suffices for 1024 checksums and block ranges.
 pub(crate) const RECORD_PAGES: u32 = 4;
 
 /// Resources that a planned write holds until it is committed or aborted.
@@ -21,15 +23,15 @@ struct Reserved {
     journal_pages: u32,
 }
 
-/// Limit of the window of a token's session, while all windows together take a large part of the
-/// index.
+/// Maximum number of remembered writes for a session of an access token, while the deduplication
+/// entries of all sessions together take a large part of the index.
 const CROWDED_WINDOW_MAX: usize = 8;
 
 impl Store {
-    /// Plans a write. Minimum generation, freeze, window, overlap and space are checked against
-    /// everything appended so far, durable or not. Edges come from durable state; the overlap rule
-    /// makes sure that this is also the newest. Overlapping writes are refused until the ticket is
-    /// durable or the plan aborted.
+    /// Checks a client's write, reserves space for it, and returns the plan for carrying it out.
+    /// All checks take every appended record into account, durable or not. The old bytes of partly
+    /// covered blocks come from durable state, which is also the newest: overlapping writes must
+    /// wait until this write is durable or aborted.
     pub fn begin_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks = block_range(op.offset, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
@@ -55,7 +57,7 @@ impl Store {
         }
         let Reserved { in_journal, runs, index_bytes, journal_pages } = self.reserve(op.len, n)?;
 
-        // From here on nothing can fail.
+        // Nothing below can fail, so the reservation never has to be undone here.
         let edges = self.edges(op, &blocks);
         let on_device = edges.iter().any(|e| matches!(e.source, EdgeSource::Device { .. }));
         let guard = on_device.then(|| self.guard());
@@ -85,7 +87,8 @@ impl Store {
         Ok(WritePlan { id, first_block, blocks: n, head, in_journal, writes, edges })
     }
 
-    /// Plans a write of whole blocks that the group's primary has checked, ordered and sent.
+    /// Plans a write of whole blocks that the placement group's primary has checked, ordered and
+    /// sent.
     pub fn begin_shipped(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks = block_range(op.offset, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
@@ -115,7 +118,8 @@ impl Store {
         Ok(WritePlan { id, first_block, blocks: n, head, in_journal, writes, edges: Vec::new() })
     }
 
-    /// Reserves everything that a write of `n` blocks needs, or nothing.
+    /// Reserves the journal space, index space and device blocks for a write of `len` bytes in `n`
+    /// blocks. On an error, nothing is reserved.
     fn reserve(&mut self, len: u32, n: u32) -> Result<Reserved, WriteError> {
         let in_journal = len <= IN_JOURNAL_BYTES_MAX;
         let journal_pages = if in_journal { n + 1 } else { RECORD_PAGES };
@@ -135,7 +139,8 @@ impl Store {
         Ok(Reserved { in_journal, runs, index_bytes, journal_pages })
     }
 
-    /// Checks that `n` blocks are free. Evicts from the handover cache if that is needed.
+    /// Checks that `n` blocks are free. If needed, first drops cached data of placement groups that
+    /// moved to other nodes.
     pub(crate) fn block_room(&mut self, n: u32) -> Result<(), WriteError> {
         self.make_room(n);
         if self.available() < n { Err(self.no_space(n)) } else { Ok(()) }
@@ -160,13 +165,15 @@ impl Store {
         let from = (op.session, Sequence(0));
         let to = (op.session, Sequence(u64::MAX));
         let in_flight = self.sequences.range(from..=to).count();
-        // A token can open many sessions, and its client may never confirm any reply (R122).
+        // A client with an access token can open many sessions and never confirm a reply, which
+        // would fill the index. So its sessions get a much lower limit once deduplication entries
+        // take a sixteenth of the index (R122).
         let bytes = self.index.counters.applied * crate::capture::APPLIED_BYTES as u64;
         let is_crowded = op.session.is_of_token()
             && bytes > self.index_bytes_max().min(self.memory_bytes_max) / 16;
         let most = if is_crowded { CROWDED_WINDOW_MAX } else { WINDOW_MAX };
-        // The oldest unanswered write gets one extra entry, because the window can't shrink until
-        // that write is done.
+        // Allow the session's oldest unconfirmed write even at the limit. The client can confirm no
+        // later write before that one is done, so refusing it would deadlock.
         if applied + in_flight >= most + usize::from(op.sequence == op.answered_below) {
             Err(WriteError::WindowFull)
         } else {
@@ -174,7 +181,8 @@ impl Store {
         }
     }
 
-    /// Whether index and RAM may grow. Half of the checkpoint area is reserved for pins.
+    /// Checks that the index may grow by `bytes`, both in a checkpoint and in RAM. Writes may use
+    /// only half of the checkpoint area; the rest is for extents pinned by flushes.
     pub(crate) fn index_room(
         &self,
         bytes: u64,
@@ -200,7 +208,7 @@ impl Store {
         WriteError::NoSpace { needed: u64::from(blocks) * BLOCK as u64, evictable }
     }
 
-    /// The blocks written in part, and where their old bytes are.
+    /// Returns the blocks that a write covers only partly, each with the source of its old bytes.
     fn edges(&self, op: &WriteOp, blocks: &std::ops::Range<u32>) -> Vec<Edge> {
         let head = op.offset as usize % BLOCK;
         let end = (op.offset + op.len) as usize % BLOCK;
@@ -226,7 +234,8 @@ impl Store {
                 EdgeSource::Zero => 0,
                 EdgeSource::Device { valid, .. } | EdgeSource::Miss { valid } => valid as usize,
             };
-            // Bytes past the valid ones are zeros: nothing has to be fetched for them.
+            // Use the old block only if some of its valid bytes survive the write. Otherwise the
+            // rest of the block is zeros, and nothing has to be read.
             if e.fill.iter().any(|r| r.start < valid) {
                 e.source = source;
             }
@@ -281,8 +290,8 @@ impl Store {
             sequence: w.op.sequence,
             answered_below: w.op.answered_below,
             in_journal: w.in_journal,
-            // The place of in-journal data is known when its batch is closed; the length is the
-            // same.
+            // For data stored in the journal, use a placeholder address: the real one is known only
+            // when the batch is built. The record's length is the same either way.
             runs: if w.in_journal {
                 vec![BlockRun { start: 0, blocks: w.blocks.len() as u32 }]
             } else {
@@ -328,14 +337,15 @@ impl Store {
         Ok(())
     }
 
-    /// Aborts a plan; none of its device I/O may be in flight. Unknown and committed plans are
-    /// ignored.
+    /// Aborts a planned write and frees its blocks; none of its device I/O may be in flight. Does
+    /// nothing for an unknown or committed write.
     pub fn abort_write(&mut self, id: WriteId) {
         if self.writes.get(&id).is_none_or(|w| w.committed) {
             return;
         }
         if let Some(w) = self.finish_write(id) {
-            // No record ever named these blocks, so no read can use them.
+            // Free the blocks at once: no journal record ever referred to them, so no read can be
+            // using them.
             w.runs.into_iter().for_each(|r| self.alloc.release(r));
             if let Some(guard) = w.guard {
                 self.release(guard);
@@ -343,8 +353,9 @@ impl Store {
         }
     }
 
-    /// Plans a clean fill (never in the journal). On `NoSpace`, serve the read without caching, and
-    /// evict. The last 1/64 of the device is reserved for writes.
+    /// Plans caching blocks that were fetched from S3; they are never stored in the journal. On
+    /// `NoSpace`, the caller should serve the read without caching, and evict. Such fills leave
+    /// 1/64 of the device free for writes.
     pub fn begin_fill(&mut self, op: &FillOp) -> Result<FillPlan, WriteError> {
         let end = op.first_block.checked_add(op.blocks).filter(|e| *e <= CHUNK_BLOCKS);
         if op.blocks == 0 || end.is_none() || !(1..=BLOCK as u32).contains(&op.tail_valid) {
@@ -373,8 +384,9 @@ impl Store {
         Ok(FillPlan { id, first_block: op.first_block, blocks: op.blocks, writes })
     }
 
-    /// Appends the fill; no caller needs to wait for the ticket. Blocks that were written or filled
-    /// meanwhile keep their data.
+    /// Appends the journal record of fetched blocks whose device writes have completed. No caller
+    /// needs to wait for the returned ticket. Blocks that were written or cached meanwhile keep
+    /// their data.
     pub fn commit_fill(&mut self, id: FillId, crcs: &[u32]) -> Result<Ticket, WriteError> {
         let fill = self.fills.get(&id).ok_or(WriteError::UnknownFill(id))?;
         let check = if self.failed {
@@ -404,7 +416,7 @@ impl Store {
         Ok(self.journal.append(record, Vec::new(), false, true))
     }
 
-    /// Aborts a fill; none of its device I/O may be in flight.
+    /// Aborts a planned cache fill and frees its blocks; none of its device I/O may be in flight.
     pub fn abort_fill(&mut self, id: FillId) {
         if let Some(fill) = self.finish_fill(id) {
             fill.runs.into_iter().for_each(|r| self.alloc.release(r));

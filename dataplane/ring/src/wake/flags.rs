@@ -23,7 +23,8 @@ use loom::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
-/// `pending` and `sleeping` of one core.
+/// The two flags with which other threads wake one core: whether a wake-up is pending, and whether
+/// the core sleeps.
 #[derive(Debug)]
 pub(super) struct Flags {
     pending: AtomicBool,
@@ -35,19 +36,24 @@ impl Flags {
         Flags { pending: AtomicBool::new(false), sleeping: AtomicBool::new(false) }
     }
 
-    /// Call it after publishing a message. `true`: the core sleeps, so write the eventfd.
+    /// Sets the pending wake-up; call this after publishing a message. Returns `true` if the core
+    /// sleeps, and the caller must write the eventfd.
     #[must_use]
     pub(super) fn wake(&self) -> bool {
         self.pending.swap(true, AcqRel);
-        // A plain load first: the core is mostly awake. It can't be older than what the swap saw.
+        // Try a cheap load before the swap, because the core is usually awake. The load can't miss
+        // a sleep that the swap of `pending` above synchronised with.
         self.sleeping.load(Relaxed) && self.sleeping.swap(false, Relaxed)
     }
 
-    /// Announces a sleep; `false` if the core must not sleep, because a wake-up is pending.
+    /// Announces that the core is about to sleep. Returns `false` if the core must not sleep,
+    /// because a wake-up is pending.
     #[must_use]
     pub(super) fn park(&self) -> bool {
         self.sleeping.swap(true, Relaxed);
-        // This changes no value, but has a place in the order of `pending`, which a load hasn't.
+        // Read `pending` with a read-modify-write that changes nothing. Unlike a load, it is
+        // ordered with the senders' swaps, so either the core sees the wake-up or the sender sees
+        // the sleep.
         if self.pending.fetch_or(false, Release) {
             self.unpark();
             return false;
@@ -55,16 +61,19 @@ impl Flags {
         true
     }
 
-    /// Ends the sleep.
+    /// Records that the core is awake again, so that senders need not write the eventfd.
     pub(super) fn unpark(&self) {
-        // If a sender sees this late, it only writes the eventfd once too often.
+        // Relaxed ordering is enough: a sender that still sees the core as sleeping only writes the
+        // eventfd once too often.
         self.sleeping.swap(false, Relaxed);
     }
 
-    /// Clears the pending flag; messages published before it was set are visible afterwards.
+    /// Returns whether a wake-up is pending, and clears it. Messages that were published before the
+    /// wake-up are visible afterwards.
     #[must_use]
     pub(super) fn take(&self) -> bool {
-        // A plain load first: mostly the flag is clear, and a load needs no exclusive cache line.
+        // Try a load before the swap: the flag is usually clear, and a load doesn't need the cache
+        // line exclusively.
         self.pending.load(Relaxed) && self.pending.swap(false, Acquire)
     }
 }

@@ -1,9 +1,11 @@
-//! Copies a group's data to a member, inside its stream (R46). For each inode, it sends the chunks
-//! with unflushed data, each with the window entries of its writes, and then the inode's state.
+//! Copies a placement group's data to a member, inside its replication stream (R46). For each
+//! inode, it sends the chunks with unflushed data, each with the deduplication window entries of
+//! its writes, and then the inode's state.
 //!
 //! A core runs a few copies at once, each for one chunk at a time. While a chunk or an inode's
 //! state is read and sent, the inode is *held*: no new mutation of it starts, and those in progress
-//! become durable first. So the copy has exactly the mutations that precede it in the stream.
+//! become durable first. So the copy has exactly the mutations that precede it in the replication
+//! stream.
 //!
 //! Until a chunk is copied, the member and the primary may differ in its unacknowledged writes. So
 //! a write to such a chunk is not sent: the chunk is copied next, and includes the write. A flush's
@@ -22,40 +24,45 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Entries of the inode table that one turn scans.
+/// Maximum number of entries of the store's inode table that a copy scans in one turn of the event
+/// loop.
 const SCAN_SCOPES_MAX: usize = 4096;
-/// Unanswered requests of a copy at most; the next piece waits for them.
+/// Maximum number of queued or unanswered requests to a member while a placement group is copied to
+/// it. Above that, the copy pauses.
 const AHEAD_MAX: usize = 16;
-/// Limit of copies in progress. A copy to a member that is not in sync starts only below the second
-/// limit.
+/// Maximum number of copies of placement groups that a core sends at a time. A copy to a member
+/// that is not in sync starts only while fewer than `SYNCING_COPIES_MAX` copies run.
 const COPIES_MAX: usize = 4;
 const SYNCING_COPIES_MAX: usize = 2;
-/// The pause before a group with damaged blocks is copied again.
+/// How long to wait before a copy that found damaged blocks is started again, in ms.
 const DAMAGED_AGAIN_MS: u64 = 5_000;
 
-/// A copy in progress.
+/// The state of copying one placement group's unflushed data from this primary to one member.
 pub(crate) struct Copying<B> {
     pub(crate) pg: PgId,
     pub(crate) member: CoreRef,
     stream: u64,
-    /// The newest record from before the stream; it must become durable first.
+    /// The placement group's newest journal record when the copy was created. The copy starts only
+    /// when that record is durable.
     barrier: Option<Ticket>,
     at: At,
     walk: Walk,
-    /// The group's window entries by chunk. `since` collects the entries of writes that arrive
-    /// before `windows` is read.
+    /// The placement group's entries of applied writes, which detect duplicates, by chunk. `None`
+    /// until they are read from the store; `early_window_entries` collects the entries of writes
+    /// that arrive before then.
     windows: Option<Windows>,
     since: Vec<WindowEntry>,
-    /// The inode of which no new mutation starts now.
+    /// The inode whose new mutations are delayed while its data is being read for the copy.
     pub(crate) held: Option<Scope>,
     chunk: Option<ChunkJob<B>>,
-    /// Whether its stream ended. The copy then ends when its reads have completed.
+    /// Whether the replication stream of this copy has ended. The copy is then removed as soon as
+    /// its device reads have completed.
     over: bool,
     /// Inodes whose copy is complete.
     done: BTreeSet<Scope>,
-    /// Inodes that a request waits for.
+    /// Inodes to copy first, because a request waits until the member has them.
     wanted: BTreeSet<Scope>,
-    /// Chunks to copy first within their inode.
+    /// Chunks to copy before the other chunks of their inode, because a request waits for them.
     first: BTreeSet<(InodeId, ChunkIndex)>,
 }
 
@@ -63,14 +70,15 @@ type Windows = BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>;
 
 enum At {
     Windows,
-    /// Between two scopes.
+    /// The copy is choosing the next inode to send.
     Scopes,
-    /// Copying this inode, with its remaining chunks once they are known.
+    /// The copy is sending this inode. The list has the chunks that remain to be sent; `None` until
+    /// they are looked up.
     Scope(Scope, Option<VecDeque<ChunkIndex>>),
     End,
 }
 
-/// The walk over the group's inodes.
+/// The position of a copy's scan through the inodes of its placement group.
 struct Walk {
     from: Option<Scope>,
     found: VecDeque<Scope>,
@@ -82,22 +90,24 @@ struct Walk {
 struct ChunkJob<B> {
     chunk: ChunkIndex,
     copy: ChunkCopy,
-    /// Ranges of blocks whose read has not started.
+    /// The ranges of indexes into `copy.blocks` whose device read has not started.
     todo: VecDeque<Range<usize>>,
     pieces: VecDeque<PieceRead<B>>,
-    /// Number of the first piece in the list.
+    /// The number of the first entry of `pieces`, counting all device reads of this chunk from 0.
     first: usize,
     outstanding: usize,
 }
 
 struct PieceRead<B> {
-    /// Numbers of its blocks in the copy.
+    /// The indexes, in the chunk's list of blocks to copy, of the blocks that this device read
+    /// covers.
     blocks: Range<usize>,
     buf: Option<Arc<B>>,
 }
 
 impl<B> Copying<B> {
-    /// Adds the window entry of a write that was applied meanwhile.
+    /// Adds the deduplication entry of a write that was applied while the copy runs, so that the
+    /// member gets that entry too.
     pub(crate) fn applied(&mut self, e: WindowEntry) {
         match &mut self.windows {
             Some(windows) => windows.entry((e.inode, e.chunk)).or_default().push(e),
@@ -109,7 +119,8 @@ impl<B> Copying<B> {
         self.stream == stream
     }
 
-    /// Whether all of an inode, or this chunk of it, was already copied in this stream.
+    /// Whether the copy in replication stream `stream` has already sent the whole inode, or else
+    /// the given chunk of the inode.
     pub(crate) fn is_past(&self, stream: u64, scope: Scope, chunk: Option<ChunkIndex>) -> bool {
         if self.stream != stream {
             return false;
@@ -129,7 +140,8 @@ impl<B> Copying<B> {
         !self.over && matches!(&self.at, At::Scope(now, Some(_)) if *now == scope)
     }
 
-    /// A request waits for an inode, or for a chunk of it: copies that next.
+    /// Moves an inode, and optionally one of its chunks, to the front of the copy's order, because
+    /// a request waits for it.
     pub(crate) fn want(&mut self, inode: InodeId, chunk: Option<ChunkIndex>) {
         let scope = Scope { inode, pg: self.pg };
         if !self.done.contains(&scope) {
@@ -138,7 +150,8 @@ impl<B> Copying<B> {
         }
     }
 
-    /// Takes the window entries of an inode's chunks that have no unflushed data.
+    /// Removes and returns the deduplication entries of an inode's chunks that are not in
+    /// `holding`, the sorted list of its chunks with unflushed data.
     fn entries_of_others(&mut self, scope: Scope, holding: &[ChunkIndex]) -> Vec<WindowEntry> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let Some(windows) = &mut self.windows else { return Vec::new() };
@@ -149,9 +162,10 @@ impl<B> Copying<B> {
 }
 
 impl<B> Replication<B> {
-    /// Whether new mutations of an inode must wait: for a copy, or, after a takeover, until the
-    /// records of the last primary's stream are durable. Before that, the store does not order them
-    /// with this core's own writes, and would merge blocks with older data.
+    /// Whether new mutations of an inode must wait. They wait while the inode is read for a copy to
+    /// another member. After a takeover they also wait until the records from the previous primary
+    /// are durable: until then, the store does not order those records with this core's own writes,
+    /// and would merge blocks with older data.
     pub(crate) fn is_held(&self, scope: Scope, store: &Store) -> bool {
         let appended = self.last.get(&scope.pg);
         appended.is_some_and(|last| !store.is_durable(*last))
@@ -160,7 +174,7 @@ impl<B> Replication<B> {
 }
 
 impl<B: Buffer> Primary<'_, B> {
-    /// Ends the copies to a member, or all copies of a group.
+    /// Stops copying a placement group to `member`, or to all members if `member` is `None`.
     pub(crate) fn abandon_copy(&mut self, pg: PgId, member: Option<CoreRef>) {
         for c in &mut self.replication.copies {
             if c.pg == pg && member.is_none_or(|m| m == c.member) {
@@ -171,7 +185,8 @@ impl<B: Buffer> Primary<'_, B> {
         }
     }
 
-    /// Continues the copies, and starts those that are due.
+    /// Opens missing replication streams, starts the copies of placement groups that are due, and
+    /// advances the running copies.
     pub(crate) fn drive_copies(&mut self) {
         self.open_streams();
         self.next_copies();
@@ -229,7 +244,8 @@ impl<B: Buffer> Primary<'_, B> {
                 }
             }
         }
-        // In-sync members come first, because requests may wait for them.
+        // Sort so that in-sync members get their copies first, because clients' requests may wait
+        // for those members.
         due.sort_unstable();
         for (syncing, pg, member, stream, barrier) in due {
             let most = if syncing { SYNCING_COPIES_MAX } else { COPIES_MAX };
@@ -259,7 +275,8 @@ impl<B: Buffer> Primary<'_, B> {
         self.stream_send(c.pg, c.member, what, ship, payload);
     }
 
-    /// Continues a copy. `true`: it ended.
+    /// Advances the copy of a placement group as far as possible now. Returns `true` if the copy is
+    /// complete.
     fn step_copy(&mut self, c: &mut Copying<B>) -> bool {
         if c.barrier.is_some_and(|t| !self.store.is_durable(t)) {
             return false;
@@ -311,7 +328,8 @@ impl<B: Buffer> Primary<'_, B> {
                     }
                 }
                 At::End => {
-                    // The entries that are left are of chunks without unflushed data.
+                    // Send the remaining deduplication entries. They belong to chunks without
+                    // unflushed data, so no chunk's copy has carried them.
                     let rest: Vec<WindowEntry> = c
                         .windows
                         .take()
@@ -329,7 +347,8 @@ impl<B: Buffer> Primary<'_, B> {
         }
     }
 
-    /// Continues with an inode. `false`: something else must happen first.
+    /// Advances the copy of the current inode. Returns `false` if the copy must wait, or should let
+    /// other work run first.
     fn step_scope(&mut self, c: &mut Copying<B>) -> bool {
         if c.chunk.is_some() {
             return self.step_chunk(c);
@@ -375,14 +394,16 @@ impl<B: Buffer> Primary<'_, B> {
         self.step_chunk(c)
     }
 
-    /// Sends window entries, which must precede the data that belongs to them.
+    /// Sends entries of applied writes, with which the member detects duplicates. They must precede
+    /// the data of these writes in the stream.
     fn send_entries(&mut self, c: &Copying<B>, entries: &[WindowEntry]) {
         for page in entries.chunks(WINDOW_PAGE) {
             self.copy_send(c, RequestKind::Copy, Ship::Windows(page.to_vec()), Vec::new());
         }
     }
 
-    /// Handles a completed read of adjacent blocks.
+    /// Handles a completed device read of blocks that are being copied to another member, and
+    /// verifies their checksums.
     pub(crate) fn copy_read(&mut self, stream: u64, piece: usize, buf: B, ok: bool) {
         let Some(c) = self.replication.copies.iter_mut().find(|c| c.stream == stream) else {
             debug_assert!(false, "a copy ended before its reads");
@@ -396,8 +417,8 @@ impl<B: Buffer> Primary<'_, B> {
         if ok && buf.bytes().chunks(BLOCK).zip(blocks).all(sound) {
             job.pieces[piece].buf = Some(Arc::new(buf));
         } else {
-            // Damaged data is never copied. The member keeps what it has, and the stream begins
-            // again.
+            // Never send damaged data: it would replace the member's data, which may be intact. End
+            // the replication stream; a new one starts after a pause.
             self.stats.checksum_errors += 1;
             let (pg, member) = (c.pg, c.member);
             self.stream_broke(pg, member, DAMAGED_AGAIN_MS);
@@ -409,8 +430,8 @@ impl<B: Buffer> Primary<'_, B> {
     fn step_chunk(&mut self, c: &mut Copying<B>) -> bool {
         let Some(scope) = c.held else { return false };
         let Some(job) = c.chunk.as_mut() else { return false };
-        // Sends what was read before it reads more, so that a chunk never needs more buffers than
-        // there are.
+        // Start only as many reads as there are free buffers. Their data is sent before more is
+        // read, so a chunk can be copied with few buffers.
         while let Some(blocks) = job.todo.front() {
             let bytes = blocks.len() * BLOCK;
             let Some(buf) = self.buffers.take(bytes, Purpose::Copy) else { break };
@@ -459,7 +480,7 @@ impl<B: Buffer> Primary<'_, B> {
             }
             self.copy_send(c, what, Ship::Chunk(list), Vec::new());
         }
-        // Waiting writes have a turn before the next chunk.
+        // Unblock the inode between two chunks, so that the copy doesn't starve waiting writes.
         c.held = None;
         *self.retry_waiting = true;
         false

@@ -1,4 +1,5 @@
-//! A member's side: applies the primary's mutations in the primary's order (R41, R45, R46).
+//! The backup's side of replication: applies the primary's mutations in the primary's order (R41,
+//! R45, R46).
 //!
 //! The data of several writes may be written to the device at once. Records are appended strictly
 //! in order, and each reply is sent when its record is durable.
@@ -20,13 +21,16 @@ use ebb_store::{
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Mutations of one group that wait to be appended, at most; the primary keeps fewer in flight.
+/// Maximum number of replicated mutations of one placement group that may wait on a backup to be
+/// appended to its journal. The primary keeps fewer than this in flight.
 const QUEUE_MAX: usize = 256;
 
-/// Chunks with window entries that a copy holds in memory, at most.
+/// Maximum number of chunks whose deduplication entries a backup buffers in memory while it
+/// receives a copy of a placement group.
 const ENTRIES_MAX: usize = 1 << 20;
 
-/// A group in which this core is a member, and the stream of its primary.
+/// A backup's state of the replication stream that it receives from the primary of one placement
+/// group.
 pub(crate) struct Follow<B> {
     epoch: PgEpoch,
     leader: CoreRef,
@@ -34,42 +38,46 @@ pub(crate) struct Follow<B> {
     stream: u64,
     next: u64,
     queue: VecDeque<Item<B>>,
-    /// The newest record that this stream appended.
+    /// The ticket of the newest journal record that this replication stream appended.
     last: Option<Ticket>,
-    /// Since when the oldest mutation lacks space for its data.
+    /// The time, in ms, since which the device has had no space for the data of the oldest queued
+    /// mutation.
     no_space_since_ms: Option<u64>,
     copy: Option<Copied>,
 }
 
-/// The state of a copy from the primary.
+/// A backup's state while it receives a full copy of a placement group from the primary.
 #[derive(Default)]
 struct Copied {
-    /// Inodes that were known here when the copy began. Those that the copy doesn't include are
-    /// dropped at its end.
+    /// Inodes that this core had when the copy began, and that the primary has not sent yet. Those
+    /// still listed at the end of the copy are dropped.
     stale: BTreeSet<Scope>,
-    /// The inodes that mutations in the stream have changed during the copy.
+    /// The inodes that mutations in the replication stream have changed during the copy.
     touched: BTreeSet<Scope>,
-    /// The chunks that the copy named for its current inode.
+    /// The chunks that the primary has announced so far for the inode that is being copied.
     named: BTreeSet<ChunkIndex>,
-    /// Window entries by chunk, until the record of that chunk is appended.
+    /// The deduplication entries that the primary sent, by chunk. They are journaled together with
+    /// their chunk's copy.
     entries: BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>,
     staged: Vec<Staged>,
     crcs: Vec<u32>,
     pins: Vec<Generation>,
-    /// Numbers of the staged blocks that an appended list uses.
+    /// The indexes of the received blocks that a journal record already refers to. These blocks
+    /// must not be freed if the copy is aborted.
     used: BTreeSet<u16>,
-    /// The newest record of a chunk.
+    /// The ticket of the newest journal record that stores a copied chunk.
     last_chunk: Option<Ticket>,
 }
 
 impl<B> Follow<B> {
-    /// Whether a mutation waits for the store.
+    /// Whether a queued mutation needs a retry that no device completion will trigger.
     pub(crate) fn waits(&self) -> bool {
         self.queue.iter().any(|i| matches!(i.state, MutationState::New))
             || self.queue.front().is_some_and(|i| i.outstanding == 0)
     }
 
-    /// Removes the oldest mutation, if it has lacked space for `kept_ms`.
+    /// Removes the oldest queued mutation if the device has had no space for it for `kept_ms`, and
+    /// returns where to send its refusal.
     pub(super) fn take_out_of_space(&mut self, now_ms: u64, kept_ms: u64) -> Option<ReplyTo> {
         let since_ms = self.no_space_since_ms?;
         let first = |i: &Item<B>| matches!(i.state, MutationState::New);
@@ -80,7 +88,7 @@ impl<B> Follow<B> {
     }
 }
 
-/// A request that names a newer map than this core has.
+/// A replication request that is parked until this core has the cluster map that the sender used.
 pub(crate) struct Early<B> {
     reply_to: ReplyTo,
     peer: PeerInfo,
@@ -90,7 +98,7 @@ pub(crate) struct Early<B> {
     since_ms: u64,
 }
 
-/// A mutation between its arrival and its record.
+/// A mutation that the primary sent and that is not in this core's journal yet.
 #[derive(Debug)]
 pub(crate) struct Item<B> {
     position: u64,
@@ -98,22 +106,23 @@ pub(crate) struct Item<B> {
     ship: Ship,
     buf: Option<Arc<B>>,
     state: MutationState,
-    /// Device writes in flight.
+    /// Number of device writes of the mutation's data that are in flight.
     outstanding: usize,
 }
 
 #[derive(Debug)]
 enum MutationState {
-    /// The store made the mutation wait, or was not asked yet.
+    /// The store has not accepted the mutation yet: it was not asked, or it said to wait.
     New,
-    /// The mutation has a plan; its data is being written or is written.
+    /// The store has planned this write. Its data is being written to the device, or already is
+    /// there.
     Write(WritePlan),
     Staged(Staged),
     Plain,
 }
 
 impl<B: Buffer> Follower<'_, B> {
-    /// Handles a request of a group's primary.
+    /// Handles a request of a placement group's primary.
     pub(crate) fn replicate(
         &mut self,
         reply_to: ReplyTo,
@@ -127,8 +136,8 @@ impl<B: Buffer> Follower<'_, B> {
         let pg = shipped.pg;
         let from = peer.node.map(|n| n.from);
         let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
-        // The epochs are only known once this core has the sender's map. Later requests wait too,
-        // because the order must stay.
+        // Park the request until this core has the sender's cluster map, which is needed to verify
+        // the sender. If any request is parked, park later ones too, to keep their order.
         let waits = !self.replication.early.is_empty();
         if waits || self.placement.version() < shipped.map_version {
             self.io.out.push(Command::RefreshMap);
@@ -139,8 +148,8 @@ impl<B: Buffer> Follower<'_, B> {
             return;
         }
         let follows = self.placement.followed(pg);
-        // Accepts a primary with an older map, as long as no other primary has taken over since.
-        // Its mutations are the same even if it doesn't know all members yet.
+        // Accept a primary that has an older cluster map, as long as no other primary has taken
+        // over since. The mutations are valid even if the sender doesn't know all members yet.
         let serves = |(_, leader, since): &(PgEpoch, CoreRef, MapVersion)| {
             Some(*leader) == from && shipped.map_version >= *since
         };
@@ -192,7 +201,8 @@ impl<B: Buffer> Follower<'_, B> {
         self.pump(pg);
     }
 
-    /// A map came: continues the requests that waited for it, in order.
+    /// Resumes, in order, the replication requests that waited for the cluster map that has now
+    /// arrived.
     pub(crate) fn resume_early(&mut self) {
         for early in std::mem::take(&mut self.replication.early) {
             let known = self.placement.version() >= early.version;
@@ -204,7 +214,8 @@ impl<B: Buffer> Follower<'_, B> {
         }
     }
 
-    /// No map came in time: refuses the requests, so that their streams begin again.
+    /// Refuses all parked replication requests if the oldest has waited too long for a newer
+    /// cluster map. Their primaries then restart the streams.
     pub(crate) fn expire_early(&mut self) {
         let late = |e: &Early<B>| self.now_ms >= e.since_ms.saturating_add(WAIT_TIMEOUT_MS);
         if self.replication.early.front().is_some_and(late) {
@@ -214,7 +225,8 @@ impl<B: Buffer> Follower<'_, B> {
         }
     }
 
-    /// The map changed: ends the streams of groups that have another primary now.
+    /// Applies a new cluster map: ends the incoming replication stream of each placement group that
+    /// has another primary now, or that this core has left.
     pub(crate) fn update_follows(&mut self) {
         // Sorted, because the order of a hash table must decide nothing: otherwise a simulation
         // could not be replayed from its seed.
@@ -224,14 +236,15 @@ impl<B: Buffer> Follower<'_, B> {
             let now = self.placement.followed(pg);
             let Some(follow) = self.replication.follows.get_mut(&pg) else { continue };
             match now {
-                // The same primary continues its stream in the new epoch.
+                // The same primary continues its replication stream in the new epoch.
                 Some((epoch, leader, _)) if leader == follow.leader => follow.epoch = epoch,
                 _ => self.end_follow(pg),
             }
         }
     }
 
-    /// Ends a stream here. Mutations that are not appended yet are dropped.
+    /// Ends the incoming replication stream of a placement group, and refuses its mutations that
+    /// are not in the journal yet.
     pub(super) fn end_follow(&mut self, pg: PgId) {
         let Some(follow) = self.replication.follows.remove(&pg) else { return };
         if let Some(last) = follow.last {
@@ -258,7 +271,7 @@ impl<B: Buffer> Follower<'_, B> {
         }
     }
 
-    /// A device write of a mutation ended.
+    /// Handles a completed device write of a replicated mutation's data.
     pub(crate) fn shipped_written(&mut self, reply_to: ReplyTo) {
         let same = |i: &Item<B>| {
             i.reply_to.conn == reply_to.conn
@@ -281,7 +294,7 @@ impl<B: Buffer> Follower<'_, B> {
         }
     }
 
-    /// Continues all groups with waiting mutations.
+    /// Advances each incoming replication stream that has queued mutations.
     pub(crate) fn pump_all(&mut self) {
         let follows = self.replication.follows.iter();
         let waiting = follows.filter(|(_, f)| !f.queue.is_empty());
@@ -308,14 +321,16 @@ impl<B: Buffer> Follower<'_, B> {
                     self.reply_when_durable(pg, item.reply_to, ticket);
                 }
                 Err(Some(())) => {
-                    // The store made it wait: the next turn tries again.
+                    // The store can't append the mutation yet. Put it back; the next turn of the
+                    // event loop tries again.
                     if let Some(follow) = self.replication.follows.get_mut(&pg) {
                         follow.queue.push_front(item);
                     }
                     return;
                 }
                 Err(None) => {
-                    // This member's data differs from the primary's: the primary must copy it.
+                    // The mutation can't be applied, so this member's data differs from the
+                    // primary's. End the stream, which makes the primary send a new copy.
                     let (position, reply_to) = (item.position, item.reply_to);
                     let ship = &item.ship;
                     tracing::warn!(%pg, position, ?ship, "a shipped mutation was refused");
@@ -327,7 +342,8 @@ impl<B: Buffer> Follower<'_, B> {
         }
     }
 
-    /// Starts the data writes of all mutations that the store accepts.
+    /// Starts the device writes of a placement group's queued mutations, in order, up to the first
+    /// mutation that the store cannot accept yet.
     fn start_items(&mut self, pg: PgId) {
         let Some(mut follow) = self.replication.follows.remove(&pg) else { return };
         let mut no_space = false;
@@ -366,7 +382,8 @@ impl<B: Buffer> Follower<'_, B> {
         self.replication.follows.insert(pg, follow);
     }
 
-    /// Appends a mutation. `Err(Some)`: try again later; `Err(None)`: it is impossible.
+    /// Appends a replicated mutation to the journal. `Err(Some(()))`: try again later. `Err(None)`:
+    /// the mutation can never be applied.
     fn append(&mut self, pg: PgId, item: &mut Item<B>) -> Result<Option<Ticket>, Option<()>> {
         let wait = |e: ControlError| match e {
             ControlError::Wait(_) => Some(()),
@@ -377,8 +394,9 @@ impl<B: Buffer> Follower<'_, B> {
         if let Some(scope) = touched(&item.ship).map(scope)
             && let Some(copy) = self.replication.follows.get_mut(&pg).and_then(|f| f.copy.as_mut())
         {
-            // The primary may have forgotten an empty scope that is still here (R96). Both then
-            // have the same data, though the copy doesn't include the inode.
+            // This core may still have an entry without data for the inode, which the primary has
+            // already forgotten (R96). The copy won't include that inode, but both sides agree on
+            // its data, so don't treat the entry as stale.
             if self.store.is_empty_scope(scope) {
                 copy.stale.remove(&scope);
             }
@@ -402,7 +420,8 @@ impl<B: Buffer> Follower<'_, B> {
                 Ok(Some(ticket))
             }
             Ship::Begin => {
-                // The records of an earlier stream are known only once they are durable.
+                // Wait until the records of the previous replication stream are durable. Before
+                // that, the store's list of inodes would miss the inodes that those records add.
                 if self.replication.last.get(&pg).is_some_and(|t| !self.store.is_durable(*t)) {
                     return Err(Some(()));
                 }
@@ -497,19 +516,21 @@ impl<B: Buffer> Follower<'_, B> {
         self.replication.follows.get_mut(&pg)?.copy.as_mut()
     }
 
-    /// The copy is complete: drops the inodes that it did not name.
+    /// Finishes a received copy of a placement group: drops the inodes that the primary did not
+    /// send, and journals the remaining deduplication entries.
     fn end_copy(&mut self, pg: PgId) -> Result<Option<Ticket>, Option<()>> {
         let wait = |e: ControlError| match e {
             ControlError::Wait(_) => Some(()),
             _ => None,
         };
         let copy = self.copied(pg).ok_or(None)?;
-        // If the primary has forgotten an inode that this stream changed, only a new copy can make
-        // both sides agree.
+        // This stream changed an inode that the primary then left out of the copy. Fail, because
+        // only a new copy can make both sides agree.
         if copy.stale.iter().any(|scope| copy.touched.contains(scope)) {
             return Err(None);
         }
-        // If a step must wait, everything runs again; completed steps then change nothing.
+        // If the store makes one of these drops wait, the whole function runs again later. That is
+        // safe, because repeating a completed drop changes nothing.
         let mut last = None;
         for scope in copy.stale.clone() {
             last = last.max(self.drop_unnamed(scope, &BTreeSet::new())?);
@@ -527,8 +548,9 @@ impl<B: Buffer> Follower<'_, B> {
         Ok(last)
     }
 
-    /// Drops the unflushed data of an inode's chunks that are not in `named`. Each chunk goes in
-    /// one record, together with the window entries of the writes to it.
+    /// Drops the unflushed data of an inode's chunks that are not in `named`, the chunks that the
+    /// primary announced. One journal record per chunk drops the data and replaces the chunk's
+    /// deduplication entries.
     fn drop_unnamed(
         &mut self,
         scope: Scope,
@@ -553,7 +575,8 @@ impl<B: Buffer> Follower<'_, B> {
         Ok(last)
     }
 
-    /// The mutation is appended: answers the primary when it, and all before it, are durable.
+    /// Acks an appended mutation to the primary as soon as the mutation and all earlier ones of its
+    /// stream are durable.
     fn reply_when_durable(&mut self, pg: PgId, reply_to: ReplyTo, ticket: Option<Ticket>) {
         let Some(follow) = self.replication.follows.get_mut(&pg) else {
             return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
@@ -576,7 +599,8 @@ fn needs_known_inode(ship: &Ship) -> bool {
     of_flush || matches!(ship, Ship::Layout { .. } | Ship::Drop(_))
 }
 
-/// The inode that a mutation changes, except in copies.
+/// Returns the inode that a replicated write, seal, flush result or file layout changes. `None` for
+/// all other messages.
 fn touched(ship: &Ship) -> Option<InodeId> {
     match ship {
         Ship::Write(w) => Some(w.inode),

@@ -1,17 +1,18 @@
-//! A member without space for what its primary sent (PROTOCOL R56).
+//! Handles a member of a placement group that has no space for the data that its primary sent
+//! (PROTOCOL R56).
 //!
 //! The member first keeps such a mutation for a moment, because an eviction or a flush may make
-//! space. Then it answers `NoSpace`, and this stream ends. Streams of other groups on the same
-//! connection go on.
+//! space. Then it answers `NoSpace`, and this replication stream ends. Streams of other placement
+//! groups on the same connection go on.
 //!
 //! From then until that member has a complete copy again, the primary refuses new writes in the
-//! group with `NoSpace`, as if its own device were full (I9). If this lasts and enough in-sync
-//! members remain, the primary asks for the member to be dropped, as if it were unreachable (R43).
-//! Otherwise the member stays. Then each further `NoSpace` from it fails the journaled requests
-//! that wait for it, so that no request waits for ever.
+//! placement group with `NoSpace`, as if its own device were full (I9). If this lasts and enough
+//! in-sync members remain, the primary asks for the member to be dropped, as if it were unreachable
+//! (R43). Otherwise the member stays. Then each further `NoSpace` from it fails the journaled
+//! requests that wait for it, so that no request waits for ever.
 //!
-//! Limit: a group that needs its full member must wait for space from elsewhere, because its own
-//! flushes wait for that member too.
+//! Limit: a placement group that needs its full member must wait for space from elsewhere, because
+//! its own flushes wait for that member too.
 
 use super::Replication;
 use super::lead::Member;
@@ -20,20 +21,21 @@ use crate::core::parts::{Follower, Outcome, Primary};
 use crate::core::placement::Refusal;
 use ebb_dataplane_protocol::{CoreRef, PgId, Status};
 
-/// How long a member keeps a mutation without space: well below the primary's timeout, which would
-/// end the connection with all its streams.
+/// How long a backup waits for space for a replicated mutation before it answers `NoSpace`, in ms.
+/// This is well below the primary's timeout, which would close the connection with all its streams.
 const RETENTION_MS: u64 = 1_000;
-/// The pause before a full member gets a new copy. The first is for a required member, the second
-/// for a member that no request waits for.
+/// How long the primary waits before it sends a new copy to a member that had no space, in ms. The
+/// next constant applies instead if no request waits for that member.
 const AGAIN_MS: u64 = 1_000;
 const SYNCING_AGAIN_MS: u64 = 10_000;
-/// After this time the primary asks for a full member to be dropped. The time is shorter than
-/// clients wait for space (30 s). It is long enough for a flush to free space, which is cheaper
-/// than the new copy that a drop causes.
+/// How long a member may lack space before the primary asks for its removal from the placement
+/// group, in ms. This is shorter than clients wait for space (30 s). It is long enough for a flush
+/// to free space, which is cheaper than the new copy that a removal causes.
 const FULL_MS: u64 = 5_000;
 
 impl<B: Buffer> Follower<'_, B> {
-    /// Ends a stream whose oldest mutation lacked space for too long. `true`: the stream ended.
+    /// Ends an incoming replication stream with `NoSpace` if its oldest mutation has lacked space
+    /// for too long. Returns whether the stream was ended.
     pub(super) fn refuse_for_space(&mut self, pg: PgId) -> bool {
         let now_ms = self.now_ms;
         let follow = self.replication.follows.get_mut(&pg);
@@ -41,9 +43,11 @@ impl<B: Buffer> Follower<'_, B> {
             return false;
         };
         tracing::warn!(%pg, "no space for the data from a group's primary");
-        // Flushes make space: the metadata plane learns of the need with the next heartbeat.
+        // Record the lack of space. The next heartbeat reports it to the metadata plane, which can
+        // free space by flushing.
         self.space.refused(self.now_ms);
-        // This refusal goes before those of later mutations, because the first one names the cause.
+        // Send `NoSpace` before the later mutations are refused: the primary takes the first
+        // refusal as the reason why the stream ended.
         self.io.refuse(item, Refusal::of(Status::NoSpace));
         self.end_follow(pg);
         true
@@ -51,7 +55,8 @@ impl<B: Buffer> Follower<'_, B> {
 }
 
 impl<B: Buffer> Primary<'_, B> {
-    /// A member answered `NoSpace`: its stream is over.
+    /// Handles a member's answer `NoSpace`: ends its replication stream. If the placement group
+    /// cannot do without that member, also fails the requests that wait for it.
     pub(super) fn member_is_full(&mut self, pg: PgId, member: CoreRef) {
         let now_ms = self.now_ms;
         let term = self.replication.terms.get_mut(&pg);
@@ -65,7 +70,8 @@ impl<B: Buffer> Primary<'_, B> {
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         let Some(m) = term.members.get(&member).filter(|m| m.required) else { return };
         let waits = if self.placement.can_spare_member(pg, m.in_sync) {
-            // The member will soon be dropped, and then these requests continue.
+            // Let the requests go on waiting: the full member will soon be removed from the
+            // placement group, and then they complete.
             Vec::new()
         } else {
             term.ops.take_waiters()
@@ -76,7 +82,7 @@ impl<B: Buffer> Primary<'_, B> {
 }
 
 impl<B> Replication<B> {
-    /// Whether new writes to a group would wait for a member without space.
+    /// Whether new writes to a placement group would wait for a member without space.
     pub(crate) fn has_full_member(&self, pg: PgId) -> bool {
         let term = self.terms.get(&pg);
         term.is_some_and(|l| l.members.values().any(|m| m.required && m.full_since_ms.is_some()))
@@ -84,7 +90,8 @@ impl<B> Replication<B> {
 }
 
 impl<B> Member<B> {
-    /// Whether the member should be dropped, if enough others remain.
+    /// Whether the member has lacked space for so long that it should be removed from its placement
+    /// group, if enough other members remain.
     pub(super) fn is_full_for_long(&self, now_ms: u64) -> bool {
         self.full_since_ms.is_some_and(|since_ms| now_ms >= since_ms.saturating_add(FULL_MS))
     }

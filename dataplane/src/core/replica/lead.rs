@@ -1,7 +1,7 @@
-//! The primary's side: orders mutations, sends them to members, and counts acks (R41–R43, R47).
+//! The primary's side of replication: orders mutations, sends them, counts acks (R41–R43, R47).
 //!
-//! A *primary term* lasts while this core is a group's primary, and may span several epochs. A
-//! member is *required* if replies wait for its acks.
+//! A *primary term* lasts while this core is a placement group's primary, and may span several
+//! epochs. A member is *required* if replies wait for its acks.
 
 use super::Replication;
 use super::ops::{Candidates, Ops, Touches};
@@ -18,22 +18,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Unanswered requests of one stream at most; further ones wait here.
+/// Maximum number of unanswered requests in one replication stream; further requests are queued.
 const IN_FLIGHT_MAX: usize = 64;
-/// Unanswered requests to one core at most, of all streams: fewer than a connection allows.
+/// Maximum number of unanswered requests of all streams to one core; below a connection's limit.
 const PEER_IN_FLIGHT_MAX: usize = 192;
 /// Limit of queued requests for a member that is not required yet. Beyond it the stream restarts,
 /// because queued requests hold clients' buffers.
 const QUEUE_MAX: usize = 256;
-/// The timeout of a request, which ends the stream.
+/// How long a member may take to answer before its replication stream ends, in ms.
 const TIMEOUT_MS: u32 = 3_000;
 /// When a stream has this many skipped mutations, the answered ones are pruned.
 const SKIPPED_PRUNE_AT: usize = 1024;
-/// The pause between two attempts to open a stream.
+/// The pause between two attempts to open a replication stream to a member, in ms.
 const AGAIN_MS: u64 = 100;
 /// The pause before a member that was too slow gets a new copy.
 const SLOW_AGAIN_MS: u64 = 1_000;
-/// After so long without a stream, the primary asks for an in-sync member to be dropped.
+/// How long a member may be unreachable before the primary asks for its removal, in ms.
 const UNREACHABLE_MS: u64 = 1_500;
 
 /// A payload: parts of buffers that others may read too.
@@ -46,10 +46,10 @@ pub(crate) struct PrimaryTerm<B> {
     /// The map version with which the term began.
     since: MapVersion,
     pub(crate) epoch: PgEpoch,
-    /// Mutations that are not answered yet.
+    /// The mutations of this term that the required members have not all acked yet.
     pub(super) ops: Ops,
     pub(crate) members: BTreeMap<CoreRef, Member<B>>,
-    /// The ticket of the newest mutation.
+    /// The journal ticket of the placement group's newest mutation.
     pub(crate) last: Option<Ticket>,
 }
 
@@ -57,17 +57,17 @@ pub(crate) struct Member<B> {
     /// Whether replies wait for this member: it is in sync by the map, or this core has requested
     /// that.
     pub(super) required: bool,
-    /// Whether the map has it as in-sync.
+    /// Whether the cluster map lists the member as in sync.
     pub(crate) in_sync: bool,
-    /// Whether the end mark of its copy was sent.
+    /// Whether the final message of a copy was sent, after which replies wait for the member.
     asked: bool,
-    /// Whether the end mark was acked. From then on the report may ask to make it in-sync.
+    /// Whether the member acked the end of a copy, so that it may be proposed as in sync.
     copy_acked: bool,
     pub(crate) stream: Option<Stream<B>>,
     again_ms: u64,
     /// Since when the member has had no stream with a complete copy.
     broken_since_ms: u64,
-    /// The member has all mutations below this number, from a copy that ended.
+    /// A completed copy gave the member all mutations with a sequence number below this.
     copied_to: u64,
     /// When the member first answered `NoSpace` since its last complete copy (R56).
     pub(super) full_since_ms: Option<u64>,
@@ -77,40 +77,40 @@ pub(crate) struct Stream<B> {
     pub(crate) id: u64,
     link: Option<LinkId>,
     position: u64,
-    /// Whether the member accepted the stream's beginning; later mutations are sent in it.
+    /// Whether the member accepted the stream's `Begin` request, so that mutations can be sent.
     pub(crate) begun: bool,
-    /// The stream lacks mutations below this number: the copy brings them.
+    /// Sequence number of the stream's first mutation; the copy covers all earlier ones.
     from: u64,
     /// Mutations that were not sent in the stream, because their chunk or inode had not been copied
     /// yet.
     skipped: BTreeSet<u64>,
-    /// Copied chunks, and inodes whose chunks are all copied. The member has their mutations below
-    /// these numbers.
+    /// For each copied chunk (in `scopes`: inode), the member has all of its mutations with a
+    /// sequence number below the value.
     chunks: BTreeMap<(InodeId, ChunkIndex), u64>,
     scopes: BTreeMap<InodeId, u64>,
-    /// The newest mutation of the stream that the member acked.
+    /// Sequence number of the newest mutation that the member acked in this stream.
     acked: Option<u64>,
-    /// Whether the copy was sent to its end.
+    /// Whether the whole copy of the placement group was sent.
     pub(crate) copied: bool,
-    /// Whether the member acked all of the copy.
+    /// Whether the member acked the whole copy of the placement group.
     pub(crate) whole: bool,
     queue: VecDeque<(RequestKind, Ship, Payload<B>)>,
     pub(crate) in_flight: usize,
 }
 
-/// An unreachable core: it has accepted no stream since a link to it ended.
+/// A core that has accepted no replication stream since a connection to it ended.
 pub(crate) struct UnreachablePeer {
-    /// The newest link to it that ended.
+    /// The newest connection to that core that has ended.
     link: LinkId,
     since_ms: u64,
-    /// Whether an attempt to begin a stream failed since.
+    /// Whether an attempt to begin a replication stream has failed since `since_ms`.
     failed: bool,
 }
 
 /// The mutations that a reply waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Barrier {
-    /// All up to this number.
+    /// All mutations up to this sequence number, including those of earlier primary terms.
     All(u64),
     /// All mutations of this term up to this number, and this inode's mutations from before the
     /// term.
@@ -132,7 +132,7 @@ impl Barrier {
     }
 }
 
-/// The kind of a stream's request.
+/// The kind of a request in a replication stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestKind {
     Begin,
@@ -161,7 +161,7 @@ impl<B> Member<B> {
         }
     }
 
-    /// Whether the member has a mutation: from the stream, or from a later copy.
+    /// Whether the member has mutation `number`, from the replication stream or from a copy.
     fn has(&self, number: u64, touches: Touches) -> bool {
         number < self.copied_to || self.stream.as_ref().is_some_and(|s| s.has(number, touches))
     }
@@ -303,9 +303,9 @@ impl<B> Replication<B> {
         stream.map_or(0, |s| s.in_flight + s.queue.len())
     }
 
-    /// The end mark is being sent: from now on answers wait for this member, whatever the map says.
-    /// Once the mark is acked, the member may become in-sync, and then it must have everything that
-    /// was answered in between (R47).
+    /// Records that the final message of a copy is being sent. From now on replies wait for this
+    /// member: once it acks the copy it may become in-sync, and must then have all acked data
+    /// (R47).
     pub(crate) fn stream_copied(&mut self, pg: PgId, member: CoreRef) {
         let term = self.terms.get_mut(&pg);
         if let Some(m) = term.and_then(|l| l.members.get_mut(&member))
@@ -322,8 +322,8 @@ impl<B> Replication<B> {
         self.terms.get(&pg).map_or(0, |l| l.ops.next())
     }
 
-    /// The newest write of a chunk that is durable here but not on all required members. If the
-    /// write is from before this term, the chunk is copied next.
+    /// Returns the number of a chunk's newest write that is durable here but not on all required
+    /// members. If that write predates this primary term, the chunk is copied next.
     pub(crate) fn open_op_of(&mut self, pg: PgId, key: (InodeId, ChunkIndex)) -> Option<u64> {
         let term = self.terms.get(&pg)?;
         if let Some(number) = term.ops.newest_of(key.0, key.1) {
@@ -353,8 +353,8 @@ impl<B> Replication<B> {
         groups
     }
 
-    /// A mutation within `barrier` that a member still lacks. If it is from before this term, its
-    /// inode is copied next.
+    /// Returns the number of a mutation within `barrier` that a member still lacks. If that
+    /// mutation predates this primary term, its inode is copied next.
     pub(crate) fn open_op_within(&mut self, pg: PgId, barrier: Barrier) -> Option<u64> {
         let term = self.terms.get(&pg)?;
         let (newest, inode) = match barrier {
@@ -376,7 +376,7 @@ impl<B> Replication<B> {
         }
     }
 
-    /// Lets requests wait for a mutation. Returns them if all members have it already.
+    /// Makes `waiters` wait for mutation `number`. Returns them if all members have it already.
     pub(crate) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) -> Vec<Waiter> {
         match self.terms.get_mut(&pg) {
             Some(term) => term.ops.wait(number, waiters).err().unwrap_or_default(),
@@ -388,7 +388,7 @@ impl<B> Replication<B> {
 impl<B: Buffer> Primary<'_, B> {
     // --- the map ---------------------------------------------------------------------------------
 
-    /// The map or the lease changed: updates the groups that this core leads, and their members.
+    /// Begins and ends primary terms, and updates their members, to match a new cluster map.
     pub(crate) fn update_terms(&mut self) {
         let mut over = Vec::new();
         for pg in self.placement.groups() {
@@ -455,13 +455,13 @@ impl<B: Buffer> Primary<'_, B> {
         }
         let terms = &self.replication.terms;
         self.replication.silent.retain(|s, _| terms.values().any(|l| l.members.contains_key(s)));
-        // The term is over: other members may lack these mutations, so they must not be acked.
+        // Fail the requests of ended primary terms: other members may lack their mutations.
         self.wake(over, Outcome::TermEnded);
     }
 
     // --- shipping --------------------------------------------------------------------------------
 
-    /// Sends an appended mutation to the other members; its ticket then waits for them.
+    /// Sends a journaled mutation to the placement group's other members, whose acks it then needs.
     pub(crate) fn ship(&mut self, pg: PgId, ticket: Ticket, ship: Ship, payload: Payload<B>) {
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         // A repeated request appends nothing, and has the ticket of the first attempt. Giving it a
@@ -542,7 +542,7 @@ impl<B: Buffer> Primary<'_, B> {
         }
     }
 
-    /// Sends queued requests, while the limits allow it.
+    /// Sends a member's queued replication requests, as far as the in-flight limits allow.
     fn stream_push(&mut self, pg: PgId, member: CoreRef) {
         loop {
             let map_version = self.placement.version();
@@ -552,7 +552,7 @@ impl<B: Buffer> Primary<'_, B> {
             let Some(stream) = term.members.get_mut(&member).and_then(|m| m.stream.as_mut()) else {
                 return;
             };
-            // Only the first request is in flight until its answer names the link.
+            // A new stream sends one request first: its answer names the connection for the rest.
             let room = stream.in_flight < IN_FLIGHT_MAX
                 && to_peer < PEER_IN_FLIGHT_MAX
                 && (stream.link.is_some() || stream.position == 0);
@@ -591,7 +591,7 @@ impl<B: Buffer> Primary<'_, B> {
         }
     }
 
-    /// Handles a member's answer.
+    /// Handles a member's answer to a replication request.
     pub(crate) fn ship_answered(
         &mut self,
         pg: PgId,
@@ -677,7 +677,7 @@ impl<B: Buffer> Primary<'_, B> {
         self.stream_push(pg, member);
     }
 
-    /// Ends a stream. The next one begins with a copy.
+    /// Ends the replication stream to a member. A new one begins with a copy after `again_ms`.
     pub(crate) fn stream_broke(&mut self, pg: PgId, member: CoreRef, again_ms: u64) {
         let now_ms = self.now_ms;
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
@@ -685,7 +685,7 @@ impl<B: Buffer> Primary<'_, B> {
         if m.stream.take().is_some_and(|s| s.whole) {
             m.broken_since_ms = now_ms;
         } else {
-            // The end mark was not acked, so the metadata plane was not asked.
+            // The end of this copy was not acked, so it can't make the member in-sync.
             m.asked &= m.copy_acked;
             m.required = m.in_sync || m.asked;
         }
@@ -694,7 +694,7 @@ impl<B: Buffer> Primary<'_, B> {
         self.settle_ops(pg, &Candidates::All);
     }
 
-    /// Opens the streams that are due.
+    /// Opens a replication stream to each member that has none and whose retry time has come.
     pub(crate) fn open_streams(&mut self) {
         self.push_streams();
         let mut due = Vec::new();
@@ -731,11 +731,11 @@ impl<B: Buffer> Primary<'_, B> {
 
     // --- counting --------------------------------------------------------------------------------
 
-    /// A mutation is durable here: its waiters continue, or wait for other members too.
+    /// Records that a mutation is durable on this core; its waiters then wait for the members.
     pub(crate) fn durable_here(&mut self, pg: PgId, id: u64, number: u64, waiters: Vec<Waiter>) {
         let term = self.replication.terms.get_mut(&pg).filter(|term| term.id == id);
         let Some(term) = term.filter(|term| term.ops.is_open(number)) else {
-            // The group has or had another primary, so it is unknown whether all members have this.
+            // The primary term has ended, so it is unknown whether all members have the mutation.
             return self.wake(waiters, Outcome::TermEnded);
         };
         term.ops.durable(number);
@@ -755,7 +755,7 @@ impl<B: Buffer> Primary<'_, B> {
         self.wake(early, Outcome::Ready);
     }
 
-    /// Answers those `candidates` that all required members have.
+    /// Resumes the waiters of those mutations in `candidates` that all required members have.
     fn settle_ops(&mut self, pg: PgId, candidates: &Candidates) {
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         let members = &term.members;

@@ -1,4 +1,5 @@
-//! Replication of placement groups (PROTOCOL R41–R48): primary-backup, one stream per member.
+//! Replication of placement groups (PROTOCOL R41–R48): primary-backup, one replication stream per
+//! member.
 //!
 //! A write takes this path:
 //!
@@ -8,8 +9,8 @@
 //! 3. At the member, [`follow`] appends it in the same order, and replies when it is durable.
 //! 4. When all required members have replied, [`lead`] lets the primary answer the client.
 //!
-//! Each stream begins with a [`copy`], which brings the member up to date. [`full`] has both sides
-//! of the case that a member has no space.
+//! Each replication stream begins with a [`copy`], which brings the member up to date. [`full`] has
+//! both sides of the case that a member has no space.
 //!
 //! The cluster map names the members, and says which of them are in sync. This core only requests
 //! changes, in its report.
@@ -24,24 +25,27 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{CoreRef, PgId};
 use std::collections::VecDeque;
 
-/// The state of both sides.
+/// A core's replication state, both as a primary and as a backup.
 pub(crate) struct Replication<B> {
     pub(crate) terms: HashMap<PgId, lead::PrimaryTerm<B>>,
     pub(crate) follows: HashMap<PgId, follow::Follow<B>>,
-    /// Requests that name a newer map than this core has, and all requests after them.
+    /// Replication requests that wait for a newer cluster map, and all requests that arrived after
+    /// them.
     pub(crate) early: VecDeque<follow::Early<B>>,
-    /// Writes whose stream ended while their data was being written to the device.
+    /// Replicated writes whose stream ended while their data was being written to the device. Their
+    /// blocks are freed when that I/O completes.
     pub(crate) orphans: Vec<follow::Item<B>>,
-    /// Copies in progress.
+    /// The copies of placement groups that this core is sending to other members.
     pub(crate) copies: Vec<copy::Copying<B>>,
-    /// Unanswered requests of streams, by core.
+    /// Number of unanswered replication requests to each other core.
     pub(crate) in_flight: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
     pub(crate) silent: HashMap<CoreRef, lead::UnreachablePeer>,
-    /// The newest record of each group that this core appended in a role that it no longer has.
+    /// For each placement group, the ticket of the newest journal record that this core appended in
+    /// an earlier replication stream or primary term.
     pub(crate) last: HashMap<PgId, ebb_store::Ticket>,
-    /// Tickets of mutations that other members must have too: the group, the primary term's id, and
-    /// the mutation's number.
+    /// Journal tickets of mutations that other members must have too: the placement group, the
+    /// primary term's id, and the mutation's number.
     pub(crate) shipped: HashMap<ebb_store::Ticket, (PgId, u64, u64)>,
 }
 
@@ -62,7 +66,8 @@ impl<B> Default for Replication<B> {
 }
 
 impl<B> Replication<B> {
-    /// Whether there is work that no completion will start.
+    /// Whether replication has work that no I/O completion will trigger, so that the event loop
+    /// must poll.
     pub(crate) fn has_work(&self) -> bool {
         let broken = |l: &lead::PrimaryTerm<B>| l.members.values().any(|m| m.stream.is_none());
         !self.copies.is_empty()

@@ -1,8 +1,8 @@
-//! The mutations of a group that the primary has not answered yet, in order (R42).
+//! The mutations of a placement group that the primary has not answered yet, in order (R42).
 //!
-//! A group's tickets become durable in the order of its mutations, so one number says what is
-//! durable here. Each event checks only what it may have settled: an ack settles a range of
-//! numbers, a copied chunk the mutations of that chunk.
+//! A placement group's mutations become durable in order, so one sequence number says what is
+//! durable on this core. Each event checks only the mutations that it may have completed: an ack
+//! checks a range of numbers, and a copied chunk checks the mutations of that chunk.
 
 use crate::core::Waiter;
 use ebb_dataplane_protocol::{ChunkIndex, InodeId};
@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 pub(super) enum Touches {
     Nothing,
     Chunk(InodeId, ChunkIndex),
-    /// A flush's result.
+    /// The mutation is the result of a flush, which affects the whole inode.
     Scope(InodeId),
     /// All mutations from before this primary term. The other members may lack any of them until
     /// they are copied.
@@ -22,7 +22,8 @@ pub(super) enum Touches {
 }
 
 impl Touches {
-    /// The key under which a completed copy finds this mutation.
+    /// Returns the inode and chunk by which the mutation is looked up when their copy to a member
+    /// completes.
     fn place(self) -> Option<(InodeId, Option<ChunkIndex>)> {
         match self {
             Self::Nothing | Self::Everything => None,
@@ -38,29 +39,33 @@ struct Op {
     waiters: Vec<Waiter>,
 }
 
-/// The mutations that an event may have settled.
+/// The mutations that may have become fully replicated through an ack or a copy, and so must be
+/// checked.
 #[derive(Clone, Debug)]
 pub(super) enum Candidates {
     All,
     Numbers(RangeInclusive<u64>),
     Chunk(InodeId, ChunkIndex),
-    /// An inode with all of its chunks.
+    /// All mutations of this inode, in any chunk.
     Scope(InodeId),
 }
 
-/// The mutations of one primary term.
+/// Numbers the mutations of one placement group in one primary term, and tracks those that are not
+/// fully replicated yet.
 #[derive(Debug)]
 pub(super) struct Ops {
     next: u64,
-    /// All up to this number are durable here.
+    /// All mutations up to this sequence number are durable on this core.
     durable: u64,
     open: BTreeMap<u64, Op>,
-    /// Open mutations by the data that they change.
+    /// The (inode, chunk, sequence number) of each mutation that is not fully replicated yet, to
+    /// find such mutations by their data.
     places: BTreeSet<(InodeId, Option<ChunkIndex>, u64)>,
 }
 
 impl Ops {
-    /// Number 0 stands for all mutations from before this term.
+    /// Creates the table for a new primary term. Its one entry, number 0, stands for all mutations
+    /// from before the term.
     pub(super) fn new() -> Self {
         let before = Op { touches: Touches::Everything, waiters: Vec::new() };
         Self { next: 1, durable: 0, open: BTreeMap::from([(0, before)]), places: BTreeSet::new() }
@@ -82,7 +87,7 @@ impl Ops {
         number
     }
 
-    /// This mutation is durable here, and so are all earlier ones.
+    /// Records that mutation `number`, and so every earlier mutation, is durable on this core.
     pub(super) fn durable(&mut self, number: u64) {
         self.durable = self.durable.max(number);
     }
@@ -91,18 +96,21 @@ impl Ops {
         self.open.contains_key(&number)
     }
 
-    /// The newest open mutation up to `barrier`.
+    /// Returns the highest sequence number up to `barrier` whose mutation is not fully replicated
+    /// yet.
     pub(super) fn open_below(&self, barrier: u64) -> Option<u64> {
         self.open.range(..=barrier).next_back().map(|(number, _)| *number)
     }
 
-    /// The newest open write of a chunk that is durable here.
+    /// Returns the sequence number of a chunk's newest write that is durable on this core but not
+    /// fully replicated yet.
     pub(super) fn newest_of(&self, inode: InodeId, chunk: ChunkIndex) -> Option<u64> {
         let all = (inode, Some(chunk), 0)..=(inode, Some(chunk), self.durable);
         self.places.range(all).next_back().map(|at| at.2)
     }
 
-    /// Waits for a mutation. Returns the waiters if it is not open any more.
+    /// Makes `waiters` wait until mutation `number` is fully replicated. Returns them as the error
+    /// if it already is.
     pub(super) fn wait(&mut self, number: u64, waiters: Vec<Waiter>) -> Result<(), Vec<Waiter>> {
         match self.open.get_mut(&number) {
             Some(op) => {
@@ -117,7 +125,8 @@ impl Ops {
         self.open.get(&number).is_some_and(|op| !op.waiters.is_empty())
     }
 
-    /// Takes the matching waiters for the mutations from before this term.
+    /// Removes and returns the tasks that wait for mutations from before this primary term and for
+    /// which `takes` returns true.
     pub(super) fn take_early(&mut self, takes: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let Some(op) = self.open.get_mut(&0) else { return Vec::new() };
         let (early, rest) = std::mem::take(&mut op.waiters).into_iter().partition(takes);
@@ -125,13 +134,13 @@ impl Ops {
         early
     }
 
-    /// Takes all waiters. The mutations stay open.
+    /// Removes and returns all waiting tasks. The mutations themselves stay in the table.
     pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
         self.open.values_mut().flat_map(|op| std::mem::take(&mut op.waiters)).collect()
     }
 
-    /// Removes those `candidates` that are durable here and `everywhere`, and returns their
-    /// waiters, oldest first.
+    /// Removes the mutations in `candidates` that are durable on this core and that, according to
+    /// `everywhere`, all required members have. Returns their waiters, oldest first.
     pub(super) fn settle(
         &mut self,
         candidates: &Candidates,
@@ -168,7 +177,8 @@ impl Ops {
         waiters
     }
 
-    /// Returns all waiters, which must not be answered with success.
+    /// Returns all waiting tasks when the primary term ends. They must not be answered with
+    /// success, because members may lack their mutations.
     pub(super) fn into_waiters(self) -> impl Iterator<Item = Waiter> {
         self.open.into_values().flat_map(|op| op.waiters)
     }

@@ -1,4 +1,4 @@
-//! One encrypted connection on the ring (R111).
+//! One TLS-encrypted connection of the io_uring reactor (R111).
 //!
 //! Messages are encrypted into a buffer of their own, never in place: a reply shares its blocks
 //! with the `dram` tier. The ring has one such batch at a time. Received records are decrypted into
@@ -11,14 +11,15 @@ use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
 
-/// The token of the sends and receives of records.
+/// The reactor token that marks sends and receives of encrypted TLS records.
 pub(super) const RECORDS: Token = Token(u64::MAX - 1);
 /// The error of a receive whose TLS records were changed in transit.
 pub(in crate::reactor_glue) const ALTERED: NetError = NetError::Os(Errno::EBADMSG);
-/// Bytes of one receive between payloads. An idle connection keeps no more.
+/// Size in bytes of the buffer for TLS records while no large payload is being received. An idle
+/// connection holds no more than this.
 const IDLE_BYTES: usize = 16 << 10;
 
-/// A receive of plain bytes that is in progress.
+/// A caller's request to receive decrypted bytes into `buf[range]`, which is not complete yet.
 #[derive(Debug)]
 struct Wanted {
     buf: Buf,
@@ -32,14 +33,15 @@ pub(super) struct Encrypted {
     conn: ConnId,
     tls: Tls,
     wanted: Option<Wanted>,
-    /// The buffer for records, unless the ring has it, and the part of it that is not decrypted.
+    /// The buffer for received TLS records. `None` before the first receive, and while a receive
+    /// into it is in flight.
     records: Option<Buf>,
     unread: Range<usize>,
     /// Messages that are not sent completely.
     queue: VecDeque<Segments>,
-    /// Bytes of `queue` that are encrypted.
+    /// Number of bytes at the front of `send_queue` that are already encrypted.
     encrypted: usize,
-    /// The ring has a batch.
+    /// Whether a send of encrypted TLS records is in flight.
     is_sending: bool,
     close_when_sent: bool,
 }
@@ -102,7 +104,8 @@ impl Encrypted {
         }
     }
 
-    /// The ring has sent the batch: returns the messages that ended in it.
+    /// Handles a completed send of TLS records: adds a `Sent` event to `events` for each message
+    /// that is now sent completely.
     pub(super) fn batch_sent(
         &mut self,
         ring: &mut Reactor,
@@ -122,13 +125,15 @@ impl Encrypted {
         }
     }
 
-    /// The connection is closed: returns the messages that are left.
+    /// Returns a failed `Sent` event for each message that was still queued when the connection
+    /// closed.
     pub(super) fn unsent(self) -> impl Iterator<Item = NetEvent> {
         debug_assert!(self.wanted.is_none(), "the ring has ended its receive");
         self.queue.into_iter().map(move |m| sent(self.conn, m, Err(NetError::Closed)))
     }
 
-    /// Begins a receive. Returns its event if the bytes are here already.
+    /// Starts receiving decrypted bytes into `buf[range]`. Returns the completion event at once if
+    /// enough bytes have already arrived.
     pub(super) fn recv(
         &mut self,
         ring: &mut Reactor,
@@ -146,7 +151,8 @@ impl Encrypted {
         Ok(self.decrypt(ring))
     }
 
-    /// The ring has received records. Returns the event of the caller's receive if that has ended.
+    /// Decrypts TLS records that have arrived. Returns the completion event of the caller's receive
+    /// if that receive is now complete or has failed.
     pub(super) fn received(
         &mut self,
         ring: &mut Reactor,

@@ -32,17 +32,18 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The token of a handshake's sends and receives.
+/// The reactor token that marks the sends and receives of a TLS handshake.
 const HANDSHAKE: Token = Token(u64::MAX);
 
-/// What happened on the ring.
+/// An event of the reactor or of a TLS handshake.
 #[derive(Debug)]
 pub(super) enum NetEvent {
-    /// As the ring would report it without TLS.
+    /// An event of the reactor. For an encrypted connection, the event has the decrypted bytes.
     Ring(Event),
     /// A caller has proved that it has the key. [`Net::welcome`] or [`Net::refuse`] must follow.
     Hello(ConnId, Box<Hello>),
-    /// A called server has accepted the hello.
+    /// The server that this core connected to has accepted the handshake, so the connection can be
+    /// used.
     Welcomed(ConnId),
     /// A handshake failed. The connection is being closed.
     Failed(ConnId, HandshakeError),
@@ -55,16 +56,19 @@ enum TlsState {
     Encrypted(Box<Encrypted>),
 }
 
-/// A ring, and the state of TLS of its connections.
+/// Wraps a reactor, and adds TLS to its connections.
 pub(super) struct Net {
-    /// For everything but the sends, receives and graceful closes of connections.
+    /// The reactor. Use it directly for everything except sending, receiving and gracefully
+    /// closing, which must go through TLS.
     pub(super) ring: Reactor,
     conns: HashMap<ConnId, TlsState>,
-    /// The ring's events of this turn, the last one first.
+    /// The reactor's events of this turn that are not handled yet, in reverse order, so that `pop`
+    /// returns the oldest.
     from_ring: Vec<Event>,
-    /// Events of this module. They go before the ring's, so `Closed` stays a connection's last.
+    /// Events that the TLS layer produced. They are delivered before the reactor's remaining
+    /// events, so that `Closed` stays a connection's last event.
     ready: VecDeque<NetEvent>,
-    /// Connections that may have a batch to encrypt.
+    /// Connections that may have queued messages to encrypt in the next turn.
     senders: Vec<ConnId>,
     /// Received handshake bytes that wait for CPU time (see `share.rs`): at most one receive per
     /// connection.
@@ -85,8 +89,8 @@ impl Net {
         }
     }
 
-    /// Encrypts what was sent since the last turn, and turns the ring. Then [`Self::next_event`]
-    /// must be called until it has no more.
+    /// Encrypts the messages that were queued since the last turn, and runs one turn of the
+    /// reactor. Afterwards, call [`Self::next_event`] until it returns `None`.
     pub(super) fn turn(&mut self, mut timeout: Duration) -> Result<(), ebb_ring::TurnError> {
         debug_assert!(self.from_ring.is_empty());
         for conn in self.senders.drain(..) {
@@ -174,8 +178,8 @@ impl Net {
         }
     }
 
-    /// Continues callers' handshakes, oldest first, as far as their share of CPU time allows. The
-    /// share applies only if `is_busy`: the core has requests to serve.
+    /// Continues the handshakes of incoming connections, oldest first. If `is_busy` (the core has
+    /// requests to serve), stops when handshakes have used up their share of CPU time.
     pub(super) fn answer_callers(&mut self, now_ms: u64, is_busy: bool) {
         let used = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
         if !is_busy {
@@ -215,7 +219,7 @@ impl Net {
         }
     }
 
-    /// The connection of a caller, as this side sees it.
+    /// Returns the addresses of both ends of an incoming connection, as this side sees them.
     pub(super) fn ends(&self, conn: ConnId) -> Option<Ends> {
         Some(handshake::ends(self.ring.peer(conn)?, self.ring.local(conn)?))
     }
@@ -268,7 +272,8 @@ impl Net {
 
     // --- after the handshake ---------------------------------------------------------------------
 
-    /// As [`Reactor::send`]. The caller bounds the messages that wait.
+    /// Queues a message like [`Reactor::send`], and encrypts it if the connection uses TLS. The
+    /// caller must limit the number of queued messages.
     pub(super) fn send(&mut self, conn: ConnId, segments: Segments) -> Result<(), Refusal> {
         match self.conns.get_mut(&conn) {
             None => self.ring.send(conn, Token(0), segments).map_err(|r| r.why),
@@ -280,7 +285,7 @@ impl Net {
         }
     }
 
-    /// As [`Reactor::recv_some`].
+    /// Receives like [`Reactor::recv_some`], and decrypts if the connection uses TLS.
     pub(super) fn recv_some(
         &mut self,
         conn: ConnId,
@@ -290,7 +295,7 @@ impl Net {
         self.recv(conn, buf, range, false)
     }
 
-    /// As [`Reactor::recv_exact`].
+    /// Receives like [`Reactor::recv_exact`], and decrypts if the connection uses TLS.
     pub(super) fn recv_exact(
         &mut self,
         conn: ConnId,
@@ -318,7 +323,8 @@ impl Net {
         }
     }
 
-    /// As [`Reactor::close_when_sent`].
+    /// Closes like [`Reactor::close_when_sent`], but also waits for messages that are not encrypted
+    /// yet.
     pub(super) fn close_when_sent(&mut self, conn: ConnId) {
         match self.conns.get_mut(&conn) {
             Some(TlsState::Encrypted(encrypted)) => encrypted.close_when_sent(&mut self.ring),

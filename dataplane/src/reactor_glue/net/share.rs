@@ -4,14 +4,16 @@
 
 use std::time::Duration;
 
-/// Handshakes get one part in this many of the time.
+/// Handshakes may use at most a busy core's time divided by this number.
 const HANDSHAKE_SHARE: u64 = 10;
-/// Unused share accumulates over at most this time. So one turn spends at most 2 ms on handshakes.
+/// Handshakes can save up their unused share of CPU time over at most this many microseconds. So
+/// one turn of the event loop spends at most 2 ms on handshakes.
 const SAVED_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Share {
-    /// Handshakes have used up their share of the time until this moment.
+    /// The time, in microseconds, up to which handshakes have used their share of the CPU. No
+    /// handshake runs before then.
     used_until_us: u64,
 }
 
