@@ -8,8 +8,8 @@ use ebb_store::OpenDevice;
 use std::io;
 
 /// Number of bytes that are checked for zeros at each end of the device.
-const CHECKED_BYTES: u64 = 4 << 20;
-const STEP: usize = 1 << 20;
+const CHECKED_BYTES_PER_END: u64 = 4 << 20;
+const READ_STEP_BYTES: usize = 1 << 20;
 
 /// The first data that was found on a device that should be blank.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,19 +46,22 @@ const SIGNATURES: &[(usize, &[u8], &str)] = &[
 ];
 
 /// Finds the first byte that is not zero in the first and last 4 MiB of a device of size `bytes`.
-pub(crate) fn find_data(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<Option<NotBlank>> {
+pub(crate) fn find_nonzero_byte(
+    device: &mut dyn OpenDevice,
+    bytes: u64,
+) -> io::Result<Option<NotBlank>> {
     let block = ebb_store::BLOCK as u64;
     let end = bytes / block * block;
-    let head = CHECKED_BYTES.min(end);
-    let tail = end.saturating_sub(CHECKED_BYTES).max(head);
-    let mut buf = vec![0u8; STEP];
+    let head = CHECKED_BYTES_PER_END.min(end);
+    let tail = end.saturating_sub(CHECKED_BYTES_PER_END).max(head);
+    let mut buf = vec![0u8; READ_STEP_BYTES];
     for (from, to) in [(0, head), (tail, end)] {
         let mut at = from;
         while at < to {
-            let len = (to - at).min(STEP as u64) as usize;
+            let len = (to - at).min(READ_STEP_BYTES as u64) as usize;
             device.read_at(at, &mut buf[..len])?;
             if let Some(first) = buf[..len].iter().position(|b| *b != 0) {
-                let looks_like = if at == 0 { known(&buf[..len]) } else { None };
+                let looks_like = if at == 0 { format_by_signature(&buf[..len]) } else { None };
                 return Ok(Some(NotBlank { at: at + first as u64, looks_like }));
             }
             at += len as u64;
@@ -69,14 +72,14 @@ pub(crate) fn find_data(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<O
 
 /// Erases the store in the first `bytes` of a device, so that the device counts as blank again.
 /// Zeroes the first and last 4 MiB of that range; the store has written nothing beyond the range.
-pub(crate) fn make(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<()> {
-    let zeros = vec![0u8; CHECKED_BYTES.min(bytes) as usize];
+pub(crate) fn erase_store(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<()> {
+    let zeros = vec![0u8; CHECKED_BYTES_PER_END.min(bytes) as usize];
     device.write_at(bytes - zeros.len() as u64, &zeros)?;
     device.write_at(0, &zeros)?;
     device.sync()
 }
 
-fn known(head: &[u8]) -> Option<&'static str> {
+fn format_by_signature(head: &[u8]) -> Option<&'static str> {
     let is = |at: usize, bytes: &[u8]| head.get(at..).is_some_and(|h| h.starts_with(bytes));
     SIGNATURES.iter().find(|(at, bytes, _)| is(*at, bytes)).map(|(_, _, name)| *name)
 }

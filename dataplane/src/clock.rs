@@ -16,7 +16,7 @@ pub(crate) fn now_ms() -> u64 {
 
 /// Returns the wall-clock time. Heartbeats carry it, so that the metadata plane can report nodes
 /// whose clock is wrong.
-pub(crate) fn day() -> Time {
+pub(crate) fn wall_clock_time() -> Time {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     Time(since.map_or(0, |t| i64::try_from(t.as_nanos()).unwrap_or(i64::MAX)))
 }

@@ -15,13 +15,13 @@ pub const INDEX_BYTES_MIN: u64 = 16 << 20;
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
 /// Bytes of memory for the bodies of uploads to S3, divided among all cores of a node.
-pub(crate) const FLUSH_BYTES: u64 = 48 << 20;
+pub(crate) const UPLOAD_MEMORY_BYTES: u64 = 48 << 20;
 /// Minimum number of bytes that one core gets of the upload memory, and likewise of the index
 /// memory.
-pub(crate) const SHARE_MIN: u64 = 16 << 20;
+pub(crate) const CORE_BUDGET_BYTES_MIN: u64 = 16 << 20;
 /// Bytes of memory that a busy node needs on top of its configured budgets: for the program,
 /// connections and replies of S3.
-const UNBUDGETED_BYTES: u64 = 112 << 20;
+const UNBUDGETED_MEMORY_BYTES: u64 = 112 << 20;
 
 /// The default buffer memory of a core.
 const ARENA_BYTES_DEFAULT: u64 = 128 << 20;
@@ -30,7 +30,7 @@ pub const DRAM_BYTES_DEFAULT: u64 = 32 << 20;
 
 /// The default time, in seconds, that a stopping node may take to hand its placement groups over to
 /// other nodes. It is below the 90 s after which systemd kills a stopping process.
-const HAND_OVER_S: u64 = 60;
+const HAND_OVER_TIMEOUT_S_DEFAULT: u64 = 60;
 
 /// Configuration of a data node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -121,7 +121,7 @@ fn one() -> u16 {
     1
 }
 fn hand_over_default() -> u64 {
-    HAND_OVER_S
+    HAND_OVER_TIMEOUT_S_DEFAULT
 }
 fn capacity_default() -> u64 {
     10 << 30
@@ -224,13 +224,14 @@ impl NodeConfig {
     /// `limit` bytes of memory.
     pub fn fit(&mut self, limit: u64) -> Result<(), ConfigError> {
         let cores = u64::from(self.cores.max(1));
-        let uploads = FLUSH_BYTES.max(cores * SHARE_MIN) + cores * crate::core::SMALL_RESERVE_BYTES;
-        let fixed = UNBUDGETED_BYTES + uploads;
-        let least = fixed + cores * (ARENA_BYTES_MIN + SHARE_MIN);
+        let uploads = UPLOAD_MEMORY_BYTES.max(cores * CORE_BUDGET_BYTES_MIN)
+            + cores * crate::core::SMALL_PUT_RESERVE_BYTES;
+        let fixed = UNBUDGETED_MEMORY_BYTES + uploads;
+        let least = fixed + cores * (ARENA_BYTES_MIN + CORE_BUDGET_BYTES_MIN);
         let room = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
         let budgets = [
             (&mut self.arena_bytes, ARENA_BYTES_MIN, cores),
-            (&mut self.index_bytes, cores * SHARE_MIN, 1),
+            (&mut self.index_bytes, cores * CORE_BUDGET_BYTES_MIN, 1),
             (&mut self.dram_bytes, 0, 1),
         ];
         let above = |bytes: u64, least: u64| u128::from(bytes.saturating_sub(least));
@@ -313,7 +314,10 @@ mod tests {
             }
             c.check().expect("sensible");
             let budgets = u64::from(cores) * c.arena_bytes + c.index_bytes + c.dram_bytes;
-            assert!(budgets + FLUSH_BYTES + UNBUDGETED_BYTES <= mib << 20, "{cores}, {mib}");
+            assert!(
+                budgets + UPLOAD_MEMORY_BYTES + UNBUDGETED_MEMORY_BYTES <= mib << 20,
+                "{cores}, {mib}"
+            );
             assert!(mib < 1_024 || c == NodeConfig { cores, ..usual.clone() });
         }
     }

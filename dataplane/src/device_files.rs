@@ -22,16 +22,16 @@ use std::time::{Duration, Instant};
 
 /// Maximum size in bytes of the aligned buffer through which blocking reads and writes are copied
 /// for direct I/O.
-const COPY_BYTES: usize = 1 << 20;
+const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
 /// How long to wait for a device file that another process has locked.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long [`check`] waits for a locked device file: long enough for the lock of a process that
 /// has just ended to be released.
 const CHECK_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of bytes at the start of a new device file's data area that are filled with zeros before
 /// the node starts serving.
-const READY_BYTES: u64 = 64 << 20;
+const INITIAL_ZEROED_BYTES: u64 = 64 << 20;
 
 /// Why a device file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -142,8 +142,8 @@ impl DirectoryLock {
                 Ok(()) => return Ok(Self { _dir: file }),
                 Err(TryLockError::Error(source)) => return Err(fail(source)),
                 Err(TryLockError::WouldBlock) if waited < LOCK_TIMEOUT => {
-                    std::thread::sleep(LOCK_PAUSE);
-                    waited += LOCK_PAUSE;
+                    std::thread::sleep(LOCK_POLL_INTERVAL);
+                    waited += LOCK_POLL_INTERVAL;
                 }
                 Err(TryLockError::WouldBlock) => {
                     return Err(DeviceFileError::DirectoryLocked { dir: dir.to_owned() });
@@ -164,8 +164,8 @@ fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> 
                 if waited.is_zero() {
                     tracing::info!(path = %path.display(), "in use; waiting for the other process");
                 }
-                std::thread::sleep(LOCK_PAUSE);
-                waited += LOCK_PAUSE;
+                std::thread::sleep(LOCK_POLL_INTERVAL);
+                waited += LOCK_POLL_INTERVAL;
             }
             other => return other,
         }
@@ -197,10 +197,10 @@ impl OpenDevice for BlockingDevice<'_> {
         self.0.size().map_err(io_error)
     }
     fn read_at(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        let mut bounce = Buf::unpooled(buf.len().min(COPY_BYTES));
+        let mut bounce = Buf::unpooled(buf.len().min(BOUNCE_BUFFER_BYTES));
         let mut done = 0;
         while done < buf.len() {
-            let n = (buf.len() - done).min(COPY_BYTES);
+            let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
             let got = self.0.read_at(&mut bounce[..n], offset + done as u64).map_err(io_error)?;
             if got < n {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -211,10 +211,10 @@ impl OpenDevice for BlockingDevice<'_> {
         Ok(())
     }
     fn write_at(&mut self, offset: u64, buf: &[u8]) -> io::Result<()> {
-        let mut bounce = Buf::unpooled(buf.len().min(COPY_BYTES));
+        let mut bounce = Buf::unpooled(buf.len().min(BOUNCE_BUFFER_BYTES));
         let mut done = 0;
         while done < buf.len() {
-            let n = (buf.len() - done).min(COPY_BYTES);
+            let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
             bounce[..n].copy_from_slice(&buf[done..done + n]);
             self.0.write_at(&bounce[..n], offset + done as u64).map_err(io_error)?;
             done += n;
@@ -241,11 +241,11 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
             );
             return;
         };
-        let busy = last.elapsed() < BUSY * unwritten.batches();
+        let busy = last.elapsed() < BUSY_BATCH_INTERVAL * unwritten.batches();
         last = Instant::now();
-        for at in range.clone().step_by(PIECE_BYTES) {
+        for at in range.clone().step_by(ZERO_WRITE_BYTES) {
             let one = Instant::now();
-            let filled = filler.fill(at..(at + PIECE_BYTES as u64).min(range.end));
+            let filled = filler.fill(at..(at + ZERO_WRITE_BYTES as u64).min(range.end));
             if let Err(error) = filled {
                 unwritten.written();
                 // Just stop. The core will run into a real device error itself, and space without
@@ -253,12 +253,13 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
                 tracing::warn!(%error, "stopped filling a new device file with zeros");
                 return;
             }
-            let rest = one.elapsed() * if busy { REST_BUSY } else { REST };
-            let until = Instant::now() + rest.min(REST_MAX);
+            let rest =
+                one.elapsed() * if busy { BUSY_PAUSE_PER_WRITE_TIME } else { PAUSE_PER_WRITE_TIME };
+            let until = Instant::now() + rest.min(ZERO_WRITE_PAUSE_MAX);
             // Sleep in short steps, and stop once the store is dropped: this thread holds the
             // device file's lock, and would keep other processes out.
             while Instant::now() < until && Arc::strong_count(unwritten) > 1 {
-                std::thread::sleep(LOCK_PAUSE.min(rest));
+                std::thread::sleep(LOCK_POLL_INTERVAL.min(rest));
             }
         }
         unwritten.written();
@@ -267,24 +268,24 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
 
 /// Number of zero bytes in one write to a new device file. It is small, because another process
 /// that syncs on the same disk, such as the metadata server, waits for the write in flight.
-const PIECE_BYTES: usize = 128 << 10;
+const ZERO_WRITE_BYTES: usize = 128 << 10;
 /// The pause after each write of zeros, as a multiple of the time that the write took.
-const REST: u32 = 3;
+const PAUSE_PER_WRITE_TIME: u32 = 3;
 /// The pause after each write of zeros while the store is busy, as a multiple of the time that the
 /// write took.
-const REST_BUSY: u32 = 30;
+const BUSY_PAUSE_PER_WRITE_TIME: u32 = 30;
 /// The longest pause between two writes of zeros, however slow the last write was.
-const REST_MAX: Duration = Duration::from_secs(2);
+const ZERO_WRITE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The store counts as busy if it writes journal batches at shorter intervals than this. An idle
 /// store writes a few batches per second.
-const BUSY: Duration = Duration::from_millis(50);
+const BUSY_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The temporary name of a new device file. The file is removed when this is dropped, so that a
 /// start that fails leaves nothing on the disk.
 #[derive(Debug)]
-pub(crate) struct Temporary(PathBuf);
+pub(crate) struct TemporaryPath(PathBuf);
 
-impl Drop for Temporary {
+impl Drop for TemporaryPath {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }
@@ -292,7 +293,7 @@ impl Drop for Temporary {
 
 /// Checks that a new device file of `bytes` leaves a reserve free on its disk, which may hold the
 /// metadata too. Relying on `fallocate` to fail would fill the disk for a moment.
-fn check_room(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
+fn check_free_disk_space(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
     let disk = path.parent().and_then(|dir| nix::sys::statvfs::statvfs(dir).ok());
     // Skip the check on file systems that report no size.
     let Some(disk) = disk.filter(|disk| disk.blocks() > 0) else { return Ok(()) };
@@ -305,22 +306,22 @@ fn check_room(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFile
 }
 
 /// A device file that is open and locked, but that no core uses yet.
-pub(crate) enum Unopened {
+pub(crate) enum PreparedDeviceFile {
     /// The device file already existed. Its store is recovered, and its superblock has this node
     /// id.
     Existing(DeviceFile, Box<Store>, NodeId),
     /// A new file under its temporary name. It is formatted when the node's id is known.
-    Fresh(DeviceFile, Geometry, Temporary),
+    Fresh(DeviceFile, Geometry, TemporaryPath),
     /// A blank block device, not formatted.
     Blank(DeviceFile, Geometry),
 }
 
 /// The path of a core's device file.
-pub(crate) fn path_of(dir: &Path, core: u16) -> PathBuf {
+pub(crate) fn device_file_path(dir: &Path, core: u16) -> PathBuf {
     dir.join(format!("shard-{core}.ebb"))
 }
 
-impl Unopened {
+impl PreparedDeviceFile {
     /// Opens a core's device file, or prepares a new one of `bytes`. The caller has locked the
     /// directory.
     pub(crate) fn prepare(
@@ -330,7 +331,7 @@ impl Unopened {
         is_memory: bool,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
-        let path = path_of(dir, core);
+        let path = device_file_path(dir, core);
         let there = path
             .try_exists()
             .map_err(|source| DeviceFileError::Directory { dir: dir.to_owned(), source })?;
@@ -338,20 +339,20 @@ impl Unopened {
             let file = open_device(&path, LOCK_TIMEOUT)?;
             let found = identify(&mut BlockingDevice(&file))
                 .map_err(|source| DeviceFileError::Open { path, source })?;
-            return Self::existing(file, found, core, cluster);
+            return Self::recover_existing(file, found, core, cluster);
         }
         let geometry = Geometry::for_device(bytes)
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
-        let temporary = Temporary(path.with_extension("ebb.new"));
+        let temporary = TemporaryPath(path.with_extension("ebb.new"));
         // Remove any temporary file that was left by a process that was killed while formatting.
         let _ = std::fs::remove_file(&temporary.0);
-        check_room(&path, geometry.device_bytes, is_memory)?;
+        check_free_disk_space(&path, geometry.device_bytes, is_memory)?;
         let file = DeviceFile::open(&temporary.0, OpenMode::CreateNew)?;
         if file.reserve(geometry.device_bytes)? {
             let filler = file.zero_filler();
             filler.fill(0..geometry.checkpoint_start(0))?;
             let data = geometry.data_start();
-            filler.fill(data..geometry.superblock_offsets()[2].min(data + READY_BYTES))?;
+            filler.fill(data..geometry.superblock_offsets()[2].min(data + INITIAL_ZEROED_BYTES))?;
         } else {
             // The file system can't reserve space, so other writers could take it later. Write
             // zeros to the whole file now.
@@ -373,7 +374,7 @@ impl Unopened {
             return Err(DeviceFileError::NotABlockDevice { path });
         }
         match identify(&mut BlockingDevice(&file)) {
-            Ok(found) => return Self::existing(file, found, core, cluster),
+            Ok(found) => return Self::recover_existing(file, found, core, cluster),
             Err(OpenError::NotFormatted) => {}
             Err(source) => return Err(DeviceFileError::Open { path, source }),
         }
@@ -383,7 +384,7 @@ impl Unopened {
         }
         let geometry = Geometry::for_device(bytes.min(DEVICE_BYTES_MAX))
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
-        match blank::find_data(&mut BlockingDevice(&file), bytes) {
+        match blank::find_nonzero_byte(&mut BlockingDevice(&file), bytes) {
             Ok(None) => Ok(Self::Blank(file, geometry)),
             Ok(Some(found)) => Err(DeviceFileError::NotBlank { path, found }),
             Err(source) => {
@@ -395,7 +396,7 @@ impl Unopened {
 
     /// Checks that an existing device file belongs to this core and cluster, and recovers its
     /// store.
-    fn existing(
+    fn recover_existing(
         file: DeviceFile,
         found: Identity,
         core: u16,
@@ -425,7 +426,7 @@ impl Unopened {
     }
 
     /// Checks that the device files of a node belong together.
-    pub(crate) fn check_one_store(files: &[Self]) -> Result<(), DeviceFileError> {
+    pub(crate) fn check_same_store(files: &[Self]) -> Result<(), DeviceFileError> {
         let first = files.iter().find_map(Self::identity).map(|identity| identity.store);
         for file in files {
             if let Self::Existing(file, store, _) = file
@@ -451,7 +452,7 @@ impl Unopened {
         let Self::Existing(file, store, _) = self else { return Ok(()) };
         let path = file.path().to_owned();
         let erased = match file.is_block() {
-            true => blank::make(&mut BlockingDevice(&file), store.geometry().device_bytes),
+            true => blank::erase_store(&mut BlockingDevice(&file), store.geometry().device_bytes),
             false => std::fs::remove_file(&path),
         };
         let doing = "erasing the store of a removed node";
@@ -511,7 +512,7 @@ impl Unopened {
                 file.sync_all()?;
                 drop(file);
                 let dir = temporary.0.parent().unwrap_or(Path::new(".")).to_owned();
-                let path = path_of(&dir, identity.core.0);
+                let path = device_file_path(&dir, identity.core.0);
                 let renamed = std::fs::rename(&temporary.0, &path)
                     .and_then(|()| std::fs::File::open(&dir))
                     .and_then(|d| d.sync_all());

@@ -35,23 +35,23 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// whole cluster is then probably stopping.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a node that is leaving the cluster asks the metadata leader again to remove it.
-const LEAVE_PAUSE: Duration = Duration::from_millis(100);
+const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What this process tells the metadata plane about itself when it registers as a data node.
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
-    pub(crate) store: u128,
-    pub(crate) known_as: Option<NodeId>,
+    pub(crate) store_id: u128,
+    pub(crate) known_node_id: Option<NodeId>,
     pub(crate) name: String,
     pub(crate) host: String,
     pub(crate) ports: Vec<u16>,
     pub(crate) capacity_bytes: u64,
-    pub(crate) boot: u128,
+    pub(crate) boot_id: u128,
 }
 
 /// The metadata plane's reply to a registration.
 #[derive(Clone, Debug)]
-pub(crate) struct Registered {
+pub(crate) struct RegistrationReply {
     pub(crate) node: NodeId,
     pub(crate) map: ClusterMap,
     pub(crate) bucket_config: String,
@@ -84,15 +84,15 @@ pub enum HeartbeatError {
 pub(crate) async fn register(
     meta: &MetaClient,
     who: &Registration,
-) -> Result<Registered, HeartbeatError> {
+) -> Result<RegistrationReply, HeartbeatError> {
     let request = Request::Node(NodeCall::Register {
-        store: who.store,
-        known_as: who.known_as,
+        store: who.store_id,
+        known_as: who.known_node_id,
         name: who.name.clone(),
         host: who.host.clone(),
         ports: who.ports.clone(),
         capacity_bytes: who.capacity_bytes,
-        boot: who.boot,
+        boot: who.boot_id,
     });
     loop {
         match meta.call(&request, REGISTER_TIMEOUT).await {
@@ -102,15 +102,15 @@ pub(crate) async fn register(
                     tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                     continue;
                 }
-                return Ok(Registered { node, map, bucket_config });
+                return Ok(RegistrationReply { node, map, bucket_config });
             }
             Ok(Response::Node(Err(FsError::Again { .. }))) => {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await
             }
-            Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_as.is_some() => {
+            Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_node_id.is_some() => {
                 return Err(HeartbeatError::Removed { why, may_be_needed: true });
             }
-            Ok(Response::Node(Err(FsError::Stale))) if who.known_as.is_some() => {
+            Ok(Response::Node(Err(FsError::Stale))) if who.known_node_id.is_some() => {
                 let why = "it was removed, and other nodes have its groups".to_owned();
                 return Err(HeartbeatError::Removed { why, may_be_needed: false });
             }
@@ -129,7 +129,12 @@ pub(crate) async fn register(
 
 /// Asks the leader to move the node's placement groups away and to remove the node (R136). Returns
 /// after `seconds` at the latest. The node then keeps its remaining groups, as after a crash.
-pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, seconds: u64) {
+pub(crate) async fn leave_cluster(
+    meta: MetaClient,
+    node: NodeId,
+    refresh: Arc<Notify>,
+    seconds: u64,
+) {
     if seconds == 0 {
         return;
     }
@@ -150,7 +155,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
             if set(NodeState::Gone).await?.is_some() {
                 return Some(());
             }
-            tokio::time::sleep(LEAVE_PAUSE).await;
+            tokio::time::sleep(LEAVE_RETRY_INTERVAL).await;
         }
     };
     if tokio::time::timeout(Duration::from_secs(seconds), leaving).await != Ok(Some(())) {
@@ -161,7 +166,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
 /// The task that sends heartbeats, and passes each renewed lease and new cluster map to the cores.
 pub(crate) struct Heartbeat {
     pub(crate) meta: MetaClient,
-    pub(crate) who: Registration,
+    pub(crate) registration: Registration,
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) sessions: Option<Arc<LiveSessions>>,
@@ -169,7 +174,7 @@ pub(crate) struct Heartbeat {
     pub(crate) mailboxes: Mailboxes,
     /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
     pub(crate) lease_until_ms: Arc<AtomicU64>,
-    pub(crate) refresh: Arc<Notify>,
+    pub(crate) heartbeat_now: Arc<Notify>,
     pub(crate) s3_error: Arc<LastS3Error>,
     pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_bucket::Bucket>>,
 }
@@ -177,11 +182,11 @@ pub(crate) struct Heartbeat {
 impl Heartbeat {
     /// Sends heartbeats until the metadata plane tells the node to stop.
     pub(crate) async fn run(mut self) -> HeartbeatError {
-        self.tell_cores(0);
+        self.send_lease_to_cores(0);
         loop {
             let known = self.map.version;
             let sent_ms = clock::now_ms();
-            let request = Request::Node(self.beat());
+            let request = Request::Node(self.build_request());
             match self.meta.call(&request, HEARTBEAT_TIMEOUT).await {
                 Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, stop, sessions }))) => {
                     if stop {
@@ -194,12 +199,12 @@ impl Heartbeat {
                     // Count the lease from when the heartbeat was sent. Counting from the reply
                     // would let a delayed reply extend the lease past the time that the metadata
                     // plane granted.
-                    self.tell_cores(sent_ms.saturating_add(lease_ms));
+                    self.send_lease_to_cores(sent_ms.saturating_add(lease_ms));
                 }
                 Ok(Response::Node(Err(FsError::NotFound))) => {
                     // The metadata plane lost its state and does not know this node: registers
                     // again.
-                    match register(&self.meta, &self.who).await {
+                    match register(&self.meta, &self.registration).await {
                         Ok(r) if r.node == self.node => {
                             if r.map.version > self.map.version {
                                 self.map = Arc::new(r.map);
@@ -228,14 +233,14 @@ impl Heartbeat {
             if !leaves || self.map.version == known {
                 let _ = tokio::time::timeout(
                     HEARTBEAT_INTERVAL - HEARTBEAT_INTERVAL_MIN,
-                    self.refresh.notified(),
+                    self.heartbeat_now.notified(),
                 )
                 .await;
             }
         }
     }
 
-    fn beat(&self) -> NodeCall {
+    fn build_request(&self) -> NodeCall {
         let mut groups = BTreeSet::<PgId>::new();
         let mut stats = Vec::with_capacity(self.reports.len());
         let mut version: Option<MapVersion> = None;
@@ -254,7 +259,7 @@ impl Heartbeat {
         let bucket = self.bucket.borrow();
         NodeCall::Heartbeat {
             node: self.node,
-            boot: self.who.boot,
+            boot: self.registration.boot_id,
             map_version: version.unwrap_or_default(),
             stats,
             dirty_groups: groups.into_iter().collect(),
@@ -263,12 +268,12 @@ impl Heartbeat {
             s3_requests: bucket.as_ref().map(ebb_bucket::Bucket::requests).unwrap_or_default(),
             s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),
             upload_steps: bucket.as_ref().map_or(0, ebb_bucket::Bucket::upload_steps),
-            day: clock::day(),
+            day: clock::wall_clock_time(),
             sessions: self.sessions.as_ref().map(|sessions| sessions.version),
         }
     }
 
-    fn tell_cores(&self, lease_until_ms: u64) {
+    fn send_lease_to_cores(&self, lease_until_ms: u64) {
         self.lease_until_ms.store(lease_until_ms, Ordering::Relaxed);
         for (core, mailbox) in self.mailboxes.get().into_iter().flatten().enumerate() {
             let me = CoreRef { node: self.node, core: CoreId(core as u16) };

@@ -6,14 +6,14 @@
 //! finish the requests in progress, stop the rings.
 
 use crate::clock;
-use crate::config::{ConfigError, FLUSH_BYTES, NodeConfig, SHARE_MIN};
+use crate::config::{CORE_BUDGET_BYTES_MIN, ConfigError, NodeConfig, UPLOAD_MEMORY_BYTES};
 use crate::core::{CoreLimits, Report};
-use crate::device_files::{DeviceFileError, DirectoryLock, Unopened};
+use crate::device_files::{DeviceFileError, DirectoryLock, PreparedDeviceFile};
 use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
 use crate::mail::{Mail, Mailboxes};
 use crate::metrics::NodeMetrics;
 use crate::mover;
-use crate::reactor_glue::{Caller, CoreError, CoreSetup, Glue};
+use crate::reactor_glue::{CoreError, CoreIdentity, CoreSetup, Glue};
 use crate::resolve;
 use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane_protocol::auth::Role;
@@ -31,12 +31,12 @@ use std::thread::JoinHandle;
 use tokio::sync::{Notify, mpsc, watch};
 
 /// Maximum number of retries to bind a port that is in use.
-const BIND_TRIES: u32 = 100;
-const BIND_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+const BIND_RETRIES_MAX: u32 = 100;
+const BIND_RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 /// Maximum number of connections of a core. Each client opens three.
 const CONNS_MAX: u32 = 1536;
 /// The percentage of a core's buffer memory that is reserved for replication.
-const REPLICATION_PERCENT: u8 = 12;
+const REPLICATION_BUFFERS_PERCENT: u8 = 12;
 
 /// Why a node does not start, or why it stopped.
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ pub struct Ready {
     pub pid: u32,
 }
 
-fn random() -> Result<u128, NodeError> {
+fn random_id() -> Result<u128, NodeError> {
     let mut bytes = [0u8; 16];
     getrandom::fill(&mut bytes).map_err(|e| NodeError::Random(e.to_string()))?;
     Ok(u128::from_le_bytes(bytes))
@@ -112,21 +112,24 @@ fn random() -> Result<u128, NodeError> {
 
 /// A future on the heap. The node's future is made in this crate, so its code is compiled here
 /// once, and not again in each program and test that runs a node.
-type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Runs a node until `shutdown` completes, another process takes the node's place, or a core fails.
 pub fn run(
     config: NodeConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + Send>> {
-    boxed(config, Box::pin(shutdown))
+    serve_boxed(config, Box::pin(shutdown))
 }
 
-fn boxed(config: NodeConfig, shutdown: Boxed<()>) -> Boxed<Result<(), NodeError>> {
+fn serve_boxed(
+    config: NodeConfig,
+    shutdown: BoxedFuture<()>,
+) -> BoxedFuture<Result<(), NodeError>> {
     Box::pin(serve(config, shutdown))
 }
 
-async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError> {
+async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), NodeError> {
     config.check()?;
     let key = config.key()?;
     let cluster = config.cluster_id()?;
@@ -135,26 +138,26 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         .map_err(|source| CoreError::Setup { core: 0, source })?;
     let dir = config.dir.clone();
     // The directory lock is held as long as the node runs.
-    let _lock = blocking(0, move || DirectoryLock::take(&dir)).await??;
+    let _lock = run_blocking(0, move || DirectoryLock::take(&dir)).await??;
     let monitor = Monitor::open("data", config.metrics).await?;
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Data) };
     let meta = MetaClient::new(config.meta.clone(), identity);
     let mut shutdown = std::pin::pin!(shutdown);
     let (files, listeners, who, registered) = loop {
         let prepare = config.clone();
-        let files = blocking(0, move || prepare_device_files(&prepare)).await??;
-        let known = files.iter().find_map(Unopened::identity);
+        let files = run_blocking(0, move || prepare_device_files(&prepare)).await??;
+        let known = files.iter().find_map(PreparedDeviceFile::identity);
         let medium = if config.memory { Medium::Memory } else { Medium::Device };
         let binding = config.clone();
-        let (listeners, ports) = blocking(0, move || listen(&binding)).await??;
+        let (listeners, ports) = run_blocking(0, move || listen(&binding)).await??;
         let who = Registration {
-            store: known.map_or(medium.new_store(random()?), |known| known.store),
-            known_as: known.map(|known| known.node).filter(|node| *node != NodeId(0)),
+            store_id: known.map_or(medium.new_store(random_id()?), |known| known.store),
+            known_node_id: known.map(|known| known.node).filter(|node| *node != NodeId(0)),
             name: config.name.clone().unwrap_or_else(|| format!("{}:{}", config.host(), ports[0])),
             host: config.host().to_owned(),
             ports,
-            capacity_bytes: files.iter().map(Unopened::capacity_bytes).sum(),
-            boot: random()?,
+            capacity_bytes: files.iter().map(PreparedDeviceFile::capacity_bytes).sum(),
+            boot_id: random_id()?,
         };
         let registered = tokio::select! {
             registered = heartbeat::register(&meta, &who) => registered,
@@ -162,15 +165,16 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         };
         match registered {
             Err(HeartbeatError::Removed { may_be_needed, .. })
-                if !may_be_needed || files.iter().all(Unopened::is_clean) =>
+                if !may_be_needed || files.iter().all(PreparedDeviceFile::is_clean) =>
             {
                 tracing::info!("this node was removed, and has only copies: it begins anew");
-                blocking(0, move || files.into_iter().try_for_each(Unopened::erase)).await??;
+                run_blocking(0, move || files.into_iter().try_for_each(PreparedDeviceFile::erase))
+                    .await??;
             }
             registered => break (files, listeners, who, registered?),
         }
     };
-    let (store, ports) = (who.store, who.ports.clone());
+    let (store, ports) = (who.store_id, who.ports.clone());
     let node = registered.node;
     let pg_count = registered.map.pg_count();
     let bucket_config: BucketConfig =
@@ -190,14 +194,14 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     for (i, file) in files.into_iter().enumerate() {
         let core = i as u16;
         let whose = ebb_store::Identity { cluster, store, node, core: CoreId(core), pg_count };
-        opened.push(blocking(core, move || file.open(whose)).await??);
+        opened.push(run_blocking(core, move || file.open(whose)).await??);
     }
     let mut cores = Vec::with_capacity(opened.len());
     let parts = opened.into_iter().zip(listeners).zip(job_senders).zip(resolvers).zip(&reports);
     for (i, (((((device, mut core_store), listener), jobs), resolver), report)) in parts.enumerate()
     {
         let core = i as u16;
-        let start = Start {
+        let start = CoreStartOptions {
             core,
             cpu: config.cpus.get(i).copied(),
             index_bytes: config.index_bytes,
@@ -210,18 +214,19 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         let ring = ring_config(&config);
         let (report, refresh) = (Arc::clone(report), Arc::clone(&refresh));
         let me = CoreRef { node, core: CoreId(core) };
-        let caller = Caller { key: key.clone(), cluster, me, store, boot: who.boot };
+        let caller = CoreIdentity { key: key.clone(), cluster, me, store, boot: who.boot_id };
         let (ended_tx, encrypt) = (ended_tx.clone(), config.encrypt);
-        let started = blocking(core, move || -> Result<_, NodeError> {
-            core_store.set_memory_limit((start.index_bytes / start.cores).max(SHARE_MIN));
+        let started = run_blocking(core, move || -> Result<_, NodeError> {
+            core_store
+                .set_memory_limit((start.index_bytes / start.cores).max(CORE_BUDGET_BYTES_MIN));
             let setup = CoreSetup {
-                index: core,
+                core_index: core,
                 ring,
                 listener,
                 device,
                 store: core_store,
                 limits: CoreLimits {
-                    flush_bytes: (FLUSH_BYTES / start.cores).max(SHARE_MIN),
+                    flush_bytes: (UPLOAD_MEMORY_BYTES / start.cores).max(CORE_BUDGET_BYTES_MIN),
                     dram_bytes: start.dram_bytes / start.cores,
                     scrub_bytes_per_s: start.scrub_bytes_per_s,
                     scrub_rest_ms: start.scrub_rest_ms,
@@ -229,8 +234,8 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
                 },
                 jobs,
                 report,
-                refresh,
-                caller,
+                heartbeat_now: refresh,
+                identity: caller,
                 encrypt,
                 resolver,
             };
@@ -256,17 +261,18 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         reports: reports.clone(),
         lease_until_ms: Arc::clone(&lease_until_ms),
     });
-    let leaving = heartbeat::leave(meta.clone(), node, Arc::clone(&refresh), config.hand_over_s);
+    let leaving =
+        heartbeat::leave_cluster(meta.clone(), node, Arc::clone(&refresh), config.hand_over_s);
     let beat = Heartbeat {
         lease_until_ms,
         sessions: None,
         meta,
-        who,
+        registration: who,
         node,
         map: Arc::new(registered.map),
         reports,
         mailboxes: Arc::clone(&mailboxes),
-        refresh,
+        heartbeat_now: refresh,
         s3_error,
         bucket: bucket_rx,
     };
@@ -274,7 +280,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
     if let Some(path) = &config.ready_file {
         let (host, metrics) = (config.host().to_owned(), monitor.address());
         let ready = Ready { node: node.0, host, ports, metrics, pid: std::process::id() };
-        write_ready(path, &ready)?;
+        write_ready_file(path, &ready)?;
     }
     tracing::info!(%node, now_ms = clock::now_ms(), "serving");
 
@@ -291,7 +297,7 @@ async fn serve(config: NodeConfig, shutdown: Boxed<()>) -> Result<(), NodeError>
         let _ = core.mail.try_send(if outcome.is_ok() { Mail::Drain } else { Mail::Stop });
     }
     for core in cores {
-        let joined = blocking(core.core, move || core.thread.join()).await?;
+        let joined = run_blocking(core.core, move || core.thread.join()).await?;
         if joined.is_err() {
             tracing::error!(core = core.core, "the core's thread panicked");
         }
@@ -325,7 +331,7 @@ async fn serve_until(
     outcome
 }
 
-struct Start {
+struct CoreStartOptions {
     core: u16,
     cpu: Option<usize>,
     index_bytes: u64,
@@ -344,7 +350,7 @@ struct CoreThread {
 
 /// Starts a core's thread and waits until its ring runs.
 fn start_core(
-    start: Start,
+    start: CoreStartOptions,
     mut setup: CoreSetup,
     ended: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
 ) -> Result<CoreThread, NodeError> {
@@ -370,7 +376,11 @@ fn start_core(
                     return;
                 }
             };
-            let mut end = End { core, ended, outcome: Err(CoreError::Panicked { core }) };
+            let mut end = CoreExitReporter {
+                core,
+                exit_sender: ended,
+                outcome: Err(CoreError::Panicked { core }),
+            };
             end.outcome = glue.run();
         })
         .map_err(|e| failed(e.to_string()))?;
@@ -383,16 +393,16 @@ fn start_core(
 
 /// Tells the node's main task how a core's thread ended, when dropped. That covers panics too, so a
 /// node never goes on without one of its cores.
-struct End {
+struct CoreExitReporter {
     core: u16,
-    ended: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
+    exit_sender: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
     outcome: Result<(), CoreError>,
 }
 
-impl Drop for End {
+impl Drop for CoreExitReporter {
     fn drop(&mut self) {
         let outcome = std::mem::replace(&mut self.outcome, Ok(()));
-        let _ = self.ended.send((self.core, outcome));
+        let _ = self.exit_sender.send((self.core, outcome));
     }
 }
 
@@ -415,21 +425,21 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::Config {
     ebb_ring::Config {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
         class_percent: [3, 15, 46, 36],
-        pool_percent: [52, REPLICATION_PERCENT, 36],
+        pool_percent: [52, REPLICATION_BUFFERS_PERCENT, 36],
         conns_max: CONNS_MAX,
         ..ebb_ring::Config::default()
     }
 }
 
-fn prepare_device_files(config: &NodeConfig) -> Result<Vec<Unopened>, NodeError> {
+fn prepare_device_files(config: &NodeConfig) -> Result<Vec<PreparedDeviceFile>, NodeError> {
     let cluster = config.cluster_id()?;
     let each = config.capacity_bytes / u64::from(config.cores);
     let file = |core: u16| match config.devices.get(usize::from(core)) {
-        Some(device) => Unopened::prepare_device(device, core, cluster),
-        None => Unopened::prepare(&config.dir, core, each, config.memory, cluster),
+        Some(device) => PreparedDeviceFile::prepare_device(device, core, cluster),
+        None => PreparedDeviceFile::prepare(&config.dir, core, each, config.memory, cluster),
     };
     let files = (0..config.cores).map(file).collect::<Result<Vec<_>, _>>()?;
-    Unopened::check_one_store(&files)?;
+    PreparedDeviceFile::check_same_store(&files)?;
     Ok(files)
 }
 
@@ -453,9 +463,9 @@ fn bind(address: &str) -> std::io::Result<TcpListener> {
     let mut tries = 0;
     loop {
         match TcpListener::bind(address) {
-            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && tries < BIND_TRIES => {
+            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && tries < BIND_RETRIES_MAX => {
                 tries += 1;
-                std::thread::sleep(BIND_PAUSE);
+                std::thread::sleep(BIND_RETRY_PAUSE);
             }
             other => return other,
         }
@@ -463,7 +473,7 @@ fn bind(address: &str) -> std::io::Result<TcpListener> {
 }
 
 /// Writes the ready file under another name and renames it, so that no reader sees half of it.
-fn write_ready(path: &Path, ready: &Ready) -> Result<(), NodeError> {
+fn write_ready_file(path: &Path, ready: &Ready) -> Result<(), NodeError> {
     let fail = |source| NodeError::ReadyFile { path: path.to_owned(), source };
     let text = serde_json::to_string(ready).map_err(|e| fail(e.into()))?;
     let temporary = path.with_extension("new");
@@ -471,7 +481,7 @@ fn write_ready(path: &Path, ready: &Ready) -> Result<(), NodeError> {
     std::fs::rename(&temporary, path).map_err(fail)
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     core: u16,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, NodeError> {

@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
 /// Maximum number of host names that wait for a DNS lookup.
-const QUEUE_MAX: usize = 64;
+const QUEUED_LOOKUPS_MAX: usize = 64;
 /// Maximum number of DNS lookups in progress.
 const LOOKUPS_MAX: usize = 4;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
-const FULL_PAUSE: Duration = Duration::from_millis(2);
+const MAILBOX_FULL_PAUSE: Duration = Duration::from_millis(2);
 
 /// Sends a core's requests to the resolver.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) type ResolveQueue = mpsc::Receiver<(usize, String)>;
 
 /// Creates the queue of DNS lookups, with one sender per core.
 pub(crate) fn queue(cores: usize) -> (Vec<ResolveSender>, ResolveQueue) {
-    let (tx, rx) = mpsc::channel(QUEUE_MAX);
+    let (tx, rx) = mpsc::channel(QUEUED_LOOKUPS_MAX);
     let senders = (0..cores).map(|core| ResolveSender { core, queue: tx.clone() }).collect();
     (senders, rx)
 }
@@ -59,7 +59,7 @@ pub(crate) async fn run(mut names: ResolveQueue, mailboxes: Mailboxes) {
                 ip
             });
             let ip = found.await.unwrap_or_default();
-            deliver(&mailboxes, core, host, ip).await;
+            deliver_address(&mailboxes, core, host, ip).await;
         });
     }
 }
@@ -74,7 +74,7 @@ fn look_up(host: &str) -> Option<IpAddr> {
     }
 }
 
-async fn deliver(mailboxes: &Mailboxes, core: usize, host: String, ip: Option<IpAddr>) {
+async fn deliver_address(mailboxes: &Mailboxes, core: usize, host: String, ip: Option<IpAddr>) {
     let Some(mailbox) = mailboxes.get().and_then(|m| m.get(core)) else { return };
     let mut mail = Mail::Resolved { host, ip };
     loop {
@@ -82,6 +82,6 @@ async fn deliver(mailboxes: &Mailboxes, core: usize, host: String, ip: Option<Ip
             Ok(()) | Err(SendRefused::Gone(_)) => return,
             Err(SendRefused::Full(back)) => mail = back,
         }
-        tokio::time::sleep(FULL_PAUSE).await;
+        tokio::time::sleep(MAILBOX_FULL_PAUSE).await;
     }
 }

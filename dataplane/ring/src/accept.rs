@@ -15,7 +15,7 @@ use crate::op::{Cancel, Op};
 use crate::reactor::Reactor;
 use crate::slab::Key;
 
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A listening socket of this reactor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,10 +24,10 @@ pub struct ListenerId(pub(crate) Key);
 pub(crate) struct Listener {
     // Keeps the socket's descriptor open while io_uring's fixed-file table refers to it.
     _socket: TcpListener,
-    in_flight: u32,
-    closing: bool,
+    ops_in_flight: u32,
+    is_closing: bool,
     /// When to accept again after a failure.
-    resume: Option<Instant>,
+    resume_at: Option<Instant>,
 }
 
 impl Reactor {
@@ -47,7 +47,7 @@ impl Reactor {
         &mut self,
         socket: TcpListener,
     ) -> Result<ListenerId, Rejected<TcpListener>> {
-        if self.stopping {
+        if self.is_stopping {
             return Err(Rejected { why: Refusal::ShuttingDown, back: socket });
         }
         // On a non-blocking socket, io_uring would return EAGAIN instead of waiting.
@@ -56,12 +56,13 @@ impl Reactor {
             return Err(Rejected { why: Refusal::Os(errno), back: socket });
         }
         let fd = socket.as_raw_fd();
-        let listener = Listener { _socket: socket, in_flight: 0, closing: false, resume: None };
+        let listener =
+            Listener { _socket: socket, ops_in_flight: 0, is_closing: false, resume_at: None };
         let key = match self.listeners.insert(listener) {
             Ok(key) => key,
             Err(l) => return Err(Rejected { why: Refusal::NoRoom, back: l._socket }),
         };
-        if let Err(errno) = self.ring.set_file(self.table.listener(key), fd) {
+        if let Err(errno) = self.ring.set_fixed_file(self.fixed_files.listener(key), fd) {
             return match self.listeners.remove(key) {
                 Some(l) => Err(Rejected { why: Refusal::Os(errno), back: l._socket }),
                 None => unreachable!("the listener was inserted above"),
@@ -74,34 +75,34 @@ impl Reactor {
     /// Stops accepting and closes the socket; existing connections stay open.
     pub fn close_listener(&mut self, id: ListenerId) {
         let Some(l) = self.listeners.get_mut(id.0) else { return };
-        if l.closing {
+        if l.is_closing {
             return;
         }
-        l.closing = true;
-        l.resume = None;
-        if l.in_flight == 0 {
+        l.is_closing = true;
+        l.resume_at = None;
+        if l.ops_in_flight == 0 {
             self.free_listener(id.0);
-        } else if self.start(Op::Cancel(Cancel::Listener(id.0))).is_ok()
+        } else if self.start_op(Op::Cancel(Cancel::Listener(id.0))).is_ok()
             && let Some(l) = self.listeners.get_mut(id.0)
         {
-            l.in_flight += 1;
+            l.ops_in_flight += 1;
         }
     }
 
     fn arm_accept(&mut self, key: Key) {
-        let armed = self.start(Op::Accept { listener: key }).is_ok();
+        let armed = self.start_op(Op::Accept { listener: key }).is_ok();
         let Some(l) = self.listeners.get_mut(key) else { return };
         if armed {
-            l.in_flight += 1;
-            l.resume = None;
+            l.ops_in_flight += 1;
+            l.resume_at = None;
         } else {
-            l.resume = Some(Instant::now() + PAUSE);
-            self.listeners_paused = true;
+            l.resume_at = Some(Instant::now() + ACCEPT_RETRY_PAUSE);
+            self.has_paused_listeners = true;
         }
     }
 
     pub(crate) fn is_listener_closing(&self, key: Key) -> bool {
-        self.listeners.get(key).is_none_or(|l| l.closing)
+        self.listeners.get(key).is_none_or(|l| l.is_closing)
     }
 
     /// Handles a completion of the accept operation; `more`: further ones will follow.
@@ -116,34 +117,34 @@ impl Reactor {
             // SAFETY: a non-negative accept result is a descriptor that the kernel made for this
             // process just now and that no other code has.
             let fd = unsafe { OwnedFd::from_raw_fd(res) };
-            self.accepted(listener, TcpStream::from(fd));
+            self.adopt_accepted_stream(listener, TcpStream::from(fd));
         }
         if more {
             return Some(Op::Accept { listener });
         }
         let errno = Errno::from_raw(if res < 0 { -res } else { 0 });
-        let closing = self.stopping || self.is_listener_closing(listener);
+        let closing = self.is_stopping || self.is_listener_closing(listener);
         if !closing && matches!(res, 0..) {
-            self.runnable.push_back(key);
+            self.ops_to_submit.push_back(key);
             return Some(Op::Accept { listener });
         }
         if !closing {
-            self.ready.push(Event::AcceptFailed { listener: ListenerId(listener), errno });
+            self.ready_events.push(Event::AcceptFailed { listener: ListenerId(listener), errno });
             if let Some(l) = self.listeners.get_mut(listener) {
-                l.resume = Some(Instant::now() + PAUSE);
-                self.listeners_paused = true;
+                l.resume_at = Some(Instant::now() + ACCEPT_RETRY_PAUSE);
+                self.has_paused_listeners = true;
             }
         }
         self.end_listener_op(listener);
         None
     }
 
-    fn accepted(&mut self, listener: Key, stream: TcpStream) {
+    fn adopt_accepted_stream(&mut self, listener: Key, stream: TcpStream) {
         match self.adopt(stream) {
             Ok(conn) => {
                 let Some(peer) = self.peer(conn) else { return };
                 let listener = ListenerId(listener);
-                self.ready.push(Event::Accepted { listener, conn, peer });
+                self.ready_events.push(Event::Accepted { listener, conn, peer });
             }
             // The connection table is full, or the peer is already gone. Dropping `rejected` closes
             // the socket.
@@ -156,26 +157,26 @@ impl Reactor {
 
     pub(crate) fn end_listener_op(&mut self, key: Key) {
         let Some(l) = self.listeners.get_mut(key) else { return };
-        l.in_flight -= 1;
-        if l.in_flight == 0 && l.closing {
+        l.ops_in_flight -= 1;
+        if l.ops_in_flight == 0 && l.is_closing {
             self.free_listener(key);
         }
     }
 
     fn free_listener(&mut self, key: Key) {
-        self.clear_fixed(self.table.listener(key));
+        self.clear_fixed_file(self.fixed_files.listener(key));
         self.listeners.remove(key);
     }
 
     /// Resumes accepting on the listeners whose pause after an error is over. Returns the time
     /// until the next pause ends, if any.
     pub(crate) fn resume_listeners(&mut self) -> Option<Duration> {
-        if !self.listeners_paused {
+        if !self.has_paused_listeners {
             return None;
         }
         let mut next: Option<Duration> = None;
         for key in self.listeners.keys() {
-            let Some(at) = self.listeners.get(key).and_then(|l| l.resume) else { continue };
+            let Some(at) = self.listeners.get(key).and_then(|l| l.resume_at) else { continue };
             let now = Instant::now();
             if at <= now {
                 self.arm_accept(key);
@@ -183,7 +184,7 @@ impl Reactor {
                 next = Some(next.map_or(at - now, |n| n.min(at - now)));
             }
         }
-        self.listeners_paused = next.is_some();
+        self.has_paused_listeners = next.is_some();
         next
     }
 }

@@ -13,19 +13,21 @@ use std::sync::Arc;
 use crossbeam::queue::ArrayQueue;
 use nix::errno::Errno;
 
-use crate::layout::{BLOCK, CLASSES, Class, ENTRY_MAX, POOLS, Plan, Pool, Slot};
+use crate::layout::{
+    ArenaPlan, BLOCK, CLASSES, Class, POOLS, Pool, REGISTERED_BUFFER_BYTES_MAX, Slot,
+};
 use crate::sys::Mapping;
 
-struct Shared {
+struct SharedArena {
     map: Mapping,
     slots: Box<[Slot]>,
-    free: [[ArrayQueue<u32>; POOLS]; CLASSES],
+    free_slots: [[ArrayQueue<u32>; POOLS]; CLASSES],
 }
 
 /// The buffers of one core. Clones are cheap and share the same arena.
 #[derive(Clone)]
 pub struct Arena {
-    shared: Arc<Shared>,
+    shared: Arc<SharedArena>,
 }
 
 impl std::fmt::Debug for Arena {
@@ -35,7 +37,7 @@ impl std::fmt::Debug for Arena {
 }
 
 impl Arena {
-    pub(crate) fn new(plan: Plan) -> Result<Arena, Errno> {
+    pub(crate) fn new(plan: ArenaPlan) -> Result<Arena, Errno> {
         let map = Mapping::new(plan.bytes)?;
         let of = |class: Class, pool: Pool| {
             plan.slots.iter().filter(|s| s.class == class && s.pool == pool).count()
@@ -49,7 +51,9 @@ impl Arena {
             let pushed = queue.push(index as u32);
             debug_assert!(pushed.is_ok());
         }
-        Ok(Arena { shared: Arc::new(Shared { map, slots: plan.slots.into(), free }) })
+        Ok(Arena {
+            shared: Arc::new(SharedArena { map, slots: plan.slots.into(), free_slots: free }),
+        })
     }
 
     /// Creates an arena of `bytes` bytes with only 4 KiB buffers, all in [`Pool::Clients`], on huge
@@ -60,13 +64,13 @@ impl Arena {
             let (class, pool) = (Class::Block4K, Pool::Clients);
             Slot { offset: n * BLOCK, class, pool }
         });
-        Arena::new(Plan { slots: slots.collect(), bytes: bytes.next_multiple_of(BLOCK) })
+        Arena::new(ArenaPlan { slots: slots.collect(), bytes: bytes.next_multiple_of(BLOCK) })
     }
 
     /// A free buffer of `class` reserved for `pool`. `None`: the caller has to wait until one of
     /// its buffers is returned. The content is what the last user left (zeros at first).
     pub fn alloc(&self, class: Class, pool: Pool) -> Option<Buf> {
-        let index = self.shared.free[class.index()][pool.index()].pop()?;
+        let index = self.shared.free_slots[class.index()][pool.index()].pop()?;
         let slot = self.shared.slots[index as usize];
         debug_assert_eq!((slot.class, slot.pool), (class, pool));
         // SAFETY: `new` asserted that the slot lies inside the mapping.
@@ -74,7 +78,7 @@ impl Arena {
         Some(Buf {
             ptr,
             len: class.bytes(),
-            home: Home::Arena { shared: self.shared.clone(), index },
+            owner: BufOwner::Arena { shared: self.shared.clone(), index },
         })
     }
 
@@ -85,7 +89,7 @@ impl Arena {
 
     /// Free buffers of `class` in `pool`.
     pub fn available(&self, class: Class, pool: Pool) -> usize {
-        self.shared.free[class.index()][pool.index()].len()
+        self.shared.free_slots[class.index()][pool.index()].len()
     }
 
     /// All buffers of `class` in `pool`, free or in use.
@@ -104,21 +108,21 @@ impl Arena {
 
     /// Returns the iovecs with which the arena is registered as io_uring fixed buffers. They cover
     /// the arena in order, at most 1 GiB each.
-    pub(crate) fn entries(&self) -> Vec<libc::iovec> {
+    pub(crate) fn registration_iovecs(&self) -> Vec<libc::iovec> {
         let base = self.shared.map.base();
         let len = self.shared.map.len();
         (0..len)
-            .step_by(ENTRY_MAX)
+            .step_by(REGISTERED_BUFFER_BYTES_MAX)
             .map(|at| libc::iovec {
                 iov_base: base.as_ptr().wrapping_add(at).cast(),
-                iov_len: (len - at).min(ENTRY_MAX),
+                iov_len: (len - at).min(REGISTERED_BUFFER_BYTES_MAX),
             })
             .collect()
     }
 }
 
-enum Home {
-    Arena { shared: Arc<Shared>, index: u32 },
+enum BufOwner {
+    Arena { shared: Arc<SharedArena>, index: u32 },
     Heap,
 }
 
@@ -126,7 +130,7 @@ enum Home {
 pub struct Buf {
     ptr: NonNull<u8>,
     len: usize,
-    home: Home,
+    owner: BufOwner,
 }
 
 // SAFETY: a `Buf` is the only handle to its bytes, like a `Vec<u8>`. The arena that it belongs to
@@ -145,31 +149,31 @@ impl Buf {
         // SAFETY: the layout has a size of at least one block.
         let raw = unsafe { alloc_zeroed(layout) };
         let Some(ptr) = NonNull::new(raw) else { handle_alloc_error(layout) };
-        Buf { ptr, len, home: Home::Heap }
+        Buf { ptr, len, owner: BufOwner::Heap }
     }
 
     /// The size class, if the buffer belongs to an arena.
     pub fn class(&self) -> Option<Class> {
-        match &self.home {
-            Home::Arena { shared, index } => Some(shared.slots[*index as usize].class),
-            Home::Heap => None,
+        match &self.owner {
+            BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].class),
+            BufOwner::Heap => None,
         }
     }
 
     /// The pool, if the buffer belongs to an arena.
     pub fn pool(&self) -> Option<Pool> {
-        match &self.home {
-            Home::Arena { shared, index } => Some(shared.slots[*index as usize].pool),
-            Home::Heap => None,
+        match &self.owner {
+            BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].pool),
+            BufOwner::Heap => None,
         }
     }
 
     /// Returns the index of the io_uring fixed buffer that contains this buffer. `None` if this
     /// buffer doesn't belong to `arena`.
     pub(crate) fn fixed_entry(&self, arena: &Arena) -> Option<u16> {
-        match &self.home {
-            Home::Arena { shared, index } if Arc::ptr_eq(shared, &arena.shared) => {
-                Some(shared.slots[*index as usize].entry())
+        match &self.owner {
+            BufOwner::Arena { shared, index } if Arc::ptr_eq(shared, &arena.shared) => {
+                Some(shared.slots[*index as usize].registered_buffer_index())
             }
             _ => None,
         }
@@ -202,16 +206,16 @@ impl DerefMut for Buf {
 
 impl Drop for Buf {
     fn drop(&mut self) {
-        match &self.home {
-            Home::Arena { shared, index } => {
+        match &self.owner {
+            BufOwner::Arena { shared, index } => {
                 let slot = shared.slots[*index as usize];
-                let back = shared.free[slot.class.index()][slot.pool.index()].push(*index);
+                let back = shared.free_slots[slot.class.index()][slot.pool.index()].push(*index);
                 // The push can't fail: the free list was sized for all its slots, and a slot is
                 // returned only once.
                 debug_assert!(back.is_ok());
             }
             // SAFETY: allocated in `unpooled` with this very layout, freed once.
-            Home::Heap => unsafe { dealloc(self.ptr.as_ptr(), heap_layout(self.len)) },
+            BufOwner::Heap => unsafe { dealloc(self.ptr.as_ptr(), heap_layout(self.len)) },
         }
     }
 }

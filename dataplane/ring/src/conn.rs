@@ -16,7 +16,7 @@ use crate::error::{NetError, Refusal, Rejected};
 use crate::event::{CloseReason, Event, Token};
 use crate::op::{Cancel, Op, Recv};
 use crate::reactor::Reactor;
-use crate::send::Sending;
+use crate::send::SendState;
 use crate::slab::Key;
 
 /// A connection of this reactor.
@@ -40,19 +40,19 @@ pub(crate) struct Conn {
     pub(crate) stream: TcpStream,
     pub(crate) peer: SocketAddr,
     /// Number of unfinished operations on this connection, submitted or not.
-    pub(crate) in_flight: u32,
-    pub(crate) receiving: bool,
+    pub(crate) ops_in_flight: u32,
+    pub(crate) is_receiving: bool,
     /// Whether this is an outgoing connection whose connect has not completed yet.
-    pub(crate) connecting: bool,
-    pub(crate) closing: Option<CloseReason>,
+    pub(crate) is_connecting: bool,
+    pub(crate) close_reason: Option<CloseReason>,
     pub(crate) close_when_sent: bool,
-    pub(crate) sending: Sending,
+    pub(crate) send_state: SendState,
 }
 
 impl Reactor {
     /// Takes over a connected stream, and sets TCP_NODELAY and blocking mode.
     pub fn adopt(&mut self, stream: TcpStream) -> Result<ConnId, Rejected<TcpStream>> {
-        if self.stopping {
+        if self.is_stopping {
             return Err(Rejected { why: Refusal::ShuttingDown, back: stream });
         }
         if self.conns.is_full() {
@@ -74,18 +74,18 @@ impl Reactor {
         let conn = Conn {
             stream,
             peer,
-            in_flight: 0,
-            receiving: false,
-            connecting: false,
-            closing: None,
+            ops_in_flight: 0,
+            is_receiving: false,
+            is_connecting: false,
+            close_reason: None,
             close_when_sent: false,
-            sending: Sending::default(),
+            send_state: SendState::default(),
         };
         let key = match self.conns.insert(conn) {
             Ok(key) => key,
             Err(conn) => return Err(Rejected { why: Refusal::NoRoom, back: conn.stream }),
         };
-        match self.ring.set_file(self.table.conn(key), fd) {
+        match self.ring.set_fixed_file(self.fixed_files.conn(key), fd) {
             Ok(()) => Ok(ConnId(key)),
             Err(errno) => match self.conns.remove(key) {
                 Some(conn) => Err(Rejected { why: Refusal::Os(errno), back: conn.stream }),
@@ -96,7 +96,7 @@ impl Reactor {
 
     /// Returns how many more connections the reactor can take.
     pub fn room_for_conns(&self) -> usize {
-        self.conns.room()
+        self.conns.free_count()
     }
 
     /// The peer's address, as long as the connection exists.
@@ -142,11 +142,11 @@ impl Reactor {
         exact: bool,
     ) -> Result<(), Rejected<Buf>> {
         let why = match self.conns.get(conn.0) {
-            _ if self.stopping => Some(Refusal::ShuttingDown),
+            _ if self.is_stopping => Some(Refusal::ShuttingDown),
             None => Some(Refusal::ConnClosed),
-            Some(c) if c.closing.is_some() => Some(Refusal::ConnClosed),
-            Some(c) if c.connecting => Some(Refusal::NotConnected),
-            Some(c) if c.receiving => Some(Refusal::RecvBusy),
+            Some(c) if c.close_reason.is_some() => Some(Refusal::ConnClosed),
+            Some(c) if c.is_connecting => Some(Refusal::NotConnected),
+            Some(c) if c.is_receiving => Some(Refusal::RecvBusy),
             Some(_) if buf.get(range.clone()).is_none_or(<[u8]>::is_empty) => {
                 Some(Refusal::BadRange)
             }
@@ -155,15 +155,16 @@ impl Reactor {
         if let Some(why) = why {
             return Err(Rejected { why, back: buf });
         }
-        let op = Recv { conn: conn.0, token, buf, range, done: 0, exact };
-        match self.start(Op::Recv(op)) {
+        let op =
+            Recv { conn: conn.0, token, buf, range, transferred_bytes: 0, must_fill_range: exact };
+        match self.start_op(Op::Recv(op)) {
             Ok(_) => {}
             Err(Op::Recv(op)) => return Err(Rejected { why: Refusal::TooManyOps, back: op.buf }),
             Err(_) => unreachable!("start gives back what it was given"),
         }
         if let Some(c) = self.conns.get_mut(conn.0) {
-            c.receiving = true;
-            c.in_flight += 1;
+            c.is_receiving = true;
+            c.ops_in_flight += 1;
         }
         Ok(())
     }
@@ -173,16 +174,16 @@ impl Reactor {
         let result = if res < 0 {
             Err(self.net_error(op.conn, res))
         } else {
-            op.done += res as usize;
-            assert!(op.done <= want, "the kernel received past the buffer");
+            op.transferred_bytes += res as usize;
+            assert!(op.transferred_bytes <= want, "the kernel received past the buffer");
             if res == 0 {
-                Err(NetError::Eof { got: op.done })
-            } else if op.exact && op.done < want {
+                Err(NetError::Eof { got: op.transferred_bytes })
+            } else if op.must_fill_range && op.transferred_bytes < want {
                 self.stats.continued += 1;
-                self.runnable.push_back(key);
+                self.ops_to_submit.push_back(key);
                 return Some(Op::Recv(op));
             } else {
-                Ok(op.done)
+                Ok(op.transferred_bytes)
             }
         };
         let result = match result {
@@ -192,9 +193,9 @@ impl Reactor {
         };
         let Recv { conn, token, buf, range, .. } = op;
         if let Some(c) = self.conns.get_mut(conn) {
-            c.receiving = false;
+            c.is_receiving = false;
         }
-        self.ready.push(Event::Received { conn: ConnId(conn), token, buf, range, result });
+        self.ready_events.push(Event::Received { conn: ConnId(conn), token, buf, range, result });
         self.end_conn_op(conn);
         None
     }
@@ -212,27 +213,27 @@ impl Reactor {
     /// deadline, and then call [`Reactor::close`].
     pub fn close_when_sent(&mut self, conn: ConnId) {
         let Some(c) = self.conns.get_mut(conn.0) else { return };
-        if c.closing.is_some() {
+        if c.close_reason.is_some() {
             return;
         }
         c.close_when_sent = true;
-        if c.sending.is_done() {
+        if c.send_state.is_done() {
             self.begin_close(conn.0, CloseReason::Finished);
         }
     }
 
     pub(crate) fn begin_close(&mut self, key: Key, reason: CloseReason) {
         let Some(c) = self.conns.get_mut(key) else { return };
-        if c.closing.is_some() {
+        if c.close_reason.is_some() {
             return;
         }
-        c.closing = Some(reason);
+        c.close_reason = Some(reason);
         // Shutting the socket down ends the operations that wait for the peer. An error only means
         // that the peer is already gone, so it is ignored.
         let _ = c.stream.shutdown(Shutdown::Both);
-        let (in_flight, sending) = (c.in_flight, c.sending.in_flight);
+        let (in_flight, sending) = (c.ops_in_flight, c.send_state.has_send_in_flight);
         if !sending {
-            self.fail_queue(key, NetError::Closed);
+            self.fail_send_queue(key, NetError::Closed);
         }
         if in_flight == 0 {
             self.free_conn(key);
@@ -241,15 +242,15 @@ impl Reactor {
         // Also cancel the connection's operations, because shutdown(2) doesn't reach one that waits
         // on a kernel worker. If the table of operations has no room for the cancel, the shutdown
         // still ends the other operations.
-        if self.start(Op::Cancel(Cancel::Conn(key))).is_ok()
+        if self.start_op(Op::Cancel(Cancel::Conn(key))).is_ok()
             && let Some(c) = self.conns.get_mut(key)
         {
-            c.in_flight += 1;
+            c.ops_in_flight += 1;
         }
     }
 
     pub(crate) fn is_closing(&self, key: Key) -> bool {
-        self.conns.get(key).is_none_or(|c| c.closing.is_some())
+        self.conns.get(key).is_none_or(|c| c.close_reason.is_some())
     }
 
     /// The error for a negative result on this connection.
@@ -265,17 +266,17 @@ impl Reactor {
     /// last operation.
     pub(crate) fn end_conn_op(&mut self, key: Key) {
         let Some(c) = self.conns.get_mut(key) else { return };
-        c.in_flight -= 1;
-        if c.in_flight == 0 && c.closing.is_some() {
+        c.ops_in_flight -= 1;
+        if c.ops_in_flight == 0 && c.close_reason.is_some() {
             self.free_conn(key);
         }
     }
 
     fn free_conn(&mut self, key: Key) {
-        self.clear_fixed(self.table.conn(key));
+        self.clear_fixed_file(self.fixed_files.conn(key));
         let Some(conn) = self.conns.remove(key) else { return };
-        debug_assert!(conn.in_flight == 0 && conn.sending.queue.is_empty());
-        let reason = conn.closing.unwrap_or(CloseReason::Asked);
-        self.ready.push(Event::Closed { conn: ConnId(key), reason });
+        debug_assert!(conn.ops_in_flight == 0 && conn.send_state.queue.is_empty());
+        let reason = conn.close_reason.unwrap_or(CloseReason::Asked);
+        self.ready_events.push(Event::Closed { conn: ConnId(key), reason });
     }
 }

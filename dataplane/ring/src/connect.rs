@@ -16,9 +16,9 @@ use nix::sys::socket::{SockaddrLike, SockaddrStorage};
 use crate::conn::{Conn, ConnId};
 use crate::error::{NetError, Refusal};
 use crate::event::{CloseReason, Event, Token};
-use crate::op::{FixedTable, Op};
+use crate::op::{FixedFileTable, Op};
 use crate::reactor::Reactor;
-use crate::send::Sending;
+use crate::send::SendState;
 use crate::slab::Key;
 
 /// A connect in progress.
@@ -29,13 +29,13 @@ pub(crate) struct Connect {
     /// it from moving.
     addr: Box<SockaddrStorage>,
     /// The linked timeout operation that cancels this connect if it takes too long.
-    pub(crate) limit: Key,
+    pub(crate) timeout_op: Key,
 }
 
 /// The time limit of a connect, submitted as a linked operation.
 pub(crate) struct ConnectLimit {
     pub(crate) conn: Key,
-    after: Box<Timespec>,
+    timeout: Box<Timespec>,
 }
 
 impl Reactor {
@@ -48,7 +48,7 @@ impl Reactor {
         token: Token,
         timeout: Duration,
     ) -> Result<ConnId, Refusal> {
-        if self.stopping {
+        if self.is_stopping {
             return Err(Refusal::ShuttingDown);
         }
         if self.conns.is_full() {
@@ -62,20 +62,20 @@ impl Reactor {
         let conn = Conn {
             stream,
             peer: addr,
-            in_flight: 0,
-            receiving: false,
-            connecting: true,
-            closing: None,
+            ops_in_flight: 0,
+            is_receiving: false,
+            is_connecting: true,
+            close_reason: None,
             close_when_sent: false,
-            sending: Sending::default(),
+            send_state: SendState::default(),
         };
         let Ok(key) = self.conns.insert(conn) else { return Err(Refusal::NoRoom) };
-        if let Err(errno) = self.ring.set_file(self.table.conn(key), fd) {
+        if let Err(errno) = self.ring.set_fixed_file(self.fixed_files.conn(key), fd) {
             self.conns.remove(key);
             return Err(Refusal::Os(errno));
         }
         if self.start_connect(key, addr, token, timeout).is_none() {
-            self.clear_fixed(self.table.conn(key));
+            self.clear_fixed_file(self.fixed_files.conn(key));
             self.conns.remove(key);
             return Err(Refusal::TooManyOps);
         }
@@ -94,15 +94,16 @@ impl Reactor {
         let after = Box::new(Timespec::from(timeout));
         // Don't queue the timeout by itself: io_uring needs a linked timeout directly after the
         // connect that it limits.
-        let limit = self.hold(Op::ConnectLimit(ConnectLimit { conn, after }))?;
+        let limit =
+            self.insert_linked_op(Op::ConnectLimit(ConnectLimit { conn, timeout: after }))?;
         let addr = Box::new(SockaddrStorage::from(addr));
-        let op = Op::Connect(Connect { conn, token, addr, limit });
-        if self.start(op).is_err() {
-            self.retire(limit);
+        let op = Op::Connect(Connect { conn, token, addr, timeout_op: limit });
+        if self.start_op(op).is_err() {
+            self.remove_unsubmitted_op(limit);
             return None;
         }
         if let Some(c) = self.conns.get_mut(conn) {
-            c.in_flight += 2;
+            c.ops_in_flight += 2;
         }
         Some(())
     }
@@ -122,9 +123,9 @@ impl Reactor {
         // succeeded.
         let result = if self.is_closing(key) { Err(NetError::Closed) } else { result };
         if let Some(c) = self.conns.get_mut(key) {
-            c.connecting = false;
+            c.is_connecting = false;
         }
-        self.ready.push(Event::Connected { conn: ConnId(key), token: op.token, result });
+        self.ready_events.push(Event::Connected { conn: ConnId(key), token: op.token, result });
         if let Err(NetError::Os(errno)) = result {
             self.begin_close(key, CloseReason::Broken(errno));
         }
@@ -132,12 +133,12 @@ impl Reactor {
     }
 }
 
-pub(crate) fn connect_entry(op: &Connect, t: FixedTable) -> squeue::Entry {
+pub(crate) fn connect_entry(op: &Connect, t: FixedFileTable) -> squeue::Entry {
     opcode::Connect::new(Fixed(t.conn(op.conn)), op.addr.as_ptr(), op.addr.len())
         .build()
         .flags(squeue::Flags::IO_LINK)
 }
 
 pub(crate) fn limit_entry(op: &ConnectLimit) -> squeue::Entry {
-    opcode::LinkTimeout::new(&raw const *op.after).build()
+    opcode::LinkTimeout::new(&raw const *op.timeout).build()
 }

@@ -26,14 +26,14 @@ use crate::slab::Key;
 
 /// Maximum number of bytes in one device read or write. The kernel's own limit is a page below 2
 /// GiB.
-const LEN_MAX: usize = 1 << 30;
+const OP_BYTES_MAX: usize = 1 << 30;
 /// Reads of at least this size start before replies are sent (see `Reactor::turn`). The additional
 /// system call is cheap compared with such a read.
-const URGENT_READ_MIN: usize = 64 << 10;
+const URGENT_READ_BYTES_MIN: usize = 64 << 10;
 
 /// The device counts as saturated while this many operations or more are in flight: then each one
 /// waits for others. Fast devices need up to 16 at a time to reach their speed.
-const FULL: u32 = 16;
+const SATURATION_OPS: u32 = 16;
 
 /// A device file of this reactor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,22 +51,22 @@ pub enum Durability {
 
 pub(crate) struct FileSlot {
     pub(crate) file: DeviceFile,
-    pub(crate) in_flight: u32,
+    pub(crate) ops_in_flight: u32,
 }
 
 impl Reactor {
     /// Takes over an open device file.
     pub fn add_file(&mut self, file: DeviceFile) -> Result<FileId, Rejected<DeviceFile>> {
-        if self.stopping {
+        if self.is_stopping {
             return Err(Rejected { why: Refusal::ShuttingDown, back: file });
         }
         let fd = file.as_file().as_raw_fd();
-        let slot = FileSlot { file, in_flight: 0 };
+        let slot = FileSlot { file, ops_in_flight: 0 };
         let key = match self.files.insert(slot) {
             Ok(key) => key,
             Err(slot) => return Err(Rejected { why: Refusal::NoRoom, back: slot.file }),
         };
-        match self.ring.set_file(self.table.file(key), fd) {
+        match self.ring.set_fixed_file(self.fixed_files.file(key), fd) {
             Ok(()) => Ok(FileId(key)),
             Err(errno) => match self.files.remove(key) {
                 Some(slot) => Err(Rejected { why: Refusal::Os(errno), back: slot.file }),
@@ -79,10 +79,10 @@ impl Reactor {
     pub fn remove_file(&mut self, id: FileId) -> Result<DeviceFile, Refusal> {
         match self.files.get(id.0) {
             None => return Err(Refusal::NoFile),
-            Some(slot) if slot.in_flight > 0 => return Err(Refusal::FileBusy),
+            Some(slot) if slot.ops_in_flight > 0 => return Err(Refusal::FileBusy),
             Some(_) => {}
         }
-        self.clear_fixed(self.table.file(id.0));
+        self.clear_fixed_file(self.fixed_files.file(id.0));
         self.files.remove(id.0).map(|slot| slot.file).ok_or(Refusal::NoFile)
     }
 
@@ -102,16 +102,16 @@ impl Reactor {
     ) -> Result<OpId, Rejected<Buf>> {
         let check = || {
             let part = buf.get(range.clone()).ok_or(Refusal::BadRange)?;
-            self.check_disk(file, offset, std::iter::once(part))
+            self.check_disk_op(file, offset, std::iter::once(part))
         };
         if let Err(why) = check() {
             return Err(Rejected { why, back: buf });
         }
-        let urgent = range.len() >= URGENT_READ_MIN;
-        let op = Read { file: file.0, token, buf, range, offset, done: 0 };
-        match self.start_disk(file, Op::Read(op)) {
+        let urgent = range.len() >= URGENT_READ_BYTES_MIN;
+        let op = Read { file: file.0, token, buf, range, offset, transferred_bytes: 0 };
+        match self.start_disk_op(file, Op::Read(op)) {
             Ok(key) => {
-                self.urgent |= urgent;
+                self.has_urgent_disk_op |= urgent;
                 Ok(OpId(key))
             }
             Err(Op::Read(op)) => Err(Rejected { why: Refusal::TooManyOps, back: op.buf }),
@@ -134,7 +134,7 @@ impl Reactor {
         let refused = if list.is_empty() || list.len() > WRITE_IOV_MAX {
             Some(Refusal::BadRange)
         } else {
-            self.check_disk(file, offset, list.iter().map(Segment::bytes)).err()
+            self.check_disk_op(file, offset, list.iter().map(Segment::bytes)).err()
         };
         if let Some(why) = refused {
             return Err(Rejected { why, back: segments });
@@ -142,10 +142,19 @@ impl Reactor {
         let total = segments.total();
         let dsync = durability == Durability::Dsync;
         let iov = Vec::with_capacity(list.len());
-        let op = Write { file: file.0, token, segments, iov, offset, total, done: 0, dsync };
-        match self.start_disk(file, Op::Write(op)) {
+        let op = Write {
+            file: file.0,
+            token,
+            segments,
+            iov,
+            offset,
+            total_bytes: total,
+            transferred_bytes: 0,
+            is_dsync: dsync,
+        };
+        match self.start_disk_op(file, Op::Write(op)) {
             Ok(key) => {
-                self.urgent |= dsync;
+                self.has_urgent_disk_op |= dsync;
                 Ok(OpId(key))
             }
             Err(Op::Write(op)) => Err(Rejected { why: Refusal::TooManyOps, back: op.segments }),
@@ -156,24 +165,24 @@ impl Reactor {
     /// Makes every write durable whose completion event was returned before (fdatasync); completes
     /// as [`Event::Synced`]. Runs on a kernel worker thread: use one per batch, not per write.
     pub fn sync(&mut self, file: FileId, token: Token) -> Result<OpId, Refusal> {
-        if self.stopping {
+        if self.is_stopping {
             return Err(Refusal::ShuttingDown);
         }
         if self.files.get(file.0).is_none() {
             return Err(Refusal::NoFile);
         }
-        self.start_disk(file, Op::Sync { file: file.0, token })
+        self.start_disk_op(file, Op::Sync { file: file.0, token })
             .map(OpId)
             .map_err(|_| Refusal::TooManyOps)
     }
 
-    fn check_disk<'a>(
+    fn check_disk_op<'a>(
         &self,
         file: FileId,
         offset: u64,
         parts: impl Iterator<Item = &'a [u8]>,
     ) -> Result<(), Refusal> {
-        if self.stopping {
+        if self.is_stopping {
             return Err(Refusal::ShuttingDown);
         }
         let align = self.files.get(file.0).ok_or(Refusal::NoFile)?.file.align();
@@ -194,52 +203,52 @@ impl Reactor {
             total = total.saturating_add(part.len());
         }
         let end = offset.checked_add(total as u64);
-        if total > LEN_MAX || end.is_none_or(|end| end > i64::MAX as u64) {
+        if total > OP_BYTES_MAX || end.is_none_or(|end| end > i64::MAX as u64) {
             return Err(Refusal::BadRange);
         }
         Ok(())
     }
 
-    fn start_disk(&mut self, file: FileId, mut op: Op) -> Result<Key, Op> {
-        if self.disk_in_flight >= self.cfg.disk_ops_max {
+    fn start_disk_op(&mut self, file: FileId, mut op: Op) -> Result<Key, Op> {
+        if self.disk_ops_in_flight >= self.cfg.disk_ops_max {
             return Err(op);
         }
         let in_memory = self.files.get(file.0).filter(|slot| slot.file.is_in_memory);
-        let copied = in_memory.map(|slot| do_inline(&slot.file, &mut op));
-        let key = self.start(op)?;
-        self.disk_in_flight += 1;
-        if self.disk_in_flight == FULL {
-            self.disk_full_since = Some(Instant::now());
+        let copied = in_memory.map(|slot| run_on_tmpfs(&slot.file, &mut op));
+        let key = self.start_op(op)?;
+        self.disk_ops_in_flight += 1;
+        if self.disk_ops_in_flight == SATURATION_OPS {
+            self.disk_saturated_since = Some(Instant::now());
         }
         if let Some(slot) = self.files.get_mut(file.0) {
-            slot.in_flight += 1;
+            slot.ops_in_flight += 1;
         }
         if let Some(result) = copied {
-            self.runnable.pop_back();
-            self.complete(key, result, 0);
-            self.has_done_inline = true;
+            self.ops_to_submit.pop_back();
+            self.complete_op(key, result, 0);
+            self.has_completed_tmpfs_op = true;
         }
         Ok(key)
     }
 
-    fn end_disk(&mut self, file: Key) {
-        if self.disk_in_flight == FULL {
+    fn end_disk_op(&mut self, file: Key) {
+        if self.disk_ops_in_flight == SATURATION_OPS {
             self.stats.disk_full = self.stats().disk_full;
-            self.disk_full_since = None;
+            self.disk_saturated_since = None;
         }
-        self.disk_in_flight -= 1;
+        self.disk_ops_in_flight -= 1;
         if let Some(slot) = self.files.get_mut(file) {
-            slot.in_flight -= 1;
+            slot.ops_in_flight -= 1;
         }
     }
 
     /// Whether a transfer that stopped after `done` bytes can continue at an aligned position.
-    fn can_continue(&self, file: Key, done: usize) -> bool {
+    fn can_continue_transfer(&self, file: Key, done: usize) -> bool {
         let step = self.files.get(file).map_or(1, |slot| {
             let align = slot.file.align();
             align.mem.max(align.offset) as usize
         });
-        !self.stopping && done.is_multiple_of(step)
+        !self.is_stopping && done.is_multiple_of(step)
     }
 
     pub(crate) fn read_done(&mut self, key: Key, mut op: Read, res: i32) -> Option<Op> {
@@ -247,55 +256,62 @@ impl Reactor {
         let result = if res < 0 {
             Err(disk_error(DiskOp::Read, op.offset, want, res))
         } else {
-            op.done += res as usize;
-            assert!(op.done <= want, "the kernel read past the buffer");
-            if res > 0 && op.done < want && self.can_continue(op.file, op.done) {
+            op.transferred_bytes += res as usize;
+            assert!(op.transferred_bytes <= want, "the kernel read past the buffer");
+            if res > 0
+                && op.transferred_bytes < want
+                && self.can_continue_transfer(op.file, op.transferred_bytes)
+            {
                 self.stats.continued += 1;
-                self.runnable.push_back(key);
+                self.ops_to_submit.push_back(key);
                 return Some(Op::Read(op));
             }
-            Ok(op.done)
+            Ok(op.transferred_bytes)
         };
-        self.end_disk(op.file);
+        self.end_disk_op(op.file);
         let Read { file, token, buf, range, .. } = op;
         let (op, file) = (OpId(key), FileId(file));
-        self.ready.push(Event::Read { op, file, token, buf, range, result });
+        self.ready_events.push(Event::Read { op, file, token, buf, range, result });
         None
     }
 
     pub(crate) fn write_done(&mut self, key: Key, mut op: Write, res: i32) -> Option<Op> {
         let result = if res < 0 {
-            Err(disk_error(DiskOp::Write, op.offset, op.total, res))
+            Err(disk_error(DiskOp::Write, op.offset, op.total_bytes, res))
         } else {
-            op.done += res as usize;
-            assert!(op.done <= op.total, "the kernel wrote past the buffer");
-            if op.done == op.total {
+            op.transferred_bytes += res as usize;
+            assert!(op.transferred_bytes <= op.total_bytes, "the kernel wrote past the buffer");
+            if op.transferred_bytes == op.total_bytes {
                 Ok(())
-            } else if res > 0 && self.can_continue(op.file, op.done) {
+            } else if res > 0 && self.can_continue_transfer(op.file, op.transferred_bytes) {
                 self.stats.continued += 1;
-                self.runnable.push_back(key);
+                self.ops_to_submit.push_back(key);
                 return Some(Op::Write(op));
             } else {
-                Err(DiskError::Stuck { offset: op.offset, len: op.total, got: op.done })
+                Err(DiskError::Stuck {
+                    offset: op.offset,
+                    len: op.total_bytes,
+                    got: op.transferred_bytes,
+                })
             }
         };
-        self.end_disk(op.file);
+        self.end_disk_op(op.file);
         let Write { file, token, segments, .. } = op;
         let (op, file) = (OpId(key), FileId(file));
-        self.ready.push(Event::Written { op, file, token, segments, result });
+        self.ready_events.push(Event::Written { op, file, token, segments, result });
         None
     }
 
     pub(crate) fn sync_done(&mut self, key: Key, file: Key, token: Token, res: i32) {
-        self.end_disk(file);
+        self.end_disk_op(file);
         let result = if res < 0 { Err(disk_error(DiskOp::Sync, 0, 0, res)) } else { Ok(()) };
-        self.ready.push(Event::Synced { op: OpId(key), file: FileId(file), token, result });
+        self.ready_events.push(Event::Synced { op: OpId(key), file: FileId(file), token, result });
     }
 }
 
 /// Carries out a read, write or sync on a tmpfs file with plain system calls. Returns the result in
 /// io_uring's form: the number of bytes, or a negative errno.
-fn do_inline(file: &DeviceFile, op: &mut Op) -> i32 {
+fn run_on_tmpfs(file: &DeviceFile, op: &mut Op) -> i32 {
     let file = file.as_file();
     let done = match op {
         Op::Read(read) => file.read_at(&mut read.buf[read.range.clone()], read.offset),

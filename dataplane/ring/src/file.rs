@@ -23,7 +23,7 @@ use crate::layout::BLOCK;
 use crate::sys;
 
 /// Maximum number of bytes in one write when a file is filled with zeros.
-const FILL: usize = 4 << 20;
+const ZERO_FILL_BYTES: usize = 4 << 20;
 
 /// How to open a device file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl ZeroFiller {
     pub fn fill(&self, range: Range<u64>) -> Result<(), FileError> {
         let mut at = range.start;
         while at < range.end {
-            let n = (range.end - at).min(FILL as u64);
+            let n = (range.end - at).min(ZERO_FILL_BYTES as u64);
             let wrote = self.file.write_all_at(&self.zeros[..n as usize], at);
             wrote.map_err(|source| FileError::Os {
                 path: self.path.clone(),
@@ -84,7 +84,7 @@ impl ZeroFiller {
 }
 
 /// The kind of a file that is neither a regular file nor a block device.
-fn other_kind(t: FileType) -> Option<&'static str> {
+fn unsupported_file_kind(t: FileType) -> Option<&'static str> {
     if t.is_file() || t.is_block_device() {
         None
     } else if t.is_dir() {
@@ -105,7 +105,7 @@ impl DeviceFile {
         let os = |what, source| FileError::Os { path: path.to_owned(), what, source };
         // Checked before opening, because opening a pipe or a terminal has side effects.
         let kind = std::fs::metadata(path).map(|m| m.file_type()).ok();
-        if let Some(kind) = kind.and_then(other_kind) {
+        if let Some(kind) = kind.and_then(unsupported_file_kind) {
             return Err(FileError::NotADevice { path: path.to_owned(), kind });
         }
         let is_block = kind.is_some_and(|t| t.is_block_device());
@@ -208,7 +208,7 @@ impl DeviceFile {
     /// Returns a writer of zeros for this file, which may be used on another thread.
     pub fn zero_filler(&self) -> ZeroFiller {
         let file = Arc::clone(&self.file);
-        ZeroFiller { file, path: self.path.clone(), zeros: Buf::unpooled(FILL) }
+        ZeroFiller { file, path: self.path.clone(), zeros: Buf::unpooled(ZERO_FILL_BYTES) }
     }
 
     /// The first byte at or after `from` that was never written. `None` for a block device, or if

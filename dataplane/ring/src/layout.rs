@@ -14,7 +14,7 @@ pub const BLOCK: usize = 4096;
 pub const SLACK: usize = 2 * BLOCK;
 
 /// Maximum number of bytes in one io_uring fixed buffer (the kernel's limit).
-pub(crate) const ENTRY_MAX: usize = 1 << 30;
+pub(crate) const REGISTERED_BUFFER_BYTES_MAX: usize = 1 << 30;
 
 /// A size class of buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,7 +83,7 @@ const _: () = {
         assert!(Class::ALL[i].index() == i);
         i += 1;
     }
-    assert!(Class::Large4M.bytes() < ENTRY_MAX);
+    assert!(Class::Large4M.bytes() < REGISTERED_BUFFER_BYTES_MAX);
 };
 
 /// The offset, size class and pool of one buffer in the arena.
@@ -96,23 +96,23 @@ pub(crate) struct Slot {
 
 impl Slot {
     /// Returns the index of the io_uring fixed buffer that contains this part of the arena.
-    pub(crate) fn entry(&self) -> u16 {
+    pub(crate) fn registered_buffer_index(&self) -> u16 {
         // The cast can't overflow: `plan` asserts that an arena has fewer than 65536 fixed buffers
         // of 1 GiB.
-        (self.offset / ENTRY_MAX) as u16
+        (self.offset / REGISTERED_BUFFER_BYTES_MAX) as u16
     }
 }
 
 /// How an arena is divided into buffers, and its total size in bytes.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct ArenaPlan {
     pub(crate) slots: Vec<Slot>,
     pub(crate) bytes: usize,
 }
 
 /// Returns how many buffers of size `class` the `pool` gets. That is at least one, unless the
 /// percentage of the class or the pool is 0.
-fn count(cfg: &Config, class: Class, pool: Pool) -> usize {
+fn slot_count(cfg: &Config, class: Class, pool: Pool) -> usize {
     let class_pct = usize::from(cfg.class_percent[class.index()]);
     let pool_pct = usize::from(cfg.pool_percent[pool.index()]);
     if class_pct == 0 || pool_pct == 0 {
@@ -124,16 +124,16 @@ fn count(cfg: &Config, class: Class, pool: Pool) -> usize {
 
 /// Divides `cfg.arena_bytes` into buffers. If even one buffer per size class and pool doesn't fit,
 /// the error is the number of bytes needed.
-pub(crate) fn plan(cfg: &Config) -> Result<Plan, usize> {
+pub(crate) fn plan(cfg: &Config) -> Result<ArenaPlan, usize> {
     let mut counts = [[0usize; POOLS]; CLASSES];
     for class in Class::ALL {
         for pool in Pool::ALL {
-            counts[class.index()][pool.index()] = count(cfg, class, pool);
+            counts[class.index()][pool.index()] = slot_count(cfg, class, pool);
         }
     }
     // Rounding small shares up to one can exceed the budget. Then remove slots where a class and
     // pool have the most bytes, because that frees the most.
-    let mut plan = lay_out(&counts);
+    let mut plan = lay_out_slots(&counts);
     while plan.bytes > cfg.arena_bytes {
         let fattest = Class::ALL
             .into_iter()
@@ -143,13 +143,13 @@ pub(crate) fn plan(cfg: &Config) -> Result<Plan, usize> {
             .max_by_key(|(c, p)| counts[c.index()][p.index()] * c.bytes());
         let Some((class, pool)) = fattest else { return Err(plan.bytes) };
         counts[class.index()][pool.index()] -= 1;
-        plan = lay_out(&counts);
+        plan = lay_out_slots(&counts);
     }
-    assert!(plan.bytes / ENTRY_MAX < usize::from(u16::MAX));
+    assert!(plan.bytes / REGISTERED_BUFFER_BYTES_MAX < usize::from(u16::MAX));
     Ok(plan)
 }
 
-fn lay_out(counts: &[[usize; POOLS]; CLASSES]) -> Plan {
+fn lay_out_slots(counts: &[[usize; POOLS]; CLASSES]) -> ArenaPlan {
     let mut slots = Vec::new();
     let mut at = 0usize;
     for class in Class::ALL.into_iter().rev() {
@@ -158,15 +158,15 @@ fn lay_out(counts: &[[usize; POOLS]; CLASSES]) -> Plan {
                 // Don't let a buffer cross the 1 GiB boundary between two io_uring fixed buffers,
                 // because one I/O can use only one of them.
                 let end = at + class.bytes() - 1;
-                if at / ENTRY_MAX != end / ENTRY_MAX {
-                    at = end / ENTRY_MAX * ENTRY_MAX;
+                if at / REGISTERED_BUFFER_BYTES_MAX != end / REGISTERED_BUFFER_BYTES_MAX {
+                    at = end / REGISTERED_BUFFER_BYTES_MAX * REGISTERED_BUFFER_BYTES_MAX;
                 }
                 slots.push(Slot { offset: at, class, pool });
                 at += class.bytes();
             }
         }
     }
-    Plan { slots, bytes: at }
+    ArenaPlan { slots, bytes: at }
 }
 
 #[cfg(test)]
@@ -185,7 +185,10 @@ mod tests {
             }
             for slot in &slots {
                 let end = slot.offset + slot.class.bytes() - 1;
-                assert_eq!(slot.offset / ENTRY_MAX, end / ENTRY_MAX);
+                assert_eq!(
+                    slot.offset / REGISTERED_BUFFER_BYTES_MAX,
+                    end / REGISTERED_BUFFER_BYTES_MAX
+                );
                 assert_eq!(slot.offset % BLOCK, 0);
                 assert!(end < plan.bytes && plan.bytes <= cfg.arena_bytes);
             }

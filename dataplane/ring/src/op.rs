@@ -12,7 +12,7 @@ use crate::arena::{Arena, Buf};
 use crate::connect::{Connect, ConnectLimit};
 use crate::event::Token;
 use crate::ring::Ring;
-use crate::segment::{Segments, gather};
+use crate::segment::{Segments, gather_iovecs};
 use crate::slab::Key;
 
 /// Identifies an operation until its completion event.
@@ -35,7 +35,7 @@ pub(crate) struct Read {
     pub(crate) buf: Buf,
     pub(crate) range: Range<usize>,
     pub(crate) offset: u64,
-    pub(crate) done: usize,
+    pub(crate) transferred_bytes: usize,
 }
 
 pub(crate) struct Write {
@@ -46,9 +46,9 @@ pub(crate) struct Write {
     /// flight.
     pub(crate) iov: Vec<libc::iovec>,
     pub(crate) offset: u64,
-    pub(crate) total: usize,
-    pub(crate) done: usize,
-    pub(crate) dsync: bool,
+    pub(crate) total_bytes: usize,
+    pub(crate) transferred_bytes: usize,
+    pub(crate) is_dsync: bool,
 }
 
 pub(crate) struct Recv {
@@ -56,8 +56,8 @@ pub(crate) struct Recv {
     pub(crate) token: Token,
     pub(crate) buf: Buf,
     pub(crate) range: Range<usize>,
-    pub(crate) done: usize,
-    pub(crate) exact: bool,
+    pub(crate) transferred_bytes: usize,
+    pub(crate) must_fill_range: bool,
 }
 
 pub(crate) enum Op {
@@ -94,7 +94,7 @@ pub(crate) enum Cancel {
 }
 
 /// An unfinished operation in the reactor's table of operations.
-pub(crate) struct Live {
+pub(crate) struct LiveOp {
     /// The operation with the buffers that it owns. `None` only while its completion is being
     /// handled.
     pub(crate) op: Option<Op>,
@@ -105,20 +105,20 @@ pub(crate) struct Live {
 /// Says where listeners and connections start in io_uring's fixed-file table. Device files come
 /// first.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FixedTable {
-    pub(crate) listeners_at: u32,
-    pub(crate) conns_at: u32,
+pub(crate) struct FixedFileTable {
+    pub(crate) first_listener_index: u32,
+    pub(crate) first_conn_index: u32,
 }
 
-impl FixedTable {
+impl FixedFileTable {
     pub(crate) fn file(self, key: Key) -> u32 {
         key.index
     }
     pub(crate) fn listener(self, key: Key) -> u32 {
-        self.listeners_at + key.index
+        self.first_listener_index + key.index
     }
     pub(crate) fn conn(self, key: Key) -> u32 {
-        self.conns_at + key.index
+        self.first_conn_index + key.index
     }
 }
 
@@ -126,12 +126,12 @@ pub(crate) fn read_entry(
     op: &mut Read,
     ring: &Ring,
     arena: &Arena,
-    t: FixedTable,
+    t: FixedFileTable,
 ) -> squeue::Entry {
     let fd = Fixed(t.file(op.file));
-    let entry = op.buf.fixed_entry(arena).filter(|_| ring.fixed_buffers);
-    let offset = op.offset + op.done as u64;
-    let part = &mut op.buf[op.range.start + op.done..op.range.end];
+    let entry = op.buf.fixed_entry(arena).filter(|_| ring.has_registered_arena);
+    let offset = op.offset + op.transferred_bytes as u64;
+    let part = &mut op.buf[op.range.start + op.transferred_bytes..op.range.end];
     let (ptr, len) = (part.as_mut_ptr(), part.len() as u32);
     match entry {
         Some(index) => opcode::ReadFixed::new(fd, ptr, len, index).offset(offset).build(),
@@ -143,20 +143,21 @@ pub(crate) fn write_entry(
     op: &mut Write,
     ring: &Ring,
     arena: &Arena,
-    t: FixedTable,
+    t: FixedFileTable,
 ) -> squeue::Entry {
     let fd = Fixed(t.file(op.file));
-    let offset = op.offset + op.done as u64;
-    let flags = if op.dsync { libc::RWF_DSYNC } else { 0 };
+    let offset = op.offset + op.transferred_bytes as u64;
+    let flags = if op.is_dsync { libc::RWF_DSYNC } else { 0 };
     let segments = op.segments.as_slice();
     op.iov.clear();
-    let covered = gather(segments, op.done, WRITE_IOV_MAX, usize::MAX, &mut op.iov);
-    debug_assert_eq!(covered, op.total - op.done);
+    let covered =
+        gather_iovecs(segments, op.transferred_bytes, WRITE_IOV_MAX, usize::MAX, &mut op.iov);
+    debug_assert_eq!(covered, op.total_bytes - op.transferred_bytes);
     // A fixed-buffer write can name only one registered buffer, so use it only if that buffer
     // contains every segment.
     let mut entries = segments.iter().map(|s| s.fixed_entry(arena));
     let first = entries.next().flatten();
-    let fixed = first.filter(|_| ring.fixed_buffers && entries.all(|e| e == first));
+    let fixed = first.filter(|_| ring.has_registered_arena && entries.all(|e| e == first));
     match (op.iov.as_slice(), fixed) {
         ([one], Some(index)) => {
             opcode::WriteFixed::new(fd, one.iov_base.cast(), one.iov_len as u32, index)
@@ -181,19 +182,19 @@ pub(crate) fn write_entry(
     }
 }
 
-pub(crate) fn sync_entry(file: Key, t: FixedTable) -> squeue::Entry {
+pub(crate) fn sync_entry(file: Key, t: FixedFileTable) -> squeue::Entry {
     opcode::Fsync::new(Fixed(t.file(file))).flags(FsyncFlags::DATASYNC).build()
 }
 
-pub(crate) fn recv_entry(op: &mut Recv, t: FixedTable) -> squeue::Entry {
-    let flags = if op.exact { libc::MSG_WAITALL } else { 0 };
-    let part = &mut op.buf[op.range.start + op.done..op.range.end];
+pub(crate) fn recv_entry(op: &mut Recv, t: FixedFileTable) -> squeue::Entry {
+    let flags = if op.must_fill_range { libc::MSG_WAITALL } else { 0 };
+    let part = &mut op.buf[op.range.start + op.transferred_bytes..op.range.end];
     opcode::Recv::new(Fixed(t.conn(op.conn)), part.as_mut_ptr(), part.len() as u32)
         .flags(flags)
         .build()
 }
 
-pub(crate) fn accept_entry(listener: Key, t: FixedTable) -> squeue::Entry {
+pub(crate) fn accept_entry(listener: Key, t: FixedFileTable) -> squeue::Entry {
     opcode::AcceptMulti::new(Fixed(t.listener(listener))).flags(libc::SOCK_CLOEXEC).build()
 }
 
@@ -201,7 +202,7 @@ pub(crate) fn wake_entry(word: &mut [u8; 8], eventfd: i32) -> squeue::Entry {
     opcode::Read::new(Fd(eventfd), word.as_mut_ptr(), 8).build()
 }
 
-pub(crate) fn cancel_entry(target: Cancel, t: FixedTable) -> squeue::Entry {
+pub(crate) fn cancel_entry(target: Cancel, t: FixedFileTable) -> squeue::Entry {
     let builder = match target {
         Cancel::Conn(key) => CancelBuilder::fd(Fixed(t.conn(key))).all(),
         Cancel::Listener(key) => CancelBuilder::fd(Fixed(t.listener(key))).all(),

@@ -20,8 +20,8 @@ use crate::connect::{connect_entry, limit_entry};
 use crate::disk::FileSlot;
 use crate::error::{SetupError, SetupWarning, TurnError};
 use crate::event::{CloseReason, Event};
-use crate::op::{self, Cancel, FixedTable, Live, Op};
-use crate::ring::{Cqe, Entered, Ring};
+use crate::op::{self, Cancel, FixedFileTable, LiveOp, Op};
+use crate::ring::{Cqe, EnterResult, Ring};
 use crate::send::send_entry;
 use crate::setup;
 use crate::slab::{Key, Slab};
@@ -29,9 +29,9 @@ use crate::wake::Waker;
 
 /// Maximum number of times that one operation is retried after EAGAIN or EINTR. After that, the
 /// error is returned.
-const RETRIES_MAX: u16 = 1000;
+const OP_RETRIES_MAX: u16 = 1000;
 /// How long shutdown waits for the last completion before it aborts the process.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counters since the reactor was built.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,30 +67,30 @@ pub struct Reactor {
     // This field must come first, so that it is dropped before the buffers that the kernel could
     // still use.
     pub(crate) ring: Ring,
-    ops: Slab<Live>,
+    ops: Slab<LiveOp>,
     /// The operations that are not in io_uring's submission queue yet, oldest first.
-    pub(crate) runnable: VecDeque<Key>,
+    pub(crate) ops_to_submit: VecDeque<Key>,
     pub(crate) files: Slab<FileSlot>,
     pub(crate) conns: Slab<Conn>,
     pub(crate) listeners: Slab<Listener>,
-    pub(crate) listeners_paused: bool,
-    pub(crate) send_ready: Vec<Key>,
+    pub(crate) has_paused_listeners: bool,
+    pub(crate) conns_to_send: Vec<Key>,
     /// Events that were not returned yet.
-    pub(crate) ready: Vec<Event>,
+    pub(crate) ready_events: Vec<Event>,
     cqes: Vec<Cqe>,
-    pub(crate) table: FixedTable,
-    pub(crate) disk_in_flight: u32,
+    pub(crate) fixed_files: FixedFileTable,
+    pub(crate) disk_ops_in_flight: u32,
     /// Since when 16 or more device operations have been in flight; `None` while there are fewer.
-    pub(crate) disk_full_since: Option<Instant>,
+    pub(crate) disk_saturated_since: Option<Instant>,
     /// Whether a durable write or a large read is queued. If so, the next turn submits it before it
     /// starts any sends.
-    pub(crate) urgent: bool,
+    pub(crate) has_urgent_disk_op: bool,
     /// Whether an operation on a tmpfs file has completed since the last turn. Such operations run
     /// as plain system calls.
-    pub(crate) has_done_inline: bool,
+    pub(crate) has_completed_tmpfs_op: bool,
     /// The last turn returned without entering the kernel.
-    was_short: bool,
-    pub(crate) stopping: bool,
+    last_turn_skipped_kernel: bool,
+    pub(crate) is_stopping: bool,
     arena: Arena,
     waker: Waker,
     pub(crate) cfg: Config,
@@ -112,26 +112,28 @@ impl Reactor {
             what: "making the wake-up eventfd",
             source: errno.into(),
         })?;
-        let table =
-            FixedTable { listeners_at: cfg.files_max, conns_at: cfg.files_max + cfg.listeners_max };
+        let table = FixedFileTable {
+            first_listener_index: cfg.files_max,
+            first_conn_index: cfg.files_max + cfg.listeners_max,
+        };
         let mut reactor = Reactor {
             ring: built.ring,
             ops: Slab::new(cfg.ops_max()),
-            runnable: VecDeque::with_capacity(cfg.entries as usize),
+            ops_to_submit: VecDeque::with_capacity(cfg.entries as usize),
             files: Slab::new(cfg.files_max),
             conns: Slab::new(cfg.conns_max),
             listeners: Slab::new(cfg.listeners_max),
-            listeners_paused: false,
-            send_ready: Vec::new(),
-            ready: Vec::new(),
+            has_paused_listeners: false,
+            conns_to_send: Vec::new(),
+            ready_events: Vec::new(),
             cqes: Vec::with_capacity(cfg.entries as usize * 4),
-            table,
-            disk_in_flight: 0,
-            disk_full_since: None,
-            urgent: false,
-            has_done_inline: false,
-            was_short: false,
-            stopping: false,
+            fixed_files: table,
+            disk_ops_in_flight: 0,
+            disk_saturated_since: None,
+            has_urgent_disk_op: false,
+            has_completed_tmpfs_op: false,
+            last_turn_skipped_kernel: false,
+            is_stopping: false,
             arena: built.arena,
             waker,
             cfg,
@@ -139,7 +141,7 @@ impl Reactor {
             warnings: built.warnings,
             _thread_bound: PhantomData,
         };
-        let armed = reactor.start(Op::Wake { word: Box::new([0; 8]) });
+        let armed = reactor.start_op(Op::Wake { word: Box::new([0; 8]) });
         debug_assert!(armed.is_ok());
         Ok(reactor)
     }
@@ -156,7 +158,7 @@ impl Reactor {
 
     /// Whether device I/O uses registered buffers.
     pub fn arena_is_registered(&self) -> bool {
-        self.ring.fixed_buffers
+        self.ring.has_registered_arena
     }
 
     /// A handle that wakes this reactor from any thread.
@@ -166,13 +168,13 @@ impl Reactor {
 
     /// Returns the reactor's counters.
     pub fn stats(&self) -> Stats {
-        let now = self.disk_full_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let now = self.disk_saturated_since.map_or(Duration::ZERO, |since| since.elapsed());
         Stats { disk_full: self.stats.disk_full + now, ..self.stats }
     }
 
     /// Device operations in flight or waiting to be submitted.
     pub fn disk_ops(&self) -> u32 {
-        self.disk_in_flight
+        self.disk_ops_in_flight
     }
 
     /// Connections alive, closing ones included.
@@ -181,32 +183,32 @@ impl Reactor {
     }
 
     /// Puts an operation into the slab and queues it for submission; `Err(op)` if the slab is full.
-    pub(crate) fn start(&mut self, op: Op) -> Result<Key, Op> {
-        match self.ops.insert(Live { op: Some(op), retries: 0 }) {
+    pub(crate) fn start_op(&mut self, op: Op) -> Result<Key, Op> {
+        match self.ops.insert(LiveOp { op: Some(op), retries: 0 }) {
             Ok(key) => {
-                self.runnable.push_back(key);
+                self.ops_to_submit.push_back(key);
                 Ok(key)
             }
-            Err(Live { op: Some(op), .. }) => Err(op),
+            Err(LiveOp { op: Some(op), .. }) => Err(op),
             Err(_) => unreachable!("the operation was put in above"),
         }
     }
 
     /// Adds an operation to the table without queuing it, because it is submitted together with the
     /// operation that it is linked to.
-    pub(crate) fn hold(&mut self, op: Op) -> Option<Key> {
-        self.ops.insert(Live { op: Some(op), retries: 0 }).ok()
+    pub(crate) fn insert_linked_op(&mut self, op: Op) -> Option<Key> {
+        self.ops.insert(LiveOp { op: Some(op), retries: 0 }).ok()
     }
 
     /// Removes an operation that never reached the kernel.
-    pub(crate) fn retire(&mut self, key: Key) {
+    pub(crate) fn remove_unsubmitted_op(&mut self, key: Key) {
         self.ops.remove(key);
     }
 
-    pub(crate) fn clear_fixed(&mut self, index: u32) {
+    pub(crate) fn clear_fixed_file(&mut self, index: u32) {
         // Clearing the fixed-file entry fails only for an index outside the table. Even then, the
         // old file only stays open until the next file replaces it.
-        let cleared = self.ring.set_file(index, -1);
+        let cleared = self.ring.set_fixed_file(index, -1);
         debug_assert!(cleared.is_ok());
     }
 
@@ -223,10 +225,11 @@ impl Reactor {
         // After an operation on a tmpfs file, return its event without entering the kernel, so that
         // its reply can share a send with the replies that are already queued. At least every
         // second turn enters the kernel, so that such operations can't starve the connections.
-        self.was_short = std::mem::take(&mut self.has_done_inline) && !self.was_short;
-        if self.was_short {
-            self.urgent = false;
-            events.append(&mut self.ready);
+        self.last_turn_skipped_kernel =
+            std::mem::take(&mut self.has_completed_tmpfs_op) && !self.last_turn_skipped_kernel;
+        if self.last_turn_skipped_kernel {
+            self.has_urgent_disk_op = false;
+            events.append(&mut self.ready_events);
             return Ok(());
         }
         let resume = self.resume_listeners();
@@ -234,24 +237,24 @@ impl Reactor {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
-        if std::mem::take(&mut self.urgent) && !self.send_ready.is_empty() {
+        if std::mem::take(&mut self.has_urgent_disk_op) && !self.conns_to_send.is_empty() {
             // Durable writes and long reads start before replies are sent. The kernel delays device
             // operations until everything that was submitted with them has started, and a send does
             // all its work at that point.
-            self.pump();
-            if matches!(self.ring.enter(0, None).map_err(TurnError::Enter)?, Entered::Busy) {
+            self.fill_submission_queue();
+            if matches!(self.ring.enter(0, None).map_err(TurnError::Enter)?, EnterResult::Busy) {
                 self.stats.busy += 1;
             }
         }
         self.flush_sends();
         self.submit_all()?;
-        if self.waker.take() {
-            self.ready.push(Event::Woken);
+        if self.waker.take_pending_wake() {
+            self.ready_events.push(Event::Woken);
         }
         let idle = events.is_empty()
-            && self.ready.is_empty()
+            && self.ready_events.is_empty()
             && self.cqes.is_empty()
-            && self.runnable.is_empty()
+            && self.ops_to_submit.is_empty()
             && timeout != Some(Duration::ZERO);
         // The order matters: `park` announces the sleep and then checks once more for a wake-up.
         // Otherwise a wake-up sent just before the sleep could be lost.
@@ -261,23 +264,23 @@ impl Reactor {
             self.waker.unpark();
         }
         match entered.map_err(TurnError::Enter)? {
-            Entered::Done => {}
-            Entered::Busy => self.stats.busy += 1,
+            EnterResult::Done => {}
+            EnterResult::Busy => self.stats.busy += 1,
         }
         self.handle_completions();
-        if self.waker.take() {
-            self.ready.push(Event::Woken);
+        if self.waker.take_pending_wake() {
+            self.ready_events.push(Event::Woken);
         }
-        events.append(&mut self.ready);
+        events.append(&mut self.ready_events);
         Ok(())
     }
 
     /// Submits the queued operations now, without waiting for the next turn. Use this when a client
     /// waits for a device operation but the core has other work to do first.
     pub fn kick(&mut self) {
-        self.urgent = false;
-        self.pump();
-        if !matches!(self.ring.enter(0, None), Ok(Entered::Done)) {
+        self.has_urgent_disk_op = false;
+        self.fill_submission_queue();
+        if !matches!(self.ring.enter(0, None), Ok(EnterResult::Done)) {
             self.stats.busy += 1;
         }
     }
@@ -285,13 +288,13 @@ impl Reactor {
     /// Submits all queued operations, and enters the kernel whenever the submission queue is full.
     fn submit_all(&mut self) -> Result<(), TurnError> {
         loop {
-            self.pump();
-            if self.runnable.is_empty() {
+            self.fill_submission_queue();
+            if self.ops_to_submit.is_empty() {
                 return Ok(());
             }
             match self.ring.enter(0, None).map_err(TurnError::Enter)? {
-                Entered::Done => self.ring.reap(&mut self.cqes),
-                Entered::Busy => {
+                EnterResult::Done => self.ring.reap_completions(&mut self.cqes),
+                EnterResult::Busy => {
                     // The kernel accepts nothing more until completions are taken. Leave the
                     // remaining operations queued; the turn takes the completions next.
                     self.stats.busy += 1;
@@ -302,23 +305,23 @@ impl Reactor {
     }
 
     /// Moves queued operations into io_uring's submission queue until that queue is full.
-    fn pump(&mut self) {
-        while let Some(&key) = self.runnable.front() {
-            let limit = self.limit_of(key);
+    fn fill_submission_queue(&mut self) {
+        while let Some(&key) = self.ops_to_submit.front() {
+            let limit = self.linked_timeout_of(key);
             if self.must_cancel(key) {
-                self.runnable.pop_front();
-                self.complete(key, -libc::ECANCELED, 0);
+                self.ops_to_submit.pop_front();
+                self.complete_op(key, -libc::ECANCELED, 0);
                 if let Some(limit) = limit {
-                    self.complete(limit, -libc::ECANCELED, 0);
+                    self.complete_op(limit, -libc::ECANCELED, 0);
                 }
                 continue;
             }
-            let first = self.entry(key).user_data(key.to_bits());
+            let first = self.submission_entry(key).user_data(key.to_bits());
             let pair;
             let entries = match limit {
                 None => std::slice::from_ref(&first),
                 Some(limit) => {
-                    pair = [first, self.entry(limit).user_data(limit.to_bits())];
+                    pair = [first, self.submission_entry(limit).user_data(limit.to_bits())];
                     &pair[..]
                 }
             };
@@ -326,19 +329,19 @@ impl Reactor {
             // buffer, segments, iovecs, a word or a time) or by their connection (the sendmsg
             // scratch), on the heap or in the arena. Neither is touched, moved or freed before the
             // operation's completion: safe code has no handle to it, connections outlive their
-            // operations (`in_flight`), and drop drains the ring before it frees anything.
+            // operations (`ops_in_flight`), and drop drains the ring before it frees anything.
             if !unsafe { self.ring.push(entries) } {
                 return;
             }
             self.stats.submitted += entries.len() as u64;
-            self.runnable.pop_front();
+            self.ops_to_submit.pop_front();
         }
     }
 
     /// The operation that is linked to `key` as its time limit.
-    fn limit_of(&self, key: Key) -> Option<Key> {
+    fn linked_timeout_of(&self, key: Key) -> Option<Key> {
         match self.ops.get(key).and_then(|live| live.op.as_ref()) {
-            Some(Op::Connect(c)) => Some(c.limit),
+            Some(Op::Connect(c)) => Some(c.timeout_op),
             _ => None,
         }
     }
@@ -348,7 +351,7 @@ impl Reactor {
         let Some(op) = self.ops.get(key).and_then(|live| live.op.as_ref()) else { return true };
         match op {
             Op::Cancel(_) => false,
-            _ if self.stopping => true,
+            _ if self.is_stopping => true,
             Op::Recv(r) => self.is_closing(r.conn),
             Op::Send { conn } => self.is_closing(*conn),
             Op::Connect(c) => self.is_closing(c.conn),
@@ -358,8 +361,8 @@ impl Reactor {
         }
     }
 
-    pub(crate) fn entry(&mut self, key: Key) -> squeue::Entry {
-        let table = self.table;
+    pub(crate) fn submission_entry(&mut self, key: Key) -> squeue::Entry {
+        let table = self.fixed_files;
         let op = self.ops.get_mut(key).and_then(|live| live.op.as_mut());
         match op {
             Some(Op::Read(r)) => op::read_entry(r, &self.ring, &self.arena, table),
@@ -382,19 +385,19 @@ impl Reactor {
     }
 
     fn handle_completions(&mut self) {
-        self.ring.reap(&mut self.cqes);
+        self.ring.reap_completions(&mut self.cqes);
         let mut cqes = std::mem::take(&mut self.cqes);
         for cqe in cqes.drain(..) {
             self.stats.completed += 1;
-            self.complete(Key::from_bits(cqe.user_data), cqe.res, cqe.flags);
+            self.complete_op(Key::from_bits(cqe.user_data), cqe.res, cqe.flags);
         }
         self.cqes = cqes;
     }
 
     /// Handles one completion of an operation; removes the operation after its last one.
-    pub(crate) fn complete(&mut self, key: Key, res: i32, flags: u32) {
+    pub(crate) fn complete_op(&mut self, key: Key, res: i32, flags: u32) {
         let more = cqueue::more(flags);
-        let stopping = self.stopping;
+        let stopping = self.is_stopping;
         let Some(live) = self.ops.get_mut(key) else {
             self.stats.stale += 1;
             debug_assert!(false, "completion of an operation that is not alive");
@@ -403,7 +406,7 @@ impl Reactor {
         let retry = matches!(Errno::from_raw(-res), Errno::EAGAIN | Errno::EINTR)
             && !more
             && !stopping
-            && live.retries < RETRIES_MAX;
+            && live.retries < OP_RETRIES_MAX;
         let simple = matches!(
             live.op,
             Some(Op::Read(_) | Op::Write(_) | Op::Sync { .. } | Op::Recv(_) | Op::Wake { .. })
@@ -411,7 +414,7 @@ impl Reactor {
         if retry && simple {
             live.retries += 1;
             self.stats.retried += 1;
-            self.runnable.push_back(key);
+            self.ops_to_submit.push_back(key);
             return;
         }
         let Some(op) = live.op.take() else { return };
@@ -439,7 +442,7 @@ impl Reactor {
                 None
             }
             Op::Wake { word } if !stopping => {
-                self.runnable.push_back(key);
+                self.ops_to_submit.push_back(key);
                 Some(Op::Wake { word })
             }
             Op::Wake { .. } => None,
@@ -468,26 +471,26 @@ impl Reactor {
     /// Cancels everything, waits for the last completion, and appends the final events, which
     /// return all buffers. Aborts the process if the kernel needs more than five seconds.
     pub fn shutdown(mut self, events: &mut Vec<Event>) {
-        self.drain();
-        events.append(&mut self.ready);
+        self.cancel_and_drain();
+        events.append(&mut self.ready_events);
     }
 
-    fn drain(&mut self) {
-        self.stopping = true;
+    fn cancel_and_drain(&mut self) {
+        self.is_stopping = true;
         for key in self.conns.keys() {
             self.begin_close(key, CloseReason::Asked);
         }
         for key in self.listeners.keys() {
             self.close_listener(crate::ListenerId(key));
         }
-        let deadline = Instant::now() + DRAIN_MAX;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         let mut cancel_at = Instant::now();
         while self.ops.len() > 0 {
             let now = Instant::now();
             if now >= deadline {
                 // Freeing memory that a device may still write to would corrupt it silently.
                 eprintln!(
-                    "ebb-ring: {} operations still in flight after {DRAIN_MAX:?}; aborting",
+                    "ebb-ring: {} operations still in flight after {SHUTDOWN_TIMEOUT:?}; aborting",
                     self.ops.len()
                 );
                 std::process::abort();
@@ -496,7 +499,7 @@ impl Reactor {
                 // Repeat the cancel every 100 ms, because a cancel can miss an operation that is
                 // changing its state.
                 cancel_at = now + Duration::from_millis(100);
-                let _ = self.start(Op::Cancel(Cancel::All));
+                let _ = self.start_op(Op::Cancel(Cancel::All));
             }
             // Ignore errors of `io_uring_enter` here: the loop keeps trying until the deadline.
             let _ = self.submit_all();
@@ -506,13 +509,13 @@ impl Reactor {
             let _ = self.ring.enter(1, Some(Duration::from_millis(20)));
             self.handle_completions();
         }
-        debug_assert!(self.conns.len() == 0 && self.disk_in_flight == 0);
+        debug_assert!(self.conns.len() == 0 && self.disk_ops_in_flight == 0);
     }
 }
 
 impl Drop for Reactor {
     fn drop(&mut self) {
-        self.drain();
+        self.cancel_and_drain();
     }
 }
 

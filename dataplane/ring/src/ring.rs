@@ -11,7 +11,7 @@ use nix::errno::Errno;
 
 /// The result of a call of `io_uring_enter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Entered {
+pub(crate) enum EnterResult {
     /// The entries were submitted, and the wait, if any, has ended.
     Done,
     /// The kernel accepts no more until completions are taken.
@@ -37,7 +37,7 @@ pub(crate) struct Ring {
     /// WRITEV_FIXED is supported (Linux 6.15).
     pub(crate) has_writev_fixed: bool,
     /// Whether the buffer arena is registered with io_uring as fixed buffers.
-    pub(crate) fixed_buffers: bool,
+    pub(crate) has_registered_arena: bool,
 }
 
 impl Ring {
@@ -60,18 +60,22 @@ impl Ring {
         sq.taskrun() || sq.cq_overflow()
     }
 
-    fn queued(&mut self) -> usize {
+    fn queued_entries(&mut self) -> usize {
         self.uring.submission().len()
     }
 
     /// One `io_uring_enter`: submits the queued entries and waits for `want` completions, at most
     /// for `timeout` (`None`: without limit). Skips the system call if it would do nothing.
-    pub(crate) fn enter(&mut self, want: u32, timeout: Option<Duration>) -> Result<Entered, Errno> {
-        let queued = self.queued();
+    pub(crate) fn enter(
+        &mut self,
+        want: u32,
+        timeout: Option<Duration>,
+    ) -> Result<EnterResult, Errno> {
+        let queued = self.queued_entries();
         // GETEVENTS even with want == 0: only an enter with this flag runs deferred completions.
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         if want == 0 && queued == 0 && !self.kernel_has_work() {
-            return Ok(Entered::Done);
+            return Ok(EnterResult::Done);
         }
         if self.no_iowait {
             flags |= EnterFlags::NO_IOWAIT;
@@ -91,21 +95,21 @@ impl Ring {
         }
         match crate::sys::enter(fd, queued as u32, want, flags.bits(), &args) {
             // ETIME: the deadline passed. EINTR: a signal came; the caller takes another turn.
-            Ok(_) | Err(Errno::ETIME | Errno::EINTR) => Ok(Entered::Done),
-            Err(Errno::EAGAIN | Errno::EBUSY) => Ok(Entered::Busy),
+            Ok(_) | Err(Errno::ETIME | Errno::EINTR) => Ok(EnterResult::Done),
+            Err(Errno::EAGAIN | Errno::EBUSY) => Ok(EnterResult::Busy),
             Err(errno) => Err(errno),
         }
     }
 
     /// Moves all completions into `out`.
-    pub(crate) fn reap(&mut self, out: &mut Vec<Cqe>) {
+    pub(crate) fn reap_completions(&mut self, out: &mut Vec<Cqe>) {
         for cqe in self.uring.completion() {
             out.push(Cqe { user_data: cqe.user_data(), res: cqe.result(), flags: cqe.flags() });
         }
     }
 
     /// Sets entry `index` of the fixed-file table to `fd`, or clears it (-1).
-    pub(crate) fn set_file(&mut self, index: u32, fd: i32) -> Result<(), Errno> {
+    pub(crate) fn set_fixed_file(&mut self, index: u32, fd: i32) -> Result<(), Errno> {
         match self.uring.submitter().register_files_update(index, &[fd]) {
             Ok(_) => Ok(()),
             Err(e) => Err(Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO))),

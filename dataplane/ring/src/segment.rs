@@ -120,7 +120,7 @@ impl From<Vec<u8>> for Segments {
 
 /// Appends iovecs for the bytes of `segments` to `out`, leaving out the first `skip` bytes. Stops
 /// at `iov_max` iovecs or `bytes_max` bytes. Returns the number of bytes that the new iovecs cover.
-pub(crate) fn gather(
+pub(crate) fn gather_iovecs(
     segments: &[Segment],
     mut skip: usize,
     iov_max: usize,
@@ -191,12 +191,12 @@ mod tests {
         for skip in 0..=want.len() {
             for room in (0..=want.len()).step_by(step) {
                 iov.clear();
-                let covered = gather(&segments, skip, 16, room, &mut iov);
+                let covered = gather_iovecs(&segments, skip, 16, room, &mut iov);
                 assert_eq!(covered, room.min(want.len() - skip));
                 assert_eq!(copied(&iov), want[skip..skip + covered]);
             }
             iov.clear();
-            let covered = gather(&segments, skip, 2, usize::MAX, &mut iov);
+            let covered = gather_iovecs(&segments, skip, 2, usize::MAX, &mut iov);
             assert!(iov.len() <= 2 && copied(&iov) == want[skip..skip + covered]);
         }
     }
@@ -209,7 +209,7 @@ mod tests {
         let (segments, want) = message(&arena);
         let segments = Segments::from(segments);
         let mut iov = Vec::new();
-        gather(segments.as_slice(), 0, 16, usize::MAX, &mut iov);
+        gather_iovecs(segments.as_slice(), 0, 16, usize::MAX, &mut iov);
         let moved = Box::new((segments, iov));
         let reader = match &moved.0.as_slice()[2] {
             Segment::Shared(buf, range) => (buf.clone(), range.clone()),

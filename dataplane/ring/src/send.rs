@@ -14,9 +14,9 @@ use nix::errno::Errno;
 use crate::conn::{Conn, ConnId};
 use crate::error::{NetError, Refusal, Rejected};
 use crate::event::{CloseReason, Event, Token};
-use crate::op::{FixedTable, Op};
+use crate::op::{FixedFileTable, Op};
 use crate::reactor::Reactor;
-use crate::segment::{Segment, Segments, gather};
+use crate::segment::{Segment, Segments, gather_iovecs};
 use crate::slab::Key;
 
 /// Maximum number of iovecs in one sendmsg (the kernel's limit).
@@ -24,50 +24,50 @@ const IOV_MAX: usize = 1024;
 /// Maximum number of bytes in one sendmsg. The kernel copies them during the reactor's turn, 1 MiB
 /// in a quarter of a millisecond, and the device gets no new requests meanwhile. With 8 MiB, reads
 /// of 1 MiB were a third slower.
-const BYTES_MAX: usize = 1 << 20;
+const SEND_BYTES_MAX: usize = 1 << 20;
 /// One queued message.
 pub(crate) struct Message {
     token: Token,
     segments: Segments,
-    total: usize,
+    total_bytes: usize,
 }
 
 /// The sending side of a connection.
 #[derive(Default)]
-pub(crate) struct Sending {
+pub(crate) struct SendState {
     pub(crate) queue: VecDeque<Message>,
     /// Bytes of the front message that were already sent.
-    front_sent: usize,
+    front_sent_bytes: usize,
     /// Whether a sendmsg is in flight. It points into the messages at the front of the queue, so no
     /// message may be removed until it ends.
-    pub(crate) in_flight: bool,
+    pub(crate) has_send_in_flight: bool,
     /// Number of bytes that the sendmsg in flight covers.
-    covered: usize,
+    bytes_in_flight: usize,
     /// The connection is in the reactor's list of connections to send on.
-    listed: bool,
-    broken: Option<Errno>,
-    scratch: Option<Box<Scratch>>,
+    is_listed_for_send: bool,
+    send_error: Option<Errno>,
+    sendmsg_args: Option<Box<SendmsgArgs>>,
 }
 
-impl Sending {
+impl SendState {
     /// Whether everything was sent.
     pub(crate) fn is_done(&self) -> bool {
-        self.queue.is_empty() && !self.in_flight
+        self.queue.is_empty() && !self.has_send_in_flight
     }
 }
 
 /// The msghdr and iovecs of a sendmsg. The kernel reads them while the send is in flight, so they
 /// are boxed to keep them from moving.
-struct Scratch {
+struct SendmsgArgs {
     header: libc::msghdr,
     iov: Vec<libc::iovec>,
 }
 
-impl Scratch {
-    fn new() -> Box<Scratch> {
+impl SendmsgArgs {
+    fn new() -> Box<SendmsgArgs> {
         // SAFETY: an all-zero msghdr is a valid value of that plain C struct.
         let header: libc::msghdr = unsafe { std::mem::zeroed() };
-        Box::new(Scratch { header, iov: Vec::with_capacity(16) })
+        Box::new(SendmsgArgs { header, iov: Vec::with_capacity(16) })
     }
 }
 
@@ -91,15 +91,15 @@ impl Reactor {
                 })
         };
         let why = match self.conns.get_mut(conn.0) {
-            _ if self.stopping => Refusal::ShuttingDown,
+            _ if self.is_stopping => Refusal::ShuttingDown,
             None => Refusal::ConnClosed,
-            Some(c) if c.closing.is_some() || c.close_when_sent => Refusal::ConnClosed,
-            Some(c) if c.connecting => Refusal::NotConnected,
-            Some(c) if c.sending.broken.is_some() => Refusal::ConnClosed,
-            Some(c) if c.sending.queue.len() >= limit => Refusal::QueueFull,
+            Some(c) if c.close_reason.is_some() || c.close_when_sent => Refusal::ConnClosed,
+            Some(c) if c.is_connecting => Refusal::NotConnected,
+            Some(c) if c.send_state.send_error.is_some() => Refusal::ConnClosed,
+            Some(c) if c.send_state.queue.len() >= limit => Refusal::QueueFull,
             Some(_) if bad_range() => Refusal::BadRange,
             Some(c) => {
-                c.sending.queue.push_back(Message { token, segments, total });
+                c.send_state.queue.push_back(Message { token, segments, total_bytes: total });
                 self.list_for_sending(conn.0);
                 return Ok(());
             }
@@ -109,43 +109,47 @@ impl Reactor {
 
     fn list_for_sending(&mut self, key: Key) {
         let Some(c) = self.conns.get_mut(key) else { return };
-        if !c.sending.listed && !c.sending.in_flight {
-            c.sending.listed = true;
-            self.send_ready.push(key);
+        if !c.send_state.is_listed_for_send && !c.send_state.has_send_in_flight {
+            c.send_state.is_listed_for_send = true;
+            self.conns_to_send.push(key);
         }
     }
 
     /// Starts one send per connection that has messages and none in flight.
     pub(crate) fn flush_sends(&mut self) {
-        let list = std::mem::take(&mut self.send_ready);
+        let list = std::mem::take(&mut self.conns_to_send);
         for &key in &list {
             let Some(c) = self.conns.get_mut(key) else { continue };
-            c.sending.listed = false;
-            let s = &c.sending;
-            if s.in_flight || s.queue.is_empty() || c.closing.is_some() || s.broken.is_some() {
+            c.send_state.is_listed_for_send = false;
+            let s = &c.send_state;
+            if s.has_send_in_flight
+                || s.queue.is_empty()
+                || c.close_reason.is_some()
+                || s.send_error.is_some()
+            {
                 continue;
             }
-            if self.start(Op::Send { conn: key }).is_err() {
+            if self.start_op(Op::Send { conn: key }).is_err() {
                 // This shouldn't happen, since the table of operations has room for one send per
                 // connection. If it does, retry in the next turn.
                 self.list_for_sending(key);
                 continue;
             }
             if let Some(c) = self.conns.get_mut(key) {
-                c.sending.in_flight = true;
-                c.in_flight += 1;
+                c.send_state.has_send_in_flight = true;
+                c.ops_in_flight += 1;
             }
         }
         // Reuse the allocation, unless connections were listed in the meantime.
-        if self.send_ready.is_empty() {
-            self.send_ready = list;
-            self.send_ready.clear();
+        if self.conns_to_send.is_empty() {
+            self.conns_to_send = list;
+            self.conns_to_send.clear();
         }
     }
 
     pub(crate) fn send_done(&mut self, key: Key, res: i32) {
-        self.advance(key, res);
-        if self.conns.get(key).is_some_and(|c| c.close_when_sent && c.sending.is_done()) {
+        self.advance_send_queue(key, res);
+        if self.conns.get(key).is_some_and(|c| c.close_when_sent && c.send_state.is_done()) {
             self.begin_close(key, CloseReason::Finished);
         }
         self.end_conn_op(key);
@@ -153,80 +157,80 @@ impl Reactor {
 
     /// Removes `res` sent bytes from the front of the queue, or handles an error. Complete messages
     /// are returned as events.
-    fn advance(&mut self, key: Key, res: i32) {
+    fn advance_send_queue(&mut self, key: Key, res: i32) {
         let closing = self.is_closing(key);
         let Some(c) = self.conns.get_mut(key) else { return };
-        let s = &mut c.sending;
-        s.in_flight = false;
+        let s = &mut c.send_state;
+        s.has_send_in_flight = false;
         let mut left = res.max(0) as usize;
-        assert!(left <= s.covered, "the kernel sent more than it was given");
-        s.covered = 0;
+        assert!(left <= s.bytes_in_flight, "the kernel sent more than it was given");
+        s.bytes_in_flight = 0;
         while let Some(front) = s.queue.front() {
-            let rest = front.total - s.front_sent;
+            let rest = front.total_bytes - s.front_sent_bytes;
             if left < rest {
-                s.front_sent += left;
+                s.front_sent_bytes += left;
                 break;
             }
             left -= rest;
-            s.front_sent = 0;
+            s.front_sent_bytes = 0;
             let Some(m) = s.queue.pop_front() else { break };
-            self.ready.push(m.sent(key, Ok(())));
+            self.ready_events.push(m.into_sent_event(key, Ok(())));
         }
         let retry = matches!(Errno::from_raw(-res), Errno::EAGAIN | Errno::EINTR);
         if closing {
-            self.fail_queue(key, NetError::Closed);
+            self.fail_send_queue(key, NetError::Closed);
         } else if res < 0 && !retry {
             let errno = Errno::from_raw(-res);
             if let Some(c) = self.conns.get_mut(key) {
-                c.sending.broken = Some(errno);
+                c.send_state.send_error = Some(errno);
             }
             let close = self.conns.get(key).is_some_and(|c| c.close_when_sent);
-            self.fail_queue(key, NetError::Os(errno));
+            self.fail_send_queue(key, NetError::Os(errno));
             if close {
                 self.begin_close(key, CloseReason::Broken(errno));
             }
-        } else if !self.conns.get(key).is_some_and(|c| c.sending.queue.is_empty()) {
+        } else if !self.conns.get(key).is_some_and(|c| c.send_state.queue.is_empty()) {
             self.list_for_sending(key);
         }
     }
 
     /// Returns every queued message with `error`. Call it only while no send is in flight.
-    pub(crate) fn fail_queue(&mut self, key: Key, error: NetError) {
+    pub(crate) fn fail_send_queue(&mut self, key: Key, error: NetError) {
         let Some(c) = self.conns.get_mut(key) else { return };
-        debug_assert!(!c.sending.in_flight);
-        c.sending.front_sent = 0;
-        while let Some(m) = c.sending.queue.pop_front() {
-            self.ready.push(m.sent(key, Err(error)));
+        debug_assert!(!c.send_state.has_send_in_flight);
+        c.send_state.front_sent_bytes = 0;
+        while let Some(m) = c.send_state.queue.pop_front() {
+            self.ready_events.push(m.into_sent_event(key, Err(error)));
         }
     }
 }
 
 impl Message {
-    fn sent(self, key: Key, result: Result<(), NetError>) -> Event {
+    fn into_sent_event(self, key: Key, result: Result<(), NetError>) -> Event {
         Event::Sent { conn: ConnId(key), token: self.token, segments: self.segments, result }
     }
 }
 
 /// The submission entry for the messages that are queued on `conn` now.
-pub(crate) fn send_entry(key: Key, conn: &mut Conn, t: FixedTable) -> squeue::Entry {
-    let s = &mut conn.sending;
-    let scratch = s.scratch.get_or_insert_with(Scratch::new);
+pub(crate) fn send_entry(key: Key, conn: &mut Conn, t: FixedFileTable) -> squeue::Entry {
+    let s = &mut conn.send_state;
+    let scratch = s.sendmsg_args.get_or_insert_with(SendmsgArgs::new);
     scratch.iov.clear();
-    let mut skip = s.front_sent;
+    let mut skip = s.front_sent_bytes;
     let mut covered = 0;
     for m in &s.queue {
-        if scratch.iov.len() >= IOV_MAX || covered >= BYTES_MAX {
+        if scratch.iov.len() >= IOV_MAX || covered >= SEND_BYTES_MAX {
             break;
         }
-        let room = BYTES_MAX - covered;
-        let got = gather(m.segments.as_slice(), skip, IOV_MAX, room, &mut scratch.iov);
+        let room = SEND_BYTES_MAX - covered;
+        let got = gather_iovecs(m.segments.as_slice(), skip, IOV_MAX, room, &mut scratch.iov);
         covered += got;
-        if got < m.total - skip {
+        if got < m.total_bytes - skip {
             break;
         }
         skip = 0;
     }
-    s.covered = covered;
+    s.bytes_in_flight = covered;
     scratch.header.msg_iov = scratch.iov.as_mut_ptr();
     scratch.header.msg_iovlen = scratch.iov.len();
     let header: *const libc::msghdr = &raw const scratch.header;

@@ -17,20 +17,20 @@ use crate::sys;
 /// One combination of io_uring setup flags to try. `missing_flags` names what it lacks compared
 /// with the best combination.
 struct FlagSet {
-    lost: &'static str,
+    missing_flags: &'static str,
     no_sqarray: bool,
-    defer: bool,
+    defer_taskrun: bool,
 }
 
 const FLAG_SETS: [FlagSet; 3] = [
-    FlagSet { lost: "", no_sqarray: true, defer: true },
+    FlagSet { missing_flags: "", no_sqarray: true, defer_taskrun: true },
     // NO_SQARRAY came with Linux 6.6.
-    FlagSet { lost: "NO_SQARRAY (Linux 6.6)", no_sqarray: false, defer: true },
+    FlagSet { missing_flags: "NO_SQARRAY (Linux 6.6)", no_sqarray: false, defer_taskrun: true },
     // SINGLE_ISSUER and DEFER_TASKRUN came with 6.0 and 6.1.
-    FlagSet { lost: "DEFER_TASKRUN (Linux 6.1)", no_sqarray: false, defer: false },
+    FlagSet { missing_flags: "DEFER_TASKRUN (Linux 6.1)", no_sqarray: false, defer_taskrun: false },
 ];
 
-pub(crate) struct Built {
+pub(crate) struct RingSetup {
     pub(crate) ring: Ring,
     pub(crate) arena: Arena,
     pub(crate) warnings: Vec<SetupWarning>,
@@ -38,7 +38,7 @@ pub(crate) struct Built {
 
 /// Creates the io_uring and the buffer arena, and registers them. Tries the flag combinations in
 /// `FLAG_SETS` from index `first` on, which is 0 except in tests.
-pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
+pub(crate) fn build(cfg: &Config, first: usize) -> Result<RingSetup, SetupError> {
     cfg.check().map_err(SetupError::Config)?;
     let plan = layout::plan(cfg)
         .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
@@ -61,7 +61,7 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
 
     // Limit io_uring's kernel worker threads: four for regular files and fdatasync (bounded work),
     // and one for sockets (unbounded work).
-    optional(
+    warn_if_failed(
         "bounding the io-wq workers",
         uring.submitter().register_iowq_max_workers(&mut [4, 1]),
         &mut warnings,
@@ -84,10 +84,10 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
         registered_fd,
         no_iowait: uring.params().is_feature_no_iowait(),
         has_writev_fixed: supports(opcode::WritevFixed::CODE),
-        fixed_buffers,
+        has_registered_arena: fixed_buffers,
         uring,
     };
-    Ok(Built { ring, arena, warnings })
+    Ok(RingSetup { ring, arena, warnings })
 }
 
 /// Checks that the io_uring for this configuration can be created, without allocating the buffer
@@ -103,7 +103,7 @@ fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static s
     for flag_set in flag_sets {
         let mut builder = builder(cfg);
         builder.setup_taskrun_flag();
-        if flag_set.defer {
+        if flag_set.defer_taskrun {
             builder.setup_single_issuer().setup_defer_taskrun();
         } else {
             builder.setup_coop_taskrun();
@@ -111,13 +111,13 @@ fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static s
         if flag_set.no_sqarray {
             builder.setup_no_sqarray();
         }
-        match finish(&builder, cfg) {
-            Ok(ring) => return Ok((ring, flag_set.lost)),
+        match build_ring(&builder, cfg) {
+            Ok(ring) => return Ok((ring, flag_set.missing_flags)),
             Err(Errno::EINVAL) => last = Errno::EINVAL,
-            Err(errno) => return Err(explain("setting up the ring", errno, cfg)),
+            Err(errno) => return Err(explain_setup_error("setting up the ring", errno, cfg)),
         }
     }
-    Err(explain("setting up the ring", last, cfg))
+    Err(explain_setup_error("setting up the ring", last, cfg))
 }
 
 /// Returns an io_uring builder with the settings that all flag combinations share.
@@ -127,7 +127,7 @@ fn builder(cfg: &Config) -> io_uring::Builder {
     builder
 }
 
-fn finish(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errno> {
+fn build_ring(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errno> {
     match builder.build(cfg.entries) {
         // Without NODROP (5.5) completions could be lost; without EXT_ARG (5.11) a turn
         // could not time out.
@@ -148,7 +148,7 @@ fn register_files(uring: &IoUring, cfg: &Config) -> Result<(), SetupError> {
         Ok(()) => Ok(()),
         Err(e) => Err(match errno_of(&e) {
             Errno::EMFILE => SetupError::OpenFiles { wanted, limit },
-            errno => explain("registering the file table", errno, cfg),
+            errno => explain_setup_error("registering the file table", errno, cfg),
         }),
     }
 }
@@ -157,7 +157,7 @@ fn register_files(uring: &IoUring, cfg: &Config) -> Result<(), SetupError> {
 fn register_arena(uring: &IoUring, arena: &Arena, warnings: &mut Vec<SetupWarning>) -> bool {
     // SAFETY: the entries cover exactly the arena's mapping. The reactor owns ring and arena, drops
     // the ring first, and the kernel pins the pages of a registered buffer until then.
-    let result = unsafe { uring.submitter().register_buffers(&arena.entries()) };
+    let result = unsafe { uring.submitter().register_buffers(&arena.registration_iovecs()) };
     match result {
         Ok(()) => true,
         Err(e) => {
@@ -171,7 +171,7 @@ fn register_arena(uring: &IoUring, arena: &Arena, warnings: &mut Vec<SetupWarnin
     }
 }
 
-fn optional(what: &'static str, result: io::Result<()>, warnings: &mut Vec<SetupWarning>) {
+fn warn_if_failed(what: &'static str, result: io::Result<()>, warnings: &mut Vec<SetupWarning>) {
     if let Err(e) = result {
         warnings.push(SetupWarning::Optional { what, errno: errno_of(&e) });
     }
@@ -188,7 +188,7 @@ fn errno_of(e: &io::Error) -> Errno {
 }
 
 /// Turns the kernel's error into a message that says what to do.
-pub(crate) fn explain(what: &'static str, errno: Errno, cfg: &Config) -> SetupError {
+pub(crate) fn explain_setup_error(what: &'static str, errno: Errno, cfg: &Config) -> SetupError {
     match errno {
         Errno::ENOMEM => {
             // Estimate the locked memory needed: 64 bytes per submission entry, 16 per completion
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn each_refusal_names_a_remedy() {
         let cfg = Config::default();
-        let text = |errno| explain("setting up the ring", errno, &cfg).to_string();
+        let text = |errno| explain_setup_error("setting up the ring", errno, &cfg).to_string();
         for word in ["memlock limit is", "KiB are needed", "ulimit -l", "LimitMEMLOCK=infinity"] {
             assert!(text(Errno::ENOMEM).contains(word), "{}", text(Errno::ENOMEM));
         }

@@ -42,9 +42,9 @@ fn settle(reactor: &mut Reactor) {
 
 /// Completes the one runnable operation in place of the kernel.
 fn forge(reactor: &mut Reactor, res: i32) -> Key {
-    let key = reactor.runnable.pop_front().unwrap();
-    assert!(reactor.runnable.is_empty());
-    reactor.complete(key, res, 0);
+    let key = reactor.ops_to_submit.pop_front().unwrap();
+    assert!(reactor.ops_to_submit.is_empty());
+    reactor.complete_op(key, res, 0);
     key
 }
 
@@ -147,7 +147,7 @@ fn eagain_and_eintr_are_retried_here_but_not_for_ever() {
 
     settle(&mut reactor);
     reactor.read(file, Token(2), buf, 0..4096, 0).unwrap();
-    while !reactor.runnable.is_empty() {
+    while !reactor.ops_to_submit.is_empty() {
         forge(&mut reactor, -libc::EAGAIN);
     }
     let Event::Read { result, .. } = next(&mut reactor) else { panic!() };
@@ -194,8 +194,8 @@ fn a_partial_send_is_continued_at_every_byte() {
         }
         // Build the real entry, which sets the covered length, then complete it here.
         reactor.flush_sends();
-        let key = *reactor.runnable.front().unwrap();
-        let _ = reactor.entry(key);
+        let key = *reactor.ops_to_submit.front().unwrap();
+        let _ = reactor.submission_entry(key);
         forge(&mut reactor, if cut == 0 { -libc::EAGAIN } else { cut as i32 });
         let mut got = Vec::new();
         let mut tokens = Vec::new();

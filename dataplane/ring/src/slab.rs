@@ -29,31 +29,31 @@ struct Entry<T> {
 /// once.
 pub(crate) struct Slab<T> {
     entries: Vec<Entry<T>>,
-    free: Vec<u32>,
+    free_indexes: Vec<u32>,
 }
 
 impl<T> Slab<T> {
     pub(crate) fn new(capacity: u32) -> Self {
         let entries =
             (0..capacity).map(|_| Entry { generation: 1, value: None }).collect::<Vec<_>>();
-        Slab { entries, free: (0..capacity).rev().collect() }
+        Slab { entries, free_indexes: (0..capacity).rev().collect() }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.entries.len() - self.free.len()
+        self.entries.len() - self.free_indexes.len()
     }
 
-    pub(crate) fn room(&self) -> usize {
-        self.free.len()
+    pub(crate) fn free_count(&self) -> usize {
+        self.free_indexes.len()
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.free.is_empty()
+        self.free_indexes.is_empty()
     }
 
     /// Inserts a value and returns its key. If the slab is full, returns the value as the error.
     pub(crate) fn insert(&mut self, value: T) -> Result<Key, T> {
-        let Some(index) = self.free.pop() else { return Err(value) };
+        let Some(index) = self.free_indexes.pop() else { return Err(value) };
         let entry = &mut self.entries[index as usize];
         debug_assert!(entry.value.is_none());
         entry.value = Some(value);
@@ -79,7 +79,7 @@ impl<T> Slab<T> {
         let value = entry.value.take()?;
         // Generation 0 is never used, so an all-zero id is never valid.
         entry.generation = entry.generation.checked_add(1).unwrap_or(1);
-        self.free.push(key.index);
+        self.free_indexes.push(key.index);
         Some(value)
     }
 

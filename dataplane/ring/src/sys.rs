@@ -134,15 +134,15 @@ pub(crate) fn tcp_socket(addr: &std::net::SocketAddr) -> Result<OwnedFd, Errno> 
 }
 
 /// Two MiB, the size and alignment of a huge page.
-pub(crate) const HUGE: usize = 2 << 20;
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Private anonymous zeroed memory, aligned to [`HUGE`], unmapped on drop.
+/// Private anonymous zeroed memory, aligned to [`HUGE_PAGE_BYTES`], unmapped on drop.
 pub(crate) struct Mapping {
     base: NonNull<u8>,
     len: usize,
-    raw: *mut libc::c_void,
-    raw_len: usize,
-    huge: bool,
+    mmap_address: *mut libc::c_void,
+    mmap_len: usize,
+    has_huge_pages: bool,
 }
 
 // SAFETY: a mapping is plain memory owned by this value. `Arena` controls the access to its parts:
@@ -157,7 +157,7 @@ impl Mapping {
     /// Maps `len` bytes, rounded up to whole huge pages. Uses reserved huge pages if there are
     /// enough, else transparent ones if the kernel allows them.
     pub(crate) fn new(len: usize) -> Result<Mapping, Errno> {
-        let len = len.max(1).next_multiple_of(HUGE);
+        let len = len.max(1).next_multiple_of(HUGE_PAGE_BYTES);
         let map = |bytes: usize, extra: libc::c_int| {
             // SAFETY: a fresh anonymous mapping at an address of the kernel's choice aliases
             // nothing.
@@ -175,9 +175,9 @@ impl Mapping {
         };
         let (raw, raw_len, reserved) = match map(len, libc::MAP_HUGETLB) {
             Ok(p) => (p, len, true),
-            Err(_) => (map(len + HUGE, 0)?, len + HUGE, false),
+            Err(_) => (map(len + HUGE_PAGE_BYTES, 0)?, len + HUGE_PAGE_BYTES, false),
         };
-        let pad = (raw as usize).wrapping_neg() % HUGE;
+        let pad = (raw as usize).wrapping_neg() % HUGE_PAGE_BYTES;
         let Some(base) = NonNull::new(raw.cast::<u8>().wrapping_add(pad)) else {
             return Err(Errno::ENOMEM);
         };
@@ -190,17 +190,18 @@ impl Mapping {
         // fork would give the parent another page than the one in flight.
         advise(libc::MADV_DONTFORK);
         let huge = reserved || advise(libc::MADV_HUGEPAGE);
-        Ok(Mapping { base, len, raw, raw_len, huge })
+        Ok(Mapping { base, len, mmap_address: raw, mmap_len: raw_len, has_huge_pages: huge })
     }
 }
 
 #[cfg(not(miri))]
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: `raw`/`raw_len` are exactly what mmap gave, unmapped once. Every `Buf` keeps the
-        // arena alive, and an operation in flight owns its `Buf`, so the memory isn't in use now.
+        // SAFETY: the address and length are exactly what mmap gave, unmapped once. Every `Buf`
+        // keeps the arena alive, and an operation in flight owns its `Buf`, so the memory isn't in
+        // use now.
         unsafe {
-            libc::munmap(self.raw, self.raw_len);
+            libc::munmap(self.mmap_address, self.mmap_len);
         }
     }
 }
@@ -210,15 +211,15 @@ impl Drop for Mapping {
 #[cfg(miri)]
 impl Mapping {
     pub(crate) fn new(len: usize) -> Result<Mapping, Errno> {
-        let len = len.max(1).next_multiple_of(HUGE);
+        let len = len.max(1).next_multiple_of(HUGE_PAGE_BYTES);
         // SAFETY: the layout has a size of at least one huge page.
         let raw = unsafe { std::alloc::alloc_zeroed(Mapping::layout(len)) };
         let base = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
-        Ok(Mapping { base, len, raw: raw.cast(), raw_len: len, huge: false })
+        Ok(Mapping { base, len, mmap_address: raw.cast(), mmap_len: len, has_huge_pages: false })
     }
 
     fn layout(len: usize) -> std::alloc::Layout {
-        std::alloc::Layout::from_size_align(len, HUGE).expect("whole huge pages")
+        std::alloc::Layout::from_size_align(len, HUGE_PAGE_BYTES).expect("whole huge pages")
     }
 }
 
@@ -226,7 +227,7 @@ impl Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: allocated in `new` with this very layout, freed once.
-        unsafe { std::alloc::dealloc(self.raw.cast(), Mapping::layout(self.raw_len)) }
+        unsafe { std::alloc::dealloc(self.mmap_address.cast(), Mapping::layout(self.mmap_len)) }
     }
 }
 
@@ -240,6 +241,6 @@ impl Mapping {
     }
 
     pub(crate) fn is_huge(&self) -> bool {
-        self.huge
+        self.has_huge_pages
     }
 }

@@ -14,7 +14,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use flags::Flags;
 
-struct Shared {
+struct WakerState {
     flags: Flags,
     eventfd: EventFd,
 }
@@ -22,7 +22,7 @@ struct Shared {
 /// Wakes one reactor from any thread: its current or next turn ends with [`crate::Event::Woken`].
 #[derive(Clone)]
 pub struct Waker {
-    shared: Arc<Shared>,
+    shared: Arc<WakerState>,
 }
 
 impl std::fmt::Debug for Waker {
@@ -36,7 +36,7 @@ impl Waker {
         // Blocking on purpose: for a non-blocking descriptor, io_uring would return EAGAIN instead
         // of waiting. A write blocks only after 2^64 unread wake-ups.
         let eventfd = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC)?;
-        Ok(Waker { shared: Arc::new(Shared { flags: Flags::new(), eventfd }) })
+        Ok(Waker { shared: Arc::new(WakerState { flags: Flags::new(), eventfd }) })
     }
 
     /// Ends the reactor's sleep, or prevents it, with a `Woken` event. Cheap while the core is
@@ -63,8 +63,8 @@ impl Waker {
     }
 
     /// Returns whether a wake-up is pending, and clears it.
-    pub(crate) fn take(&self) -> bool {
-        self.shared.flags.take()
+    pub(crate) fn take_pending_wake(&self) -> bool {
+        self.shared.flags.take_pending_wake()
     }
 
     pub(crate) fn fd(&self) -> RawFd {
@@ -164,7 +164,7 @@ mod tests {
             let (mut taken, mut sum) = (0, 0);
             while taken < SENDERS * each {
                 sleep(&waker);
-                if waker.take() {
+                if waker.take_pending_wake() {
                     while let Some(message) = rx.try_recv() {
                         (taken, sum) = (taken + 1, sum + *message);
                     }

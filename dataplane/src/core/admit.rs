@@ -5,7 +5,7 @@
 //! store itself checks the minimum write generation, whether the placement group is frozen, and
 //! whether the write is a duplicate.
 
-use super::placement::{Claim, Refusal};
+use super::placement::{PlacementClaim, Refusal};
 use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::{
@@ -14,9 +14,9 @@ use ebb_dataplane_protocol::{
 use std::sync::Arc;
 
 /// A client's read or write that passed the checks of placement, grant and file layout.
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedRequest {
     pub(crate) context: DataContext,
-    pub(crate) claim: Claim,
+    pub(crate) claim: PlacementClaim,
     pub(crate) layout: Arc<FileLayout>,
 }
 
@@ -28,7 +28,7 @@ impl<B: Buffer> Core<B> {
         peer: PeerInfo,
         context: DataContext,
         write: bool,
-    ) -> Result<Admitted, Refusal> {
+    ) -> Result<AdmittedRequest, Refusal> {
         let end = header.chunk.start() + u64::from(header.offset) + u64::from(header.length);
         if header.length == 0
             || end > FILE_BYTES_MAX
@@ -40,7 +40,7 @@ impl<B: Buffer> Core<B> {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::Forbidden));
         }
-        let claim = Claim {
+        let claim = PlacementClaim {
             inode: header.inode,
             chunk: header.chunk,
             pg: header.pg,
@@ -48,7 +48,7 @@ impl<B: Buffer> Core<B> {
             map_version: context.map_version,
         };
         let since = self.placement.admit(&claim, write, self.now_ms)?;
-        if self.dropped.peek(&header.inode).is_some() {
+        if self.dropped_inodes.peek(&header.inode).is_some() {
             return Err(Refusal::of(Status::StaleLayout));
         }
         let Some(held) = self.grants.grant(header.inode, context.session) else {
@@ -64,7 +64,8 @@ impl<B: Buffer> Core<B> {
         let Some(layout) = self.grants.layout(header.inode) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        if context.layout_version < layout.version || !self.is_current(header.inode, &layout) {
+        if context.layout_version < layout.version || !self.is_layout_current(header.inode, &layout)
+        {
             return Err(Refusal::of(Status::StaleLayout));
         }
         if context.layout_version > layout.version {
@@ -75,7 +76,7 @@ impl<B: Buffer> Core<B> {
         } else if context.content != layout.content {
             return Err(Refusal::of(Status::StaleLayout));
         }
-        Ok(Admitted { context, claim, layout })
+        Ok(AdmittedRequest { context, claim, layout })
     }
 
     fn admit_write(

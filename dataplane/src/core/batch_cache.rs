@@ -14,62 +14,62 @@ use std::sync::Arc;
 const BATCH_CACHE_BYTES_MAX: usize = 32 << 20;
 /// When the cached journal batches reach this many bytes, the core starts moving their file data
 /// from the journal to data blocks.
-const MOVE_AT_BYTES: usize = BATCH_CACHE_BYTES_MAX / 2;
+const RELOCATION_THRESHOLD_BYTES: usize = BATCH_CACHE_BYTES_MAX / 2;
 
 /// Recently written journal batches, kept in memory and indexed by their device offset.
 #[derive(Debug, Default)]
 pub(crate) struct BatchCache {
     /// Journal batches whose file data is not being moved to data blocks yet, by device offset.
-    fresh: BTreeMap<u64, Arc<AlignedBuf>>,
+    new_batches: BTreeMap<u64, Arc<AlignedBuf>>,
     /// Journal batches whose file data is being moved to data blocks now, by device offset.
-    moving: BTreeMap<u64, Arc<AlignedBuf>>,
-    bytes: usize,
+    relocating_batches: BTreeMap<u64, Arc<AlignedBuf>>,
+    cached_bytes: usize,
 }
 
 impl BatchCache {
     /// Adds a durable journal batch to the cache, unless that would exceed the cache's size limit.
-    pub(crate) fn keep(&mut self, offset: u64, bytes: Arc<AlignedBuf>) {
+    pub(crate) fn insert_batch(&mut self, offset: u64, bytes: Arc<AlignedBuf>) {
         // The journal is circular, so this batch has overwritten older batches on the device. Drop
         // their stale copies from the cache.
         let end = offset + bytes.len() as u64;
-        for map in [&mut self.fresh, &mut self.moving] {
+        for map in [&mut self.new_batches, &mut self.relocating_batches] {
             while let Some((at, old)) = map.range(..end).next_back()
                 && at + old.len() as u64 > offset
             {
                 let at = *at;
                 let old = map.remove(&at);
-                self.bytes -= old.map_or(0, |b| b.len());
+                self.cached_bytes -= old.map_or(0, |b| b.len());
             }
         }
-        if self.bytes + bytes.len() <= BATCH_CACHE_BYTES_MAX {
-            self.bytes += bytes.len();
-            self.fresh.insert(offset, bytes);
+        if self.cached_bytes + bytes.len() <= BATCH_CACHE_BYTES_MAX {
+            self.cached_bytes += bytes.len();
+            self.new_batches.insert(offset, bytes);
         }
     }
 
     /// Whether the cache is full enough that file data should now be moved from the journal to data
     /// blocks.
     pub(crate) fn needs_relocation(&self) -> bool {
-        self.moving.is_empty() && self.bytes >= MOVE_AT_BYTES
+        self.relocating_batches.is_empty() && self.cached_bytes >= RELOCATION_THRESHOLD_BYTES
     }
 
     /// Records that file data starts moving from the journal to data blocks. The relocation covers
     /// all batches that are cached now.
-    pub(crate) fn relocation_began(&mut self) {
-        self.moving.append(&mut self.fresh);
+    pub(crate) fn begin_relocation(&mut self) {
+        self.relocating_batches.append(&mut self.new_batches);
     }
 
     /// Drops the cached journal batches whose file data has now been moved to data blocks.
-    pub(crate) fn relocation_ended(&mut self) {
-        let gone: usize = self.moving.values().map(|b| b.len()).sum();
-        self.moving.clear();
-        self.bytes -= gone;
+    pub(crate) fn end_relocation(&mut self) {
+        let gone: usize = self.relocating_batches.values().map(|b| b.len()).sum();
+        self.relocating_batches.clear();
+        self.cached_bytes -= gone;
     }
 
     /// Returns `len` journal bytes at device offset `offset`, if one cached batch contains all of
     /// them.
     pub(crate) fn get(&self, offset: u64, len: usize) -> Option<&[u8]> {
-        [&self.moving, &self.fresh].into_iter().find_map(|map| {
+        [&self.relocating_batches, &self.new_batches].into_iter().find_map(|map| {
             let (at, batch) = map.range(..=offset).next_back()?;
             let from = (offset - at) as usize;
             batch.get(from..from + len)
@@ -91,22 +91,22 @@ mod tests {
     fn overwritten_batches_are_not_given_out() {
         let mut kept = BatchCache::default();
         for i in 0..10u64 {
-            kept.keep(i * 8192, batch(i as u8, 2));
+            kept.insert_batch(i * 8192, batch(i as u8, 2));
         }
-        kept.relocation_began();
-        kept.keep(80 * 1024, batch(77, 1));
+        kept.begin_relocation();
+        kept.insert_batch(80 * 1024, batch(77, 1));
         assert_eq!(kept.get(3 * 8192 + 4096, 4096).map(|b| b[0]), Some(3));
         assert_eq!(kept.get(3 * 8192 + 4096, 8192), None, "the batch is shorter");
         // Overwrites the second half of one batch, a whole one, and the first half of a third.
-        kept.keep(4096, batch(99, 4));
+        kept.insert_batch(4096, batch(99, 4));
         assert_eq!(kept.get(0, 4096), None);
         assert_eq!(kept.get(8192, 8192).map(|b| b[0]), Some(99));
         assert_eq!(kept.get(16384 + 4096, 4096), None);
         assert_eq!(kept.get(3 * 8192, 4096).map(|b| b[0]), Some(3));
-        kept.relocation_ended();
+        kept.end_relocation();
         assert_eq!(kept.get(3 * 8192, 4096), None, "the pass moved it");
         assert_eq!(kept.get(80 * 1024, 4096).map(|b| b[0]), Some(77), "it came later");
-        assert_eq!(kept.bytes, 5 * 4096);
+        assert_eq!(kept.cached_bytes, 5 * 4096);
     }
 
     #[test]
@@ -114,14 +114,14 @@ mod tests {
         let mut kept = BatchCache::default();
         let size = 1 << 20;
         for i in 0..64u64 {
-            kept.keep(i * size, batch(i as u8, size as usize / 4096));
-            assert!(kept.bytes <= BATCH_CACHE_BYTES_MAX);
-            assert_eq!(kept.needs_relocation(), kept.bytes >= MOVE_AT_BYTES);
+            kept.insert_batch(i * size, batch(i as u8, size as usize / 4096));
+            assert!(kept.cached_bytes <= BATCH_CACHE_BYTES_MAX);
+            assert_eq!(kept.needs_relocation(), kept.cached_bytes >= RELOCATION_THRESHOLD_BYTES);
         }
         assert!(kept.get(0, 4096).is_some() && kept.get(63 * size, 4096).is_none());
-        kept.relocation_began();
+        kept.begin_relocation();
         assert!(!kept.needs_relocation(), "a pass runs");
-        kept.relocation_ended();
-        assert_eq!(kept.bytes, 0);
+        kept.end_relocation();
+        assert_eq!(kept.cached_bytes, 0);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A copy is found by its block's device offset. The device writes a block once between its
 //! allocation and its release, so a copy is right until the next write at that offset. Every
-//! command that writes calls [`Dram::forget`] first. Each use also compares the copy's checksum
-//! with the index. The tier holds copies only: whatever it loses is read from the device.
+//! command that writes calls [`Dram::invalidate_range`] first. Each use also compares the copy's
+//! checksum with the index. The tier holds copies only: whatever it loses is read from the device.
 //!
 //! **Admission.** Making a copy costs as much CPU as it saves later, so a scan would pay for
 //! nothing. Therefore the first read of a block only puts its number into a table of recent reads,
@@ -20,10 +20,10 @@ use std::sync::Arc;
 
 /// Number of recently read block numbers that each slot of the `recent_reads` table holds. That
 /// table has about as many slots as the tier has blocks.
-const SEEN_WAYS: usize = 4;
+const RECENT_READS_PER_SLOT: usize = 4;
 /// Maximum value of a cached block's use counter: the number of times that the block can escape
 /// eviction without a new use.
-const USES_MAX: u8 = 3;
+const USE_COUNT_MAX: u8 = 3;
 
 /// Hashes block numbers.
 #[derive(Default)]
@@ -45,9 +45,9 @@ impl Hasher for BlockHasher {
 }
 
 struct Entry<B> {
-    block: u32,
+    block_number: u32,
     crc: u32,
-    uses: u8,
+    use_count: u8,
     /// The cached copy of the block. `None`: the entry is free.
     data: Option<Arc<B>>,
 }
@@ -56,17 +56,17 @@ struct Entry<B> {
 pub(crate) struct Dram<B> {
     entries: Vec<Entry<B>>,
     #[expect(clippy::disallowed_types, reason = "`BlockHasher` has no seed")]
-    index: std::collections::HashMap<u32, u32, BuildHasherDefault<BlockHasher>>,
-    free: Vec<u32>,
-    hand: usize,
-    max: usize,
+    entry_by_block: std::collections::HashMap<u32, u32, BuildHasherDefault<BlockHasher>>,
+    free_entries: Vec<u32>,
+    clock_hand: usize,
+    entries_max: usize,
     /// The table of recently read blocks, indexed by the low bits of the block number; each slot
     /// has the newest first. A value is the block number + 1, or 0 if unused.
-    seen: Vec<[u32; SEEN_WAYS]>,
+    recent_reads: Vec<[u32; RECENT_READS_PER_SLOT]>,
 }
 
 /// Returns the number of the block at a device offset.
-fn number(offset: u64) -> u32 {
+fn block_number_at(offset: u64) -> u32 {
     (offset / BLOCK as u64) as u32
 }
 
@@ -77,39 +77,39 @@ impl<B: Buffer> Dram<B> {
         let seen = if max == 0 { 0 } else { max.next_power_of_two() };
         Self {
             entries: Vec::new(),
-            index: Default::default(),
-            free: Vec::new(),
-            hand: 0,
-            max,
-            seen: vec![[0; SEEN_WAYS]; seen],
+            entry_by_block: Default::default(),
+            free_entries: Vec::new(),
+            clock_hand: 0,
+            entries_max: max,
+            recent_reads: vec![[0; RECENT_READS_PER_SLOT]; seen],
         }
     }
 
     /// Returns the number of bytes that the cached blocks take.
     pub(crate) fn bytes(&self) -> u64 {
-        self.index.len() as u64 * BLOCK as u64
+        self.entry_by_block.len() as u64 * BLOCK as u64
     }
 
     /// Returns the cached copy of the block at device offset `offset`, if the copy has checksum
     /// `crc`.
     pub(crate) fn get(&mut self, offset: u64, crc: u32) -> Option<&Arc<B>> {
-        let at = *self.index.get(&number(offset))?;
+        let at = *self.entry_by_block.get(&block_number_at(offset))?;
         let entry = &mut self.entries[at as usize];
         if entry.crc != crc {
             debug_assert!(false, "a copy outlived its block");
             return None;
         }
-        entry.uses = (entry.uses + 1).min(USES_MAX);
+        entry.use_count = (entry.use_count + 1).min(USE_COUNT_MAX);
         entry.data.as_ref()
     }
 
     /// Whether the cache has all consecutive blocks from device offset `offset` on, one for each
     /// checksum in `crcs`.
-    pub(crate) fn has_all(&self, offset: u64, crcs: &[u32]) -> bool {
-        let first = number(offset);
-        !self.index.is_empty()
+    pub(crate) fn has_all_blocks(&self, offset: u64, crcs: &[u32]) -> bool {
+        let first = block_number_at(offset);
+        !self.entry_by_block.is_empty()
             && (first..).zip(crcs).all(|(block, crc)| {
-                let Some(at) = self.index.get(&block) else { return false };
+                let Some(at) = self.entry_by_block.get(&block) else { return false };
                 let same = self.entries[*at as usize].crc == *crc;
                 debug_assert!(same, "a copy outlived its block");
                 same
@@ -118,71 +118,79 @@ impl<B: Buffer> Dram<B> {
 
     /// Records that a block was read from the device and verified. Caches the block if it was also
     /// read recently before.
-    pub(crate) fn read(&mut self, offset: u64, crc: u32, bytes: &[u8], from: &mut dyn Buffers<B>) {
-        if self.max == 0 {
+    pub(crate) fn record_device_read(
+        &mut self,
+        offset: u64,
+        crc: u32,
+        bytes: &[u8],
+        from: &mut dyn Buffers<B>,
+    ) {
+        if self.entries_max == 0 {
             return;
         }
-        let block = number(offset);
-        let mask = self.seen.len() - 1;
-        let seen = &mut self.seen[block as usize & mask];
+        let block = block_number_at(offset);
+        let mask = self.recent_reads.len() - 1;
+        let seen = &mut self.recent_reads[block as usize & mask];
         let name = block.wrapping_add(1);
         if !seen.contains(&name) {
             seen.rotate_right(1);
             seen[0] = name;
             return;
         }
-        if !self.index.contains_key(&block) {
-            self.keep(block, crc, bytes, from);
+        if !self.entry_by_block.contains_key(&block) {
+            self.insert_copy(block, crc, bytes, from);
         }
     }
 
-    fn keep(&mut self, block: u32, crc: u32, bytes: &[u8], from: &mut dyn Buffers<B>) {
-        let at = match self.free.pop() {
+    fn insert_copy(&mut self, block: u32, crc: u32, bytes: &[u8], from: &mut dyn Buffers<B>) {
+        let at = match self.free_entries.pop() {
             Some(at) => at,
-            None if self.entries.len() < self.max => {
-                self.entries.push(Entry { block: 0, crc: 0, uses: 0, data: None });
+            None if self.entries.len() < self.entries_max => {
+                self.entries.push(Entry { block_number: 0, crc: 0, use_count: 0, data: None });
                 (self.entries.len() - 1) as u32
             }
-            None => self.make_room(),
+            None => self.evict_one_entry(),
         };
         // Getting a buffer can fail even after an eviction, because a reply may still be sent from
         // the evicted block's buffer. The block is then not cached.
         let Some(mut buf) = from.take(BLOCK, Purpose::Dram) else {
-            self.free.push(at);
+            self.free_entries.push(at);
             return;
         };
         buf.bytes_mut()[..BLOCK].copy_from_slice(bytes);
-        self.entries[at as usize] = Entry { block, crc, uses: 0, data: Some(Arc::new(buf)) };
-        self.index.insert(block, at);
+        self.entries[at as usize] =
+            Entry { block_number: block, crc, use_count: 0, data: Some(Arc::new(buf)) };
+        self.entry_by_block.insert(block, at);
     }
 
     /// Evicts one rarely used block by the clock algorithm, and returns the index of its entry.
     /// Call this only when no entry is free.
-    fn make_room(&mut self) -> u32 {
+    fn evict_one_entry(&mut self) -> u32 {
         loop {
-            let at = self.hand;
-            self.hand = (self.hand + 1) % self.entries.len();
+            let at = self.clock_hand;
+            self.clock_hand = (self.clock_hand + 1) % self.entries.len();
             let entry = &mut self.entries[at];
-            if entry.uses == 0 {
+            if entry.use_count == 0 {
                 entry.data = None;
-                self.index.remove(&entry.block);
+                self.entry_by_block.remove(&entry.block_number);
                 return at as u32;
             }
-            entry.uses -= 1;
+            entry.use_count -= 1;
         }
     }
 
     /// Drops the cached blocks that overlap a byte range of the device, because the range is about
     /// to be overwritten.
-    pub(crate) fn forget(&mut self, offset: u64, bytes: usize) {
-        if self.index.is_empty() {
+    pub(crate) fn invalidate_range(&mut self, offset: u64, bytes: usize) {
+        if self.entry_by_block.is_empty() {
             return;
         }
-        let blocks: Range<u32> = number(offset)..number(offset + bytes as u64 + (BLOCK as u64 - 1));
+        let blocks: Range<u32> =
+            block_number_at(offset)..block_number_at(offset + bytes as u64 + (BLOCK as u64 - 1));
         for block in blocks {
-            if let Some(at) = self.index.remove(&block) {
+            if let Some(at) = self.entry_by_block.remove(&block) {
                 self.entries[at as usize].data = None;
-                self.free.push(at);
+                self.free_entries.push(at);
             }
         }
     }
@@ -215,18 +223,20 @@ mod tests {
             assert_eq!(copy.bytes()[..4], n.to_le_bytes());
             return true;
         }
-        dram.read(offset, n, &block_of(n), &mut Heap);
+        dram.record_device_read(offset, n, &block_of(n), &mut Heap);
         false
     }
 
     fn check(dram: &Dram<AlignedBuf>) {
-        assert!(dram.index.len() <= dram.max && dram.entries.len() <= dram.max);
-        assert_eq!(dram.index.len() + dram.free.len(), dram.entries.len());
-        for (block, at) in &dram.index {
+        assert!(
+            dram.entry_by_block.len() <= dram.entries_max && dram.entries.len() <= dram.entries_max
+        );
+        assert_eq!(dram.entry_by_block.len() + dram.free_entries.len(), dram.entries.len());
+        for (block, at) in &dram.entry_by_block {
             let entry = &dram.entries[*at as usize];
-            assert!(entry.block == *block && entry.data.is_some());
+            assert!(entry.block_number == *block && entry.data.is_some());
         }
-        assert!(dram.free.iter().all(|at| dram.entries[*at as usize].data.is_none()));
+        assert!(dram.free_entries.iter().all(|at| dram.entries[*at as usize].data.is_none()));
     }
 
     #[test]
@@ -235,9 +245,12 @@ mod tests {
         assert!(!access(&mut dram, 7));
         assert!(!access(&mut dram, 7));
         assert!(access(&mut dram, 7));
-        assert!(dram.has_all(7 * BLOCK as u64, &[7]) && !dram.has_all(7 * BLOCK as u64, &[7, 8]));
+        assert!(
+            dram.has_all_blocks(7 * BLOCK as u64, &[7])
+                && !dram.has_all_blocks(7 * BLOCK as u64, &[7, 8])
+        );
         let held = dram.get(7 * BLOCK as u64, 7).cloned().expect("here");
-        dram.forget(6 * BLOCK as u64, 2 * BLOCK);
+        dram.invalidate_range(6 * BLOCK as u64, 2 * BLOCK);
         assert!(!access(&mut dram, 7), "its block was written");
         assert_eq!(held.bytes()[..4], 7u32.to_le_bytes(), "a reader keeps its copy");
         check(&dram);
@@ -259,7 +272,7 @@ mod tests {
         for step in 0..50_000u32 {
             let n = rng.random_range(0..300);
             if rng.random_bool(0.1) {
-                dram.forget(u64::from(n) * BLOCK as u64, BLOCK * rng.random_range(1..20));
+                dram.invalidate_range(u64::from(n) * BLOCK as u64, BLOCK * rng.random_range(1..20));
             } else {
                 access(&mut dram, n);
             }

@@ -13,12 +13,12 @@
 //! valid bytes; the rest of the last block is zero. If the bytes cannot be cached, they are only
 //! served.
 
-use super::assembly::AsmId;
+use super::assembly::AssemblyId;
 use super::parts::Filler;
 use super::placement::Refusal;
 use super::warm::WarmId;
 use super::write::WriteKey;
-use super::{Buffer, Command, FetchError, Job, Pending, Purpose, Starved, Waiter, Work};
+use super::{Buffer, BufferWaiter, Command, FetchError, Job, Pending, Purpose, Waiter, Work};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -33,26 +33,27 @@ use std::sync::Arc;
 /// Number of blocks in a granule (256 KiB), the smallest unit that is fetched from S3.
 const GRANULE_BLOCKS: u32 = 64;
 /// Number of granules (fetch units of 256 KiB) in a chunk.
-pub(crate) const GRANULES: usize = CHUNK_BYTES as usize / BLOCK / GRANULE_BLOCKS as usize;
+pub(crate) const GRANULES_PER_CHUNK: usize = CHUNK_BYTES as usize / BLOCK / GRANULE_BLOCKS as usize;
 /// Maximum number of granules (256 KiB each) that one fetch from S3 covers: 1 MiB.
 const FILL_GRANULES_MAX: u32 = 4;
 /// Maximum number of cache fills (fetches of missing blocks) in progress on a core. A request that
 /// needs one more is answered `Busy`.
 const FILLS_MAX: usize = 4096;
 /// Maximum number of read-ahead fetches in progress that no request waits for yet.
-const AHEAD_MAX: usize = 4;
+const READ_AHEAD_FILLS_MAX: usize = 4;
 /// Number of bytes that are fetched from S3 ahead of a sequential reader.
-const AHEAD_BYTES: u64 = 2 << 20;
+const READ_AHEAD_BYTES: u64 = 2 << 20;
 /// Maximum number of readers, each an (inode, session) pair, whose position is tracked to detect
 /// sequential reads.
-const STREAMS_MAX: usize = 256;
+const TRACKED_READERS_MAX: usize = 256;
 /// How long a client should wait before it retries after `S3Unavailable`, in ms.
-const RETRY_S3_MS: u32 = 500;
+const S3_RETRY_AFTER_MS: u32 = 500;
 
-const _: () = assert!(GRANULES == 16 && InlineData::BYTES_MAX <= GRANULE_BLOCKS as usize * BLOCK);
+const _: () =
+    assert!(GRANULES_PER_CHUNK == 16 && InlineData::BYTES_MAX <= GRANULE_BLOCKS as usize * BLOCK);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct FillNo(u64);
+pub(crate) struct FillTaskId(u64);
 
 pub(crate) type FillKey = (InodeId, ChunkIndex, ContentId);
 
@@ -61,7 +62,7 @@ pub(crate) type FillKey = (InodeId, ChunkIndex, ContentId);
 pub(crate) enum Target {
     /// The read of a block range. The flag is true if the range is read for a client's read
     /// request.
-    Assembly(AsmId, bool),
+    Assembly(AssemblyId, bool),
     Edge(WriteKey, usize),
     Warm(WarmId),
 }
@@ -69,13 +70,13 @@ pub(crate) enum Target {
 #[derive(Debug)]
 enum FillState<B> {
     /// The fetch waits for a free buffer, or for the bytes to arrive.
-    Coming,
+    Fetching,
     /// The fetched bytes are in memory, and are being written to the device and journaled.
-    Here { buf: Arc<B>, crcs: Vec<u32> },
+    InMemory { buf: Arc<B>, crcs: Vec<u32> },
     /// The fetched bytes are on the device but not in the index yet, and their buffer was given to
     /// another fetch. Clients' reads get `Busy` until the index has the bytes. Other tasks can't
     /// retry, so they fetch the bytes again.
-    Written,
+    OnDeviceOnly,
 }
 
 #[derive(Debug)]
@@ -85,19 +86,19 @@ pub(crate) struct FillTask<B> {
     /// The block numbers, within the chunk, that are being fetched.
     pub(crate) blocks: Range<u32>,
     /// Number of bytes that the S3 object has within `blocks`. The rest of the last block is zeros.
-    valid: u32,
+    object_bytes: u32,
     waiters: Vec<(Target, Range<u32>)>,
     state: FillState<B>,
     plan: Option<FillId>,
-    writes: usize,
-    ahead: bool,
+    device_writes_in_flight: usize,
+    is_read_ahead: bool,
     /// Whether the blocks were already requested from the placement group's former primary, which
     /// is tried once before S3.
-    pub(crate) asked: bool,
+    pub(crate) has_asked_former_primary: bool,
 }
 
 /// An update for a task ([`Target`]) that waits for missing blocks.
-pub(super) enum Progress<B> {
+pub(super) enum FillProgress<B> {
     /// The task now waits for one more fetch.
     Waits,
     /// The requested blocks have arrived. They are in `buf`, starting at byte `at`.
@@ -113,42 +114,45 @@ pub(super) enum Progress<B> {
 impl<B> FillTask<B> {
     /// Returns the update for a task that waits for `blocks` of this fetch. `None`: the bytes have
     /// not arrived yet.
-    fn serve(&self, blocks: Range<u32>) -> Option<Progress<B>> {
+    fn answer_for_blocks(&self, blocks: Range<u32>) -> Option<FillProgress<B>> {
         let (buf, crcs) = match &self.state {
-            FillState::Coming => return None,
-            FillState::Written => {
-                return Some(Progress::Failed(Refusal::after(Status::Busy, super::RETRY_BUSY_MS)));
+            FillState::Fetching => return None,
+            FillState::OnDeviceOnly => {
+                return Some(FillProgress::Failed(Refusal::after(
+                    Status::Busy,
+                    super::BUSY_RETRY_AFTER_MS,
+                )));
             }
-            FillState::Here { buf, crcs } => (buf, crcs),
+            FillState::InMemory { buf, crcs } => (buf, crcs),
         };
         let at = (blocks.start - self.blocks.start) as usize;
         let crcs = crcs[at..at + blocks.len()].to_vec();
-        Some(Progress::Served { blocks, buf: Arc::clone(buf), at: at * BLOCK, crcs })
+        Some(FillProgress::Served { blocks, buf: Arc::clone(buf), at: at * BLOCK, crcs })
     }
 }
 
 /// All cache fills (fetches of missing blocks) that are in progress on a core.
 pub(super) struct Fills<B> {
-    pub(super) tasks: HashMap<FillNo, FillTask<B>>,
-    granules: HashMap<FillKey, [Option<FillNo>; GRANULES]>,
+    pub(super) tasks: HashMap<FillTaskId, FillTask<B>>,
+    fill_by_granule: HashMap<FillKey, [Option<FillTaskId>; GRANULES_PER_CHUNK]>,
     pub(super) read_ahead: ReadAhead,
 }
 
 impl<B> Fills<B> {
     pub(super) fn new() -> Self {
         let (tasks, granules, read_ahead) = Default::default();
-        Self { tasks, granules, read_ahead }
+        Self { tasks, fill_by_granule: granules, read_ahead }
     }
 }
 
 /// Detects sequential readers, and counts the read-ahead fetches that are started for them.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
-    streams: HashMap<(InodeId, SessionId), u64>,
-    alive: usize,
+    next_offset_by_reader: HashMap<(InodeId, SessionId), u64>,
+    unclaimed_fills: usize,
     /// Fetches whose data is on the device and that wait only for their journal record to be
     /// durable, oldest first.
-    committed: VecDeque<FillNo>,
+    fills_awaiting_journal: VecDeque<FillTaskId>,
 }
 
 impl ReadAhead {
@@ -161,12 +165,14 @@ impl ReadAhead {
         at: u64,
         to: u64,
     ) -> bool {
-        if self.streams.len() >= STREAMS_MAX && !self.streams.contains_key(&(inode, session)) {
+        if self.next_offset_by_reader.len() >= TRACKED_READERS_MAX
+            && !self.next_offset_by_reader.contains_key(&(inode, session))
+        {
             // The table of readers is full, so clear it. That costs each reader only one fetch
             // without read-ahead.
-            self.streams.clear();
+            self.next_offset_by_reader.clear();
         }
-        let expected = self.streams.insert((inode, session), to);
+        let expected = self.next_offset_by_reader.insert((inode, session), to);
         // A sequential reader has several reads in flight, which arrive slightly out of order. So
         // allow a distance of up to one chunk from the expected offset.
         expected.is_some_and(|e| at.abs_diff(e) <= u64::from(CHUNK_BYTES)) || at == 0
@@ -174,14 +180,14 @@ impl ReadAhead {
 }
 
 /// Returns how many bytes of the chunk lie within the valid part of the file's S3 object.
-fn valid_in_chunk(layout: &FileLayout, chunk: ChunkIndex) -> u32 {
+fn object_bytes_in_chunk(layout: &FileLayout, chunk: ChunkIndex) -> u32 {
     layout.valid_bytes().saturating_sub(chunk.start()).min(u64::from(CHUNK_BYTES)) as u32
 }
 
 impl<B: Buffer> Filler<'_, B> {
     /// Requests blocks that are not on the device, for the task `to`. Joins the fetches that
     /// already cover the blocks, and starts new fetches for the rest.
-    pub(crate) fn want_fill(
+    pub(crate) fn request_missing_blocks(
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
@@ -194,12 +200,13 @@ impl<B: Buffer> Filler<'_, B> {
         let mut at = blocks.start;
         while at < blocks.end {
             let granule = at / GRANULE_BLOCKS;
-            let mut covering = self.fills.granules.get(&key).and_then(|g| g[granule as usize]);
-            let is_written = |no: &mut FillNo| {
+            let mut covering =
+                self.fills.fill_by_granule.get(&key).and_then(|g| g[granule as usize]);
+            let is_written = |no: &mut FillTaskId| {
                 self.fills
                     .tasks
                     .get(no)
-                    .is_some_and(|fill| matches!(fill.state, FillState::Written))
+                    .is_some_and(|fill| matches!(fill.state, FillState::OnDeviceOnly))
             };
             if !matches!(to, Target::Assembly(_, true))
                 && let Some(no) = covering.take_if(is_written)
@@ -220,7 +227,7 @@ impl<B: Buffer> Filler<'_, B> {
                         Err(refusal) => {
                             // No fetch can be started, so fail the task without requesting the rest
                             // of its range.
-                            self.attach_failed(to, refusal);
+                            self.fail_fill_waiter(to, refusal);
                             return;
                         }
                     }
@@ -233,39 +240,41 @@ impl<B: Buffer> Filler<'_, B> {
             if end <= at {
                 // The existing fetch ends before this block, because it uses a newer file layout
                 // with fewer valid bytes. So the caller's layout is stale.
-                return self.attach_failed(to, Refusal::of(Status::StaleLayout));
+                return self.fail_fill_waiter(to, Refusal::of(Status::StaleLayout));
             }
-            self.attach(no, to, at..end);
+            self.add_fill_waiter(no, to, at..end);
             at = end;
         }
         if sequential {
             let end = chunk.start() + u64::from(blocks.end) * BLOCK as u64;
-            self.fetch_ahead(inode, layout, end);
+            self.start_read_ahead(inode, layout, end);
         }
     }
 
     /// Starts fetching the blocks after file offset `from` for a sequential reader. Stops at the
     /// end of the stripe, since the next stripe may be on another core.
-    fn fetch_ahead(&mut self, inode: InodeId, layout: &Arc<FileLayout>, from: u64) {
+    fn start_read_ahead(&mut self, inode: InodeId, layout: &Arc<FileLayout>, from: u64) {
         let stripe_end =
             (ChunkIndex::of_offset(from.saturating_sub(1)).0 / STRIPE_CHUNKS + 1) * STRIPE_CHUNKS;
         let mut at = from;
-        while at < from + AHEAD_BYTES && self.fills.read_ahead.alive < AHEAD_MAX {
+        while at < from + READ_AHEAD_BYTES
+            && self.fills.read_ahead.unclaimed_fills < READ_AHEAD_FILLS_MAX
+        {
             let chunk = ChunkIndex::of_offset(at);
             let block = ((at - chunk.start()) / BLOCK as u64) as u32;
             let granule = block / GRANULE_BLOCKS;
             if chunk.0 >= stripe_end
-                || valid_in_chunk(layout, chunk) <= granule * GRANULE_BLOCKS * BLOCK as u32
+                || object_bytes_in_chunk(layout, chunk) <= granule * GRANULE_BLOCKS * BLOCK as u32
             {
                 return;
             }
             let to_block = (granule / FILL_GRANULES_MAX + 1) * FILL_GRANULES_MAX * GRANULE_BLOCKS;
             at = chunk.start() + u64::from(to_block) * BLOCK as u64;
             let key = (inode, chunk, layout.content);
-            if self.fills.granules.get(&key).is_some_and(|g| g[granule as usize].is_some()) {
+            if self.fills.fill_by_granule.get(&key).is_some_and(|g| g[granule as usize].is_some()) {
                 continue;
             }
-            let base = super::grants::base_of(layout);
+            let base = super::grants::base_layout_of(layout);
             let first = granule * GRANULE_BLOCKS;
             let plan = self.store.plan_read(inode, chunk, first..first + 1, base);
             let missing = plan.pieces.iter().any(|p| p.source == ebb_store::PieceSource::Miss);
@@ -288,14 +297,14 @@ impl<B: Buffer> Filler<'_, B> {
         granule: u32,
         to_block: u32,
         ahead: bool,
-    ) -> Result<FillNo, Refusal> {
+    ) -> Result<FillTaskId, Refusal> {
         if self.fills.tasks.len() >= FILLS_MAX {
-            return Err(Refusal::after(Status::Busy, super::RETRY_BUSY_MS));
+            return Err(Refusal::after(Status::Busy, super::BUSY_RETRY_AFTER_MS));
         }
-        let valid = valid_in_chunk(layout, key.1);
+        let valid = object_bytes_in_chunk(layout, key.1);
         let first = granule * GRANULE_BLOCKS;
-        let no = FillNo(self.io.next_id());
-        let table = self.fills.granules.entry(key).or_insert([None; GRANULES]);
+        let no = FillTaskId(self.io.next_id());
+        let table = self.fills.fill_by_granule.entry(key).or_insert([None; GRANULES_PER_CHUNK]);
         // Claim granules (256 KiB units) for the new fetch up to the first one that another fetch
         // already covers.
         let mut end = first;
@@ -316,31 +325,31 @@ impl<B: Buffer> Filler<'_, B> {
             key,
             layout: Arc::clone(layout),
             blocks: first..end,
-            valid: (end * BLOCK as u32).min(valid) - start_byte,
+            object_bytes: (end * BLOCK as u32).min(valid) - start_byte,
             waiters: Vec::new(),
-            state: FillState::Coming,
+            state: FillState::Fetching,
             plan: None,
-            writes: 0,
-            ahead,
-            asked: false,
+            device_writes_in_flight: 0,
+            is_read_ahead: ahead,
+            has_asked_former_primary: false,
         };
         if ahead {
-            self.fills.read_ahead.alive += 1;
+            self.fills.read_ahead.unclaimed_fills += 1;
         }
         self.fills.tasks.insert(no, fill);
         if !self.start_fill(no) {
-            self.starved.push_back((Starved::Fill(no), self.now_ms));
+            self.buffer_waiters.push_back((BufferWaiter::Fill(no), self.now_ms));
         }
         Ok(no)
     }
 
     /// Gets a buffer for a cache fill, and starts fetching its blocks. Returns `false` if no buffer
     /// is free.
-    pub(crate) fn start_fill(&mut self, no: FillNo) -> bool {
+    pub(crate) fn start_fill(&mut self, no: FillTaskId) -> bool {
         let Some(fill) = self.fills.tasks.get(&no) else { return true };
         let layout = Arc::clone(&fill.layout);
         if layout.backing.is_none() && layout.inline_data.0.is_empty() {
-            self.fill_failed(no, Refusal::of(Status::Internal));
+            self.fail_fill(no, Refusal::of(Status::Internal));
             return true;
         }
         let bytes = fill.blocks.len() * BLOCK;
@@ -349,11 +358,11 @@ impl<B: Buffer> Filler<'_, B> {
             None => {
                 // No buffer is free. Take the buffer from the oldest fetch whose data is already on
                 // the device and only waits for its journal record.
-                let Some(oldest) = self.fills.read_ahead.committed.pop_front() else {
+                let Some(oldest) = self.fills.read_ahead.fills_awaiting_journal.pop_front() else {
                     return false;
                 };
                 if let Some(oldest) = self.fills.tasks.get_mut(&oldest) {
-                    oldest.state = FillState::Written;
+                    oldest.state = FillState::OnDeviceOnly;
                 }
                 match self.buffers.take(bytes, Purpose::Fill) {
                     Some(buf) => buf,
@@ -365,16 +374,16 @@ impl<B: Buffer> Filler<'_, B> {
             // The file has no S3 object: its content is inline in its layout. Inline data is at
             // most 256 KiB, so this one cache fill covers all of it.
             buf.bytes_mut()[..layout.inline_data.0.len()].copy_from_slice(&layout.inline_data.0);
-            self.fetched(no, buf, Ok(()));
-            self.arrived.push(no);
+            self.on_fetch_done(no, buf, Ok(()));
+            self.completed_inline_fills.push(no);
         } else if let Some(buf) = self.ask_former_primary(no, buf) {
-            self.fetch(no, buf);
+            self.fetch_from_s3(no, buf);
         }
         true
     }
 
     /// Sends the GET for the blocks of a cache fill to S3.
-    pub(crate) fn fetch(&mut self, no: FillNo, buf: B) {
+    pub(crate) fn fetch_from_s3(&mut self, no: FillTaskId, buf: B) {
         let Some(fill) = self.fills.tasks.get(&no) else { return };
         let Some(backing) = fill.layout.backing.as_ref() else { return };
         let start = fill.key.1.start() + u64::from(fill.blocks.start) * BLOCK as u64;
@@ -382,64 +391,70 @@ impl<B: Buffer> Filler<'_, B> {
             key: backing.key.clone(),
             etag: backing.etag.clone(),
             size: backing.length,
-            range: start..start + u64::from(fill.valid),
+            range: start..start + u64::from(fill.object_bytes),
             buf,
             at: 0,
         };
-        let token = self.io.expect(Pending::Fetch(no));
-        self.io.out.push(Command::Job(Job { token, work }));
+        let token = self.io.register_pending(Pending::Fetch(no));
+        self.io.commands.push(Command::Job(Job { token, work }));
     }
 
     /// Makes the task `to` wait for `blocks` of a fetch, or answers the task at once if the bytes
     /// have arrived.
-    fn attach(&mut self, no: FillNo, to: Target, blocks: Range<u32>) {
-        self.progress.push((to, Progress::Waits));
+    fn add_fill_waiter(&mut self, no: FillTaskId, to: Target, blocks: Range<u32>) {
+        self.waiter_updates.push((to, FillProgress::Waits));
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
-        if std::mem::take(&mut fill.ahead) {
-            self.fills.read_ahead.alive -= 1;
+        if std::mem::take(&mut fill.is_read_ahead) {
+            self.fills.read_ahead.unclaimed_fills -= 1;
         }
-        match fill.serve(blocks.clone()) {
-            Some(served) => self.progress.push((to, served)),
+        match fill.answer_for_blocks(blocks.clone()) {
+            Some(served) => self.waiter_updates.push((to, served)),
             None => fill.waiters.push((to, blocks)),
         }
     }
 
-    fn attach_failed(&mut self, to: Target, refusal: Refusal) {
-        self.progress.extend([(to, Progress::Waits), (to, Progress::Failed(refusal))]);
+    fn fail_fill_waiter(&mut self, to: Target, refusal: Refusal) {
+        self.waiter_updates
+            .extend([(to, FillProgress::Waits), (to, FillProgress::Failed(refusal))]);
     }
 
-    pub(crate) fn fetched(&mut self, no: FillNo, mut buf: B, result: Result<(), FetchError>) {
+    pub(crate) fn on_fetch_done(
+        &mut self,
+        no: FillTaskId,
+        mut buf: B,
+        result: Result<(), FetchError>,
+    ) {
         if let Err(e) = result {
             let refusal = match e {
                 FetchError::Changed => Refusal::of(Status::BackingChanged),
-                FetchError::Unavailable => Refusal::after(Status::S3Unavailable, RETRY_S3_MS),
+                FetchError::Unavailable => Refusal::after(Status::S3Unavailable, S3_RETRY_AFTER_MS),
                 FetchError::Damaged => Refusal::of(Status::Io),
                 FetchError::Refused => Refusal::of(Status::S3Refused),
                 FetchError::Archived => Refusal::of(Status::Archived),
             };
-            return self.fill_failed(no, refusal);
+            return self.fail_fill(no, refusal);
         }
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
         let bytes = fill.blocks.len() * BLOCK;
-        buf.bytes_mut()[fill.valid as usize..bytes].fill(0);
+        buf.bytes_mut()[fill.object_bytes as usize..bytes].fill(0);
         let crcs: Vec<u32> = buf.bytes()[..bytes].chunks(BLOCK).map(crc32c).collect();
-        fill.state = FillState::Here { buf: Arc::new(buf), crcs };
+        fill.state = FillState::InMemory { buf: Arc::new(buf), crcs };
         for (to, blocks) in std::mem::take(&mut fill.waiters) {
-            self.progress.extend(fill.serve(blocks).map(|served| (to, served)));
+            self.waiter_updates.extend(fill.answer_for_blocks(blocks).map(|served| (to, served)));
         }
     }
 
     /// Writes the fetched bytes of a cache fill to the device. Does nothing if the bytes are not in
     /// memory.
-    pub(super) fn cache_fill(&mut self, no: FillNo) {
+    pub(super) fn cache_fill(&mut self, no: FillTaskId) {
         let Some(fill) = self.fills.tasks.get(&no) else { return };
-        let FillState::Here { buf, .. } = &fill.state else { return };
+        let FillState::InMemory { buf, .. } = &fill.state else { return };
         let buf = Arc::clone(buf);
         let (inode, chunk, content) = fill.key;
         // If the file has a newer content id by now, the bytes are served but not cached.
         let current = self.grants.layout(inode).is_none_or(|v| v.content == content)
             && self.store.content(inode) <= content;
-        if !current || self.dropped.peek(&inode).is_some() {
+        if !current || self.dropped_inodes.peek(&inode).is_some() {
             return self.end_fill(no);
         }
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
@@ -449,29 +464,29 @@ impl<B: Buffer> Filler<'_, B> {
             first_block: fill.blocks.start,
             blocks: fill.blocks.len() as u32,
             content,
-            tail_valid: fill.valid - (fill.blocks.len() as u32 - 1) * BLOCK as u32,
+            tail_valid: fill.object_bytes - (fill.blocks.len() as u32 - 1) * BLOCK as u32,
         };
         match self.store.begin_fill(&op) {
             Ok(plan) => {
                 fill.plan = Some(plan.id);
-                fill.writes = plan.writes.len();
+                fill.device_writes_in_flight = plan.writes.len();
                 for w in plan.writes {
-                    let token = self.io.expect(Pending::FillData(no));
+                    let token = self.io.register_pending(Pending::FillData(no));
                     let buf = Arc::clone(&buf);
-                    self.io.out.push(Command::Write {
+                    self.io.commands.push(Command::Write {
                         token,
                         offset: w.offset,
                         buf,
                         range: w.range,
                     });
                 }
-                if self.fills.tasks.get(&no).is_some_and(|f| f.writes == 0) {
+                if self.fills.tasks.get(&no).is_some_and(|f| f.device_writes_in_flight == 0) {
                     self.commit_fill(no);
                 }
             }
             Err(WriteError::NoSpace { needed, evictable }) => {
                 if evictable > 0 {
-                    self.space.evict_for(needed, self.store, self.io);
+                    self.space.evict_to_free(needed, self.store, self.io);
                 }
                 self.end_fill(no);
             }
@@ -482,22 +497,22 @@ impl<B: Buffer> Filler<'_, B> {
         }
     }
 
-    pub(crate) fn fill_written(&mut self, no: FillNo) {
+    pub(crate) fn on_fill_written(&mut self, no: FillTaskId) {
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
-        fill.writes -= 1;
-        if fill.writes == 0 {
+        fill.device_writes_in_flight -= 1;
+        if fill.device_writes_in_flight == 0 {
             self.commit_fill(no);
         }
     }
 
-    fn commit_fill(&mut self, no: FillNo) {
+    fn commit_fill(&mut self, no: FillTaskId) {
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return };
-        let (Some(plan), FillState::Here { crcs, .. }) = (fill.plan.take(), &fill.state) else {
+        let (Some(plan), FillState::InMemory { crcs, .. }) = (fill.plan.take(), &fill.state) else {
             return;
         };
         match self.store.commit_fill(plan, crcs) {
             Ok(ticket) => {
-                self.fills.read_ahead.committed.push_back(no);
+                self.fills.read_ahead.fills_awaiting_journal.push_back(no);
                 self.io.wait_ticket(ticket, Waiter::Fill(no));
             }
             Err(e) => {
@@ -507,28 +522,28 @@ impl<B: Buffer> Filler<'_, B> {
         }
     }
 
-    pub(crate) fn fill_durable(&mut self, no: FillNo) {
+    pub(crate) fn on_fill_durable(&mut self, no: FillTaskId) {
         // The index has the fetched blocks now. Journal records become durable in order, so this
         // entry is near the front of the queue.
-        self.fills.read_ahead.committed.retain(|other| *other != no);
+        self.fills.read_ahead.fills_awaiting_journal.retain(|other| *other != no);
         self.end_fill(no);
     }
 
-    fn fill_failed(&mut self, no: FillNo, refusal: Refusal) {
+    fn fail_fill(&mut self, no: FillTaskId, refusal: Refusal) {
         let waiters = self.fills.tasks.get_mut(&no).map(|f| std::mem::take(&mut f.waiters));
         // Remove the failed fetch before its waiters are told, so that a retry starts a new fetch
         // instead of joining this one.
         self.end_fill(no);
         for (to, _) in waiters.unwrap_or_default() {
-            self.progress.push((to, Progress::Failed(refusal)));
+            self.waiter_updates.push((to, FillProgress::Failed(refusal)));
         }
     }
 
-    fn end_fill(&mut self, no: FillNo) {
+    fn end_fill(&mut self, no: FillTaskId) {
         let Some(fill) = self.fills.tasks.remove(&no) else { return };
         debug_assert!(fill.waiters.is_empty());
-        if fill.ahead {
-            self.fills.read_ahead.alive -= 1;
+        if fill.is_read_ahead {
+            self.fills.read_ahead.unclaimed_fills -= 1;
         }
         if let Some(plan) = fill.plan {
             self.store.abort_fill(plan);
@@ -536,13 +551,13 @@ impl<B: Buffer> Filler<'_, B> {
         self.forget_granules(fill.key, no);
     }
 
-    fn forget_granules(&mut self, key: FillKey, no: FillNo) {
-        let Some(table) = self.fills.granules.get_mut(&key) else { return };
+    fn forget_granules(&mut self, key: FillKey, no: FillTaskId) {
+        let Some(table) = self.fills.fill_by_granule.get_mut(&key) else { return };
         for slot in table.iter_mut().filter(|slot| **slot == Some(no)) {
             *slot = None;
         }
         if table.iter().all(Option::is_none) {
-            self.fills.granules.remove(&key);
+            self.fills.fill_by_granule.remove(&key);
         }
     }
 }
@@ -560,7 +575,7 @@ mod tests {
         assert!(!r.is_sequential(i, s, 1 << 30, (1 << 30) + 1));
         for n in 0..10_000 {
             r.is_sequential(InodeId(n), s, 5, 6);
-            assert!(r.streams.len() <= STREAMS_MAX);
+            assert!(r.next_offset_by_reader.len() <= TRACKED_READERS_MAX);
         }
     }
 }

@@ -27,7 +27,7 @@ const INLINE_LAYOUTS_MAX: usize = 512;
 /// How the version of a file layout that a client presents compares with the version that the core
 /// has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Freshness {
+pub(crate) enum LayoutFreshness {
     /// The presented file layout is outdated: the core has a newer one.
     Stale,
     /// The core already has the presented file layout.
@@ -41,26 +41,26 @@ pub(crate) enum Freshness {
 
 /// Returns the part of a file layout that the store needs: the content id and the valid length of
 /// the S3 object.
-pub(crate) fn base_of(layout: &FileLayout) -> BaseLayout {
+pub(crate) fn base_layout_of(layout: &FileLayout) -> BaseLayout {
     BaseLayout { content: layout.content, valid_bytes: layout.valid_bytes() }
 }
 
 /// A layout, and the cluster map version at which it was installed.
-struct Known {
+struct InstalledLayout {
     layout: Arc<FileLayout>,
-    at: MapVersion,
+    installed_map_version: MapVersion,
 }
 
 pub(crate) struct Grants {
-    held: Lru<(InodeId, SessionId), GrantTag>,
+    presented_grants: Lru<(InodeId, SessionId), GrantTag>,
     /// The keys of `presented_grants` in sorted order, to find all grants of an inode.
-    by_inode: BTreeSet<(InodeId, SessionId)>,
-    layouts: Lru<InodeId, Known>,
+    grant_keys_by_inode: BTreeSet<(InodeId, SessionId)>,
+    layouts: Lru<InodeId, InstalledLayout>,
     /// The inodes whose layouts carry inline data, to limit their number.
-    with_inline_data: Lru<InodeId, ()>,
+    inodes_with_inline_data: Lru<InodeId, ()>,
     /// File layouts that were installed under an older cluster map version than this must be
     /// presented again before they are used.
-    served_from: MapVersion,
+    min_layout_map_version: MapVersion,
 }
 
 impl Grants {
@@ -68,27 +68,39 @@ impl Grants {
         let (held, layouts) = (Lru::new(grants_max), Lru::new(layouts_max));
         let with_inline_data = Lru::new(INLINE_LAYOUTS_MAX);
         Self {
-            held,
-            by_inode: BTreeSet::new(),
+            presented_grants: held,
+            grant_keys_by_inode: BTreeSet::new(),
             layouts,
-            with_inline_data,
-            served_from: MapVersion(0),
+            inodes_with_inline_data: with_inline_data,
+            min_layout_map_version: MapVersion(0),
         }
     }
 
     pub(crate) fn layout(&mut self, inode: InodeId) -> Option<Arc<FileLayout>> {
-        let served_from = self.served_from;
-        self.layouts.get(&inode).filter(|v| v.at >= served_from).map(|v| Arc::clone(&v.layout))
+        let served_from = self.min_layout_map_version;
+        self.layouts
+            .get(&inode)
+            .filter(|v| v.installed_map_version >= served_from)
+            .map(|v| Arc::clone(&v.layout))
     }
 
-    pub(crate) fn freshness(&self, inode: InodeId, version: LayoutVersion) -> Freshness {
+    pub(crate) fn layout_freshness(
+        &self,
+        inode: InodeId,
+        version: LayoutVersion,
+    ) -> LayoutFreshness {
         match self.layouts.peek(&inode) {
-            Some(known) if known.layout.version > version => Freshness::Stale,
-            Some(known) if known.layout.version == version && known.at >= self.served_from => {
-                Freshness::Same
+            Some(known) if known.layout.version > version => LayoutFreshness::Stale,
+            Some(known)
+                if known.layout.version == version
+                    && known.installed_map_version >= self.min_layout_map_version =>
+            {
+                LayoutFreshness::Same
             }
-            Some(known) => Freshness::Newer { lineage: Some((known.layout.lineage, known.at)) },
-            None => Freshness::Newer { lineage: None },
+            Some(known) => LayoutFreshness::Newer {
+                lineage: Some((known.layout.lineage, known.installed_map_version)),
+            },
+            None => LayoutFreshness::Newer { lineage: None },
         }
     }
 
@@ -102,41 +114,41 @@ impl Grants {
     ) {
         if self.layouts.peek(&inode).is_none_or(|known| known.layout.version <= layout.version) {
             if layout.inline_bytes == 0 {
-                self.with_inline_data.remove(&inode);
-            } else if let Some(oldest) = self.with_inline_data.insert(inode, ()) {
+                self.inodes_with_inline_data.remove(&inode);
+            } else if let Some(oldest) = self.inodes_with_inline_data.insert(inode, ()) {
                 self.layouts.remove(&oldest);
             }
-            self.layouts.insert(inode, Known { layout, at });
+            self.layouts.insert(inode, InstalledLayout { layout, installed_map_version: at });
         }
     }
 
     /// Remembers a grant. An older grant never replaces a newer one.
-    pub(crate) fn install(&mut self, grant: &Grant) {
+    pub(crate) fn install_grant(&mut self, grant: &Grant) {
         let new = grant.tag();
         let key = (grant.inode, grant.session);
-        if let Some(old) = self.held.peek(&key)
+        if let Some(old) = self.presented_grants.peek(&key)
             && *old > new
         {
             return;
         }
-        self.by_inode.insert(key);
-        if let Some(gone) = self.held.insert(key, new) {
-            self.by_inode.remove(&gone);
+        self.grant_keys_by_inode.insert(key);
+        if let Some(gone) = self.presented_grants.insert(key, new) {
+            self.grant_keys_by_inode.remove(&gone);
         }
     }
 
     pub(crate) fn grant(&mut self, inode: InodeId, session: SessionId) -> Option<GrantTag> {
-        self.held.get(&(inode, session)).copied()
+        self.presented_grants.get(&(inode, session)).copied()
     }
 
     /// Forgets the grants and the file layout of a deleted inode. Takes time proportional to the
     /// number of the inode's grants.
-    pub(crate) fn forget(&mut self, inode: InodeId) {
+    pub(crate) fn forget_inode(&mut self, inode: InodeId) {
         let all = (inode, SessionId(0))..=(inode, SessionId(u64::MAX));
-        let keys: Vec<_> = self.by_inode.range(all).copied().collect();
+        let keys: Vec<_> = self.grant_keys_by_inode.range(all).copied().collect();
         for key in keys {
-            self.by_inode.remove(&key);
-            self.held.remove(&key);
+            self.grant_keys_by_inode.remove(&key);
+            self.presented_grants.remove(&key);
         }
         self.layouts.remove(&inode);
     }
@@ -144,8 +156,8 @@ impl Grants {
     /// Requires every file layout that was installed before cluster map version `at` to be
     /// presented again. The old layouts stay in the table, so that their lineage can be compared
     /// with the next layout's.
-    pub(crate) fn present_again(&mut self, at: MapVersion) {
-        self.served_from = at;
+    pub(crate) fn invalidate_layouts_before(&mut self, at: MapVersion) {
+        self.min_layout_map_version = at;
     }
 }
 
@@ -170,9 +182,9 @@ mod tests {
     #[test]
     fn a_delayed_older_grant_never_replaces_a_newer_one() {
         let mut g = Grants::new(8, 8);
-        g.install(&grant(1, 1, 5, 7));
-        g.install(&grant(1, 1, 4, 9));
-        g.install(&grant(1, 1, 5, 6));
+        g.install_grant(&grant(1, 1, 5, 7));
+        g.install_grant(&grant(1, 1, 4, 9));
+        g.install_grant(&grant(1, 1, 5, 6));
         let held = g.grant(InodeId(1), SessionId(1)).expect("held");
         assert_eq!((held.layout, held.generation), (LayoutVersion(5), Generation(7)));
         assert!(g.grant(InodeId(1), SessionId(2)).is_none(), "grants are per session");
@@ -189,8 +201,8 @@ mod tests {
             [(&write, &read, &write), (&read, &write, &write), (&write, &moved, &moved)]
         {
             let mut g = Grants::new(8, 8);
-            g.install(first);
-            g.install(second);
+            g.install_grant(first);
+            g.install_grant(second);
             assert_eq!(g.grant(InodeId(1), SessionId(1)), Some(stays.tag()));
         }
     }
@@ -199,14 +211,17 @@ mod tests {
     fn a_gone_inode_leaves_no_grant_and_no_others_go() {
         let mut g = Grants::new(16, 8);
         for step in 0..500u64 {
-            g.install(&grant(step * 7 % 11, step * 5 % 3, 1, 1));
-            assert!(g.by_inode.iter().all(|key| g.held.peek(key).is_some()));
-            assert_eq!(g.by_inode.len(), g.held.len(), "step {step}");
+            g.install_grant(&grant(step * 7 % 11, step * 5 % 3, 1, 1));
+            assert!(g.grant_keys_by_inode.iter().all(|key| g.presented_grants.peek(key).is_some()));
+            assert_eq!(g.grant_keys_by_inode.len(), g.presented_grants.len(), "step {step}");
             if step % 13 == 0 {
-                let (before, gone) = (g.by_inode.clone(), InodeId(step % 11));
-                g.forget(gone);
-                assert!(g.by_inode.iter().all(|(inode, _)| *inode != gone));
-                assert_eq!(g.held.len(), before.iter().filter(|(i, _)| *i != gone).count());
+                let (before, gone) = (g.grant_keys_by_inode.clone(), InodeId(step % 11));
+                g.forget_inode(gone);
+                assert!(g.grant_keys_by_inode.iter().all(|(inode, _)| *inode != gone));
+                assert_eq!(
+                    g.presented_grants.len(),
+                    before.iter().filter(|(i, _)| *i != gone).count()
+                );
             }
         }
     }
@@ -234,13 +249,19 @@ mod tests {
                 ..FileLayout::default()
             })
         };
-        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), Freshness::Newer { lineage: None });
+        assert_eq!(
+            g.layout_freshness(InodeId(1), LayoutVersion(3)),
+            LayoutFreshness::Newer { lineage: None }
+        );
         g.install_layout(InodeId(1), layout(3, 30), MapVersion(1));
         g.install_layout(InodeId(1), layout(2, 20), MapVersion(1));
         assert_eq!(g.layout(InodeId(1)).map(|v| v.content), Some(ContentId(30)));
-        assert_eq!(g.freshness(InodeId(1), LayoutVersion(2)), Freshness::Stale);
-        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), Freshness::Same);
-        assert!(matches!(g.freshness(InodeId(1), LayoutVersion(4)), Freshness::Newer { .. }));
+        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(2)), LayoutFreshness::Stale);
+        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(3)), LayoutFreshness::Same);
+        assert!(matches!(
+            g.layout_freshness(InodeId(1), LayoutVersion(4)),
+            LayoutFreshness::Newer { .. }
+        ));
     }
 
     #[test]
@@ -254,14 +275,18 @@ mod tests {
             })
         };
         g.install_layout(InodeId(1), layout(3, 9), MapVersion(4));
-        g.present_again(MapVersion(5));
+        g.invalidate_layouts_before(MapVersion(5));
         assert!(g.layout(InodeId(1)).is_none());
-        let newer = Freshness::Newer { lineage: Some((Lineage(9), MapVersion(4))) };
-        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), newer, "also the same version");
-        assert_eq!(g.freshness(InodeId(1), LayoutVersion(4)), newer);
-        assert_eq!(g.freshness(InodeId(1), LayoutVersion(2)), Freshness::Stale);
+        let newer = LayoutFreshness::Newer { lineage: Some((Lineage(9), MapVersion(4))) };
+        assert_eq!(
+            g.layout_freshness(InodeId(1), LayoutVersion(3)),
+            newer,
+            "also the same version"
+        );
+        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(4)), newer);
+        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(2)), LayoutFreshness::Stale);
         g.install_layout(InodeId(1), layout(3, 9), MapVersion(5));
         assert!(g.layout(InodeId(1)).is_some());
-        assert_eq!(g.freshness(InodeId(1), LayoutVersion(3)), Freshness::Same);
+        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(3)), LayoutFreshness::Same);
     }
 }

@@ -9,11 +9,11 @@ use ebb_store::Ticket;
 use std::collections::BTreeMap;
 
 pub(crate) struct Io<B> {
-    pub(super) out: Vec<Command<B>>,
-    pub(super) pending: HashMap<Token, Pending>,
-    pub(super) tickets: BTreeMap<Ticket, Vec<Waiter>>,
+    pub(super) commands: Vec<Command<B>>,
+    pub(super) pending_by_token: HashMap<Token, Pending>,
+    pub(super) waiters_by_ticket: BTreeMap<Ticket, Vec<Waiter>>,
     /// Number of received requests that have no reply yet.
-    pub(super) requests: usize,
+    pub(super) unanswered_requests: usize,
     /// Number of requests that were refused as malformed.
     pub(super) bad_requests: u64,
     last_id: u64,
@@ -22,7 +22,14 @@ pub(crate) struct Io<B> {
 impl<B: Buffer> Io<B> {
     pub(super) fn new() -> Self {
         let (out, pending, tickets) = Default::default();
-        Self { out, pending, tickets, requests: 0, bad_requests: 0, last_id: 0 }
+        Self {
+            commands: out,
+            pending_by_token: pending,
+            waiters_by_ticket: tickets,
+            unanswered_requests: 0,
+            bad_requests: 0,
+            last_id: 0,
+        }
     }
 
     pub(super) fn next_id(&mut self) -> u64 {
@@ -30,15 +37,15 @@ impl<B: Buffer> Io<B> {
         self.last_id
     }
 
-    pub(super) fn expect(&mut self, what: Pending) -> Token {
+    pub(super) fn register_pending(&mut self, what: Pending) -> Token {
         let token = Token(self.next_id());
-        let before = self.pending.insert(token, what);
+        let before = self.pending_by_token.insert(token, what);
         assert!(before.is_none(), "a token was used twice");
         token
     }
 
     pub(super) fn wait_ticket(&mut self, ticket: Ticket, who: Waiter) {
-        self.tickets.entry(ticket).or_default().push(who);
+        self.waiters_by_ticket.entry(ticket).or_default().push(who);
     }
 
     /// Answers with a status and a body.
@@ -48,8 +55,8 @@ impl<B: Buffer> Io<B> {
     }
 
     pub(super) fn refuse(&mut self, reply_to: ReplyTo, refusal: Refusal) {
-        if refusal.refresh {
-            self.out.push(Command::RefreshMap);
+        if refusal.needs_map_refresh {
+            self.commands.push(Command::RefreshMap);
         }
         match refusal.status {
             Status::BadRequest => self.bad_requests += 1,
@@ -80,12 +87,12 @@ impl<B: Buffer> Io<B> {
     }
 
     pub(super) fn send(&mut self, reply: Reply<B>) {
-        assert!(self.requests > 0, "more replies than requests");
-        self.requests -= 1;
+        assert!(self.unanswered_requests > 0, "more replies than requests");
+        self.unanswered_requests -= 1;
         debug_assert_eq!(
             reply.payload.iter().map(Piece::len).sum::<usize>(),
             reply.header.payload_bytes as usize
         );
-        self.out.push(Command::Reply(reply));
+        self.commands.push(Command::Reply(reply));
     }
 }

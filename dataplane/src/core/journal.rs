@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// Maximum number of device reads in flight for moving file data from the journal to data blocks.
 /// Starting all reads at once would occupy the device for milliseconds, and delay the next journal
 /// batch, for which writers wait.
-const MOVES_READ_MAX: usize = 16;
+const RELOCATION_READS_MAX: usize = 16;
 
 /// Says which device operation of the journal or the checkpoint has completed.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(crate) enum Step {
     /// A step of the checkpoint is done.
     Checkpoint(CheckpointToken),
     /// A range of file data that is being moved out of the journal was read.
-    MoveRead(MoveTo),
+    MoveRead(RelocationRead),
     /// A write of file data that is being moved from the journal to data blocks is done.
     MergedWriteDone,
     /// The sync is done after which all file data that this checkpoint step moved out of the
@@ -41,49 +41,49 @@ pub(crate) enum Step {
 /// One read of file data that is moved out of the journal, with the position of its bytes in the
 /// [`MergedWrite`] that stores them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MoveTo {
+pub(crate) struct RelocationRead {
     from: u64,
     bytes: u32,
-    merged: usize,
-    at: usize,
+    merged_write_index: usize,
+    buffer_offset: usize,
 }
 
 /// One device write that stores several ranges of file data from the journal in adjacent data
 /// blocks. The ranges are read one by one.
 #[derive(Debug)]
 struct MergedWrite {
-    to: u64,
+    target_offset: u64,
     bytes: AlignedBuf,
     /// Number of ranges that must still be read from the journal before this write can start.
-    unread: usize,
+    unread_moves: usize,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Driver {
+pub(crate) struct JournalDriver {
     /// The journal batch that can be written only when the sync of its file data has completed.
-    syncing: Option<JournalBatch>,
-    in_flight: bool,
+    batch_awaiting_sync: Option<JournalBatch>,
+    has_batch_in_flight: bool,
     /// The journal batch that is durable, but whose mutations have not taken effect yet.
-    written: Option<BatchId>,
+    unapplied_batch: Option<BatchId>,
     /// The device offset and bytes of the journal batch in flight, if it has file data. They go
     /// into the batch cache once the batch is durable.
-    to_cache: Option<(u64, Arc<AlignedBuf>)>,
+    batch_to_cache: Option<(u64, Arc<AlignedBuf>)>,
     cache: BatchCache,
     /// Whether file data is being moved from the journal to data blocks.
-    relocating: bool,
-    step: Option<CheckpointToken>,
+    is_relocating: bool,
+    checkpoint_step: Option<CheckpointToken>,
     /// The writes that move file data out of the journal in the current checkpoint step. An entry
     /// becomes `None` when its write starts.
     merged_writes: Vec<Option<MergedWrite>>,
-    unwritten: usize,
+    unfinished_writes: usize,
     /// The ranges of file data in the journal whose read has not started yet.
-    unread: Vec<MoveTo>,
-    reading: usize,
+    unread_moves: Vec<RelocationRead>,
+    reads_in_flight: usize,
 }
 
 /// Groups the relocation moves whose target blocks are adjacent into one write each. Returns the
 /// writes, and the reads that fill them.
-fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<MoveTo>) {
+fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<RelocationRead>) {
     moves.sort_unstable_by_key(|m| m.to);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
     let mut parts = Vec::with_capacity(moves.len());
@@ -94,33 +94,43 @@ fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec
         }
         let merged = lengths.len() - 1;
         let (_, len, count) = &mut lengths[merged];
-        parts.push(MoveTo { from: m.from, bytes: m.bytes, merged, at: *len });
+        parts.push(RelocationRead {
+            from: m.from,
+            bytes: m.bytes,
+            merged_write_index: merged,
+            buffer_offset: *len,
+        });
         *len += m.bytes as usize;
         *count += 1;
     }
-    let merged =
-        |(to, len, unread)| Some(MergedWrite { to, bytes: AlignedBuf::zeroed(len), unread });
+    let merged = |(to, len, unread)| {
+        Some(MergedWrite {
+            target_offset: to,
+            bytes: AlignedBuf::zeroed(len),
+            unread_moves: unread,
+        })
+    };
     (lengths.into_iter().map(merged).collect(), parts)
 }
 
 /// Copies bytes that were read from the journal into the write that relocates them. Returns that
 /// write once it has all its bytes.
-fn place(
+fn copy_into_merged_write(
     merged_writes: &mut [Option<MergedWrite>],
-    m: MoveTo,
+    m: RelocationRead,
     bytes: &[u8],
 ) -> Option<MergedWrite> {
-    let slot = merged_writes.get_mut(m.merged)?;
+    let slot = merged_writes.get_mut(m.merged_write_index)?;
     let merged = slot.as_mut()?;
-    merged.bytes[m.at..m.at + bytes.len()].copy_from_slice(bytes);
-    merged.unread -= 1;
-    if merged.unread == 0 { slot.take() } else { None }
+    merged.bytes[m.buffer_offset..m.buffer_offset + bytes.len()].copy_from_slice(bytes);
+    merged.unread_moves -= 1;
+    if merged.unread_moves == 0 { slot.take() } else { None }
 }
 
 /// The result of a journal operation. An error is fatal for the store, and gives the reason.
 pub(super) type Result<T> = std::result::Result<T, &'static str>;
 
-fn out_of_order(error: impl std::fmt::Display) -> &'static str {
+fn log_out_of_order(error: impl std::fmt::Display) -> &'static str {
     let why = "steps of the journal or the checkpoint are out of order";
     tracing::error!(%error, "{why}");
     why
@@ -130,38 +140,38 @@ fn out_of_order(error: impl std::fmt::Display) -> &'static str {
 /// requests: it returns the tickets of the records that have become durable, and the core acts on
 /// them.
 pub(super) struct Journal<'a, B> {
-    pub(super) driver: &'a mut Driver,
+    pub(super) driver: &'a mut JournalDriver,
     pub(super) store: &'a mut Store,
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
     /// Set to true when the store may have freed space, so that the core retries its waiting
     /// writes.
-    pub(super) has_room: &'a mut bool,
+    pub(super) retry_waiting_writes: &'a mut bool,
 }
 
 impl<B: Buffer> Journal<'_, B> {
-    fn expect(&mut self, step: Step) -> Token {
-        self.io.expect(Pending::Journal(step))
+    fn register_step(&mut self, step: Step) -> Token {
+        self.io.register_pending(Pending::Journal(step))
     }
 
     /// If the completed write was a journal batch, starts the next batch. Returns whether a batch
     /// was started.
     pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
-        match self.io.pending.get(&token) {
+        match self.io.pending_by_token.get(&token) {
             Some(&Pending::Journal(Step::Batch(id))) if !self.store.failed() => {
-                self.next_batch(id).map(|()| self.driver.in_flight)
+                self.advance_to_next_batch(id).map(|()| self.driver.has_batch_in_flight)
             }
             _ => Ok(false),
         }
     }
 
     /// Records that journal batch `id` is durable, and starts writing the next batch.
-    fn next_batch(&mut self, id: BatchId) -> Result<()> {
-        self.store.batch_written(id).map_err(out_of_order)?;
-        self.driver.in_flight = false;
-        self.driver.written = Some(id);
-        if let Some((offset, bytes)) = self.driver.to_cache.take() {
-            self.driver.cache.keep(offset, bytes);
+    fn advance_to_next_batch(&mut self, id: BatchId) -> Result<()> {
+        self.store.batch_written(id).map_err(log_out_of_order)?;
+        self.driver.has_batch_in_flight = false;
+        self.driver.unapplied_batch = Some(id);
+        if let Some((offset, bytes)) = self.driver.batch_to_cache.take() {
+            self.driver.cache.insert_batch(offset, bytes);
         }
         self.begin_batch();
         Ok(())
@@ -176,17 +186,17 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     fn begin_batch(&mut self) {
-        if !self.driver.in_flight
+        if !self.driver.has_batch_in_flight
             && let Some(batch) = self.store.take_batch()
         {
-            self.driver.in_flight = true;
+            self.driver.has_batch_in_flight = true;
             // Closing a batch shortens the queue of unwritten records, so writes that found the
             // queue full may go on.
-            *self.has_room = true;
+            *self.retry_waiting_writes = true;
             if batch.sync_data_first {
-                self.driver.syncing = Some(batch);
-                let token = self.expect(Step::Synced);
-                self.io.out.push(Command::Sync { token });
+                self.driver.batch_awaiting_sync = Some(batch);
+                let token = self.register_step(Step::Synced);
+                self.io.commands.push(Command::Sync { token });
             } else {
                 self.write_batch(batch);
             }
@@ -196,9 +206,9 @@ impl<B: Buffer> Journal<'_, B> {
     fn write_batch(&mut self, batch: JournalBatch) {
         let JournalBatch { id, offset, in_journal, .. } = batch;
         let bytes = Arc::new(batch.bytes);
-        self.driver.to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
-        let token = self.expect(Step::Batch(id));
-        self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
+        self.driver.batch_to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
+        let token = self.register_step(Step::Batch(id));
+        self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: true });
     }
 
     fn drive_checkpoint(&mut self) -> Result<()> {
@@ -207,78 +217,83 @@ impl<B: Buffer> Journal<'_, B> {
         } else if self.driver.cache.needs_relocation() {
             self.store.begin_relocation();
         }
-        if self.store.is_relocating() && !self.driver.relocating {
-            self.driver.relocating = true;
-            self.driver.cache.relocation_began();
+        if self.store.is_relocating() && !self.driver.is_relocating {
+            self.driver.is_relocating = true;
+            self.driver.cache.begin_relocation();
         }
-        self.read_moves();
-        if self.driver.step.is_some() {
+        self.start_relocation_reads();
+        if self.driver.checkpoint_step.is_some() {
             return Ok(());
         }
         let step = self.store.checkpoint_step();
-        if self.driver.relocating && !self.store.is_relocating() {
-            self.driver.relocating = false;
-            self.driver.cache.relocation_ended();
+        if self.driver.is_relocating && !self.store.is_relocating() {
+            self.driver.is_relocating = false;
+            self.driver.cache.end_relocation();
         }
         match step {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
-                self.driver.step = Some(token);
-                (self.driver.merged_writes, self.driver.unread) = merge_moves(moves);
-                self.driver.unwritten = self.driver.merged_writes.len();
-                if self.driver.unwritten == 0 {
+                self.driver.checkpoint_step = Some(token);
+                (self.driver.merged_writes, self.driver.unread_moves) = merge_moves(moves);
+                self.driver.unfinished_writes = self.driver.merged_writes.len();
+                if self.driver.unfinished_writes == 0 {
                     self.checkpoint_step_done(token)?;
                 } else {
-                    self.read_moves();
+                    self.start_relocation_reads();
                 }
             }
             CheckpointStep::Write { token, offset, bytes } => {
-                self.driver.step = Some(token);
-                let token = self.expect(Step::Checkpoint(token));
+                self.driver.checkpoint_step = Some(token);
+                let token = self.register_step(Step::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: false });
+                self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: false });
             }
             CheckpointStep::Sync { token } => {
-                self.driver.step = Some(token);
-                let token = self.expect(Step::Checkpoint(token));
-                self.io.out.push(Command::Sync { token });
+                self.driver.checkpoint_step = Some(token);
+                let token = self.register_step(Step::Checkpoint(token));
+                self.io.commands.push(Command::Sync { token });
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
-                self.driver.step = Some(token);
-                let token = self.expect(Step::Checkpoint(token));
+                self.driver.checkpoint_step = Some(token);
+                let token = self.register_step(Step::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
+                self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: true });
             }
         }
         Ok(())
     }
 
-    fn read_moves(&mut self) {
-        while self.driver.reading < MOVES_READ_MAX
-            && let Some(m) = self.driver.unread.pop()
+    fn start_relocation_reads(&mut self) {
+        while self.driver.reads_in_flight < RELOCATION_READS_MAX
+            && let Some(m) = self.driver.unread_moves.pop()
         {
-            let Driver { cache, merged_writes, .. } = &mut *self.driver;
+            let JournalDriver { cache, merged_writes, .. } = &mut *self.driver;
             if let Some(bytes) = cache.get(m.from, m.bytes as usize) {
-                if let Some(merged) = place(merged_writes, m, bytes) {
+                if let Some(merged) = copy_into_merged_write(merged_writes, m, bytes) {
                     self.write_merged(merged);
                 }
                 continue;
             }
             let Some(buf) = self.buffers.take(m.bytes as usize, Purpose::Flush) else {
-                self.driver.unread.push(m);
+                self.driver.unread_moves.push(m);
                 return;
             };
-            self.driver.reading += 1;
-            let token = self.expect(Step::MoveRead(m));
+            self.driver.reads_in_flight += 1;
+            let token = self.register_step(Step::MoveRead(m));
             let range = 0..m.bytes as usize;
-            self.io.out.push(Command::Read { token, offset: m.from, buf, range });
+            self.io.commands.push(Command::Read { token, offset: m.from, buf, range });
         }
     }
 
     fn write_merged(&mut self, merged: MergedWrite) {
-        let token = self.expect(Step::MergedWriteDone);
+        let token = self.register_step(Step::MergedWriteDone);
         let bytes = Arc::new(merged.bytes);
-        self.io.out.push(Command::WriteMeta { token, offset: merged.to, bytes, durable: false });
+        self.io.commands.push(Command::WriteMeta {
+            token,
+            offset: merged.target_offset,
+            bytes,
+            durable: false,
+        });
     }
 
     /// Handles a completed read of file data that is being moved out of the journal. The data is
@@ -289,17 +304,19 @@ impl<B: Buffer> Journal<'_, B> {
             debug_assert!(false, "only moves are read");
             return Ok(());
         };
-        self.driver.reading -= 1;
+        self.driver.reads_in_flight -= 1;
         if !ok {
             return Err("a device read failed during a checkpoint");
         }
-        if let Some(merged) =
-            place(&mut self.driver.merged_writes, m, &buf.bytes()[..m.bytes as usize])
-        {
+        if let Some(merged) = copy_into_merged_write(
+            &mut self.driver.merged_writes,
+            m,
+            &buf.bytes()[..m.bytes as usize],
+        ) {
             self.write_merged(merged);
         }
         drop(buf);
-        self.read_moves();
+        self.start_relocation_reads();
         Ok(())
     }
 
@@ -312,28 +329,28 @@ impl<B: Buffer> Journal<'_, B> {
         }
         match step {
             Step::Synced => {
-                if let Some(batch) = self.driver.syncing.take() {
+                if let Some(batch) = self.driver.batch_awaiting_sync.take() {
                     self.write_batch(batch);
                 }
             }
             Step::Batch(id) => {
-                if self.driver.written != Some(id) {
-                    self.next_batch(id)?;
+                if self.driver.unapplied_batch != Some(id) {
+                    self.advance_to_next_batch(id)?;
                 }
-                self.driver.written = None;
-                *self.has_room = true;
-                return self.store.batch_durable(id).map_err(out_of_order);
+                self.driver.unapplied_batch = None;
+                *self.retry_waiting_writes = true;
+                return self.store.batch_durable(id).map_err(log_out_of_order);
             }
             Step::Checkpoint(token) => self.checkpoint_step_done(token)?,
             Step::MergedWriteDone => {
-                self.driver.unwritten -= 1;
-                if self.driver.unwritten == 0
-                    && let Some(step) = self.driver.step
+                self.driver.unfinished_writes -= 1;
+                if self.driver.unfinished_writes == 0
+                    && let Some(step) = self.driver.checkpoint_step
                 {
                     // Sync the relocated data now. If the sync were left to the journal batch that
                     // records the relocation, all client writes in that batch would wait for it.
-                    let token = self.expect(Step::MovesSynced(step));
-                    self.io.out.push(Command::Sync { token });
+                    let token = self.register_step(Step::MovesSynced(step));
+                    self.io.commands.push(Command::Sync { token });
                 }
             }
             Step::MovesSynced(token) => self.checkpoint_step_done(token)?,
@@ -343,8 +360,8 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     fn checkpoint_step_done(&mut self, token: CheckpointToken) -> Result<()> {
-        self.driver.step = None;
-        *self.has_room = true;
-        self.store.checkpoint_done(token).map_err(out_of_order)
+        self.driver.checkpoint_step = None;
+        *self.retry_waiting_writes = true;
+        self.store.checkpoint_done(token).map_err(log_out_of_order)
     }
 }

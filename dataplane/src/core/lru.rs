@@ -10,15 +10,20 @@ use std::hash::Hash;
 
 pub(crate) struct Lru<K, V> {
     map: HashMap<K, (V, u64)>,
-    order: VecDeque<(K, u64)>,
-    stamp: u64,
-    max: usize,
+    use_order: VecDeque<(K, u64)>,
+    last_use_stamp: u64,
+    entries_max: usize,
 }
 
 impl<K: Copy + Eq + Hash, V> Lru<K, V> {
     /// Creates a table that holds at most `max` entries, but at least one.
     pub(crate) fn new(max: usize) -> Self {
-        Self { map: HashMap::default(), order: VecDeque::new(), stamp: 0, max: max.max(1) }
+        Self {
+            map: HashMap::default(),
+            use_order: VecDeque::new(),
+            last_use_stamp: 0,
+            entries_max: max.max(1),
+        }
     }
 
     #[cfg(test)]
@@ -29,10 +34,10 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
     /// Returns the value and marks it as just used.
     pub(crate) fn get(&mut self, key: &K) -> Option<&V> {
         let entry = self.map.get_mut(key)?;
-        self.stamp += 1;
-        entry.1 = self.stamp;
-        self.order.push_back((*key, self.stamp));
-        self.compact();
+        self.last_use_stamp += 1;
+        entry.1 = self.last_use_stamp;
+        self.use_order.push_back((*key, self.last_use_stamp));
+        self.drop_stale_stamps();
         self.map.get(key).map(|(v, _)| v)
     }
 
@@ -44,17 +49,17 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
     /// Inserts a value. If the map is full, removes the oldest entry and returns its key.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<K> {
         let mut gone = None;
-        self.stamp += 1;
-        self.map.insert(key, (value, self.stamp));
-        self.order.push_back((key, self.stamp));
-        while self.map.len() > self.max {
-            let Some((old, stamp)) = self.order.pop_front() else { break };
+        self.last_use_stamp += 1;
+        self.map.insert(key, (value, self.last_use_stamp));
+        self.use_order.push_back((key, self.last_use_stamp));
+        while self.map.len() > self.entries_max {
+            let Some((old, stamp)) = self.use_order.pop_front() else { break };
             if self.map.get(&old).is_some_and(|(_, s)| *s == stamp) {
                 self.map.remove(&old);
                 gone = Some(old);
             }
         }
-        self.compact();
+        self.drop_stale_stamps();
         gone
     }
 
@@ -63,12 +68,12 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
     }
 
     /// Removes outdated entries from the use-order queue once they outnumber the live ones.
-    fn compact(&mut self) {
-        if self.order.len() > 2 * self.map.len() + 16 {
+    fn drop_stale_stamps(&mut self) {
+        if self.use_order.len() > 2 * self.map.len() + 16 {
             let map = &self.map;
-            self.order.retain(|(k, s)| map.get(k).is_some_and(|(_, now)| now == s));
+            self.use_order.retain(|(k, s)| map.get(k).is_some_and(|(_, now)| now == s));
         }
-        debug_assert!(self.map.len() <= self.max);
+        debug_assert!(self.map.len() <= self.entries_max);
     }
 }
 
@@ -89,7 +94,7 @@ mod tests {
         for k in 0..10_000 {
             lru.insert(k % 7, k);
             lru.get(&(k % 5));
-            assert!(lru.len() <= 3 && lru.order.len() <= 2 * lru.len() + 17);
+            assert!(lru.len() <= 3 && lru.use_order.len() <= 2 * lru.len() + 17);
         }
         assert_eq!(lru.remove(&99_999), None);
         let gone = lru.insert(8, 8).expect("it was full");

@@ -57,7 +57,7 @@ pub use buffer::Buffer;
 pub use call::*;
 pub use event::*;
 
-use assembly::{AsmId, Assembly};
+use assembly::{Assembly, AssemblyId};
 use control::{ControlId, ControlTask};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::control::CoreStats;
@@ -72,7 +72,7 @@ use lru::Lru;
 use placement::{Placement, Refusal};
 pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_REST_S};
 use std::collections::{BTreeMap, VecDeque};
-pub(crate) use upload::SMALL_RESERVE_BYTES;
+pub(crate) use upload::SMALL_PUT_RESERVE_BYTES;
 use upload::{PutTask, Upload, UploadId, UploadQueue};
 use warm::{WarmId, WarmTask};
 use write::{WriteKey, WriteTask};
@@ -83,11 +83,11 @@ pub(crate) const REQUESTS_MAX: usize = 8192;
 const WAIT_TIMEOUT_MS: u64 = 1000;
 /// Maximum number of deleted inodes that a core remembers, so that a delayed write does not
 /// recreate such an inode.
-const DROPPED_MAX: usize = 65_536;
+const DROPPED_INODES_MAX: usize = 65_536;
 /// The default for the maximum number of concurrent uploads to S3 ([`CoreLimits::uploads`]).
 const UPLOADS_MAX: usize = 16;
 /// How long a client should wait before it retries after an ordinary `Busy`, in ms.
-const RETRY_BUSY_MS: u32 = 20;
+const BUSY_RETRY_AFTER_MS: u32 = 20;
 
 /// Limits of a core.
 #[derive(Clone, Copy, Debug)]
@@ -150,26 +150,26 @@ pub(crate) struct ReplyTo {
 #[derive(Debug)]
 enum Pending {
     /// A device read directly into the result buffer of a block range.
-    Target(AsmId, assembly::DevicePiece),
+    TargetBufferRead(AssemblyId, assembly::DevicePiece),
     /// A device read of a part of a block range into a temporary buffer.
-    Temporary(AsmId, assembly::DevicePiece),
+    TemporaryBufferRead(AssemblyId, assembly::DevicePiece),
     /// A device read of the old data of a block that a client's write covers only partly.
-    Edge(WriteKey, usize),
+    EdgeRead(WriteKey, usize),
     /// One of the device writes that store the data of a client's write.
     WriteData(WriteKey),
     /// One of the device writes that cache fetched blocks.
-    FillData(fill::FillNo),
+    FillData(fill::FillTaskId),
     /// A GET of missing blocks from S3.
-    Fetch(fill::FillNo),
+    Fetch(fill::FillTaskId),
     /// A request for missing blocks to the former primary of their placement group.
-    Asked(fill::FillNo, PgId),
+    PeerRead(fill::FillTaskId, PgId),
     /// An upload to S3.
     Upload(UploadId),
     /// A step of the journal or of a checkpoint.
     Journal(journal::Step),
     /// A replication request to another member of a placement group: the group, the member, the
     /// stream's id, and the kind of request.
-    Ship(PgId, ebb_dataplane_protocol::CoreRef, u64, replica::lead::RequestKind),
+    ReplicationCall(PgId, ebb_dataplane_protocol::CoreRef, u64, replica::lead::RequestKind),
     /// A device write of data that a placement group's primary replicated to this core.
     ShippedData(ReplyTo),
     /// A device read of blocks that are being copied to another member of their placement group.
@@ -184,12 +184,12 @@ enum Pending {
 pub(crate) enum Waiter {
     Write(WriteKey),
     Control(ControlId),
-    Fill(fill::FillNo),
+    Fill(fill::FillTaskId),
     /// Waits for the record of an eviction. Writes that lacked space are then retried.
     Space,
     /// A read that found damaged clean data. It starts again once the eviction of that data is
     /// durable.
-    Repair(AsmId),
+    Repair(AssemblyId),
     /// A write that found the old data of a partly overwritten block damaged. It starts again once
     /// the eviction of that clean data is durable.
     RepairWrite(WriteKey),
@@ -202,10 +202,10 @@ pub(crate) enum Waiter {
 
 /// A task that waits for a buffer.
 #[derive(Clone, Copy, Debug)]
-enum Starved {
-    Assembly(AsmId),
+enum BufferWaiter {
+    Assembly(AssemblyId),
     Edge(WriteKey, usize),
-    Fill(fill::FillNo),
+    Fill(fill::FillTaskId),
 }
 
 /// One core of a data node.
@@ -217,38 +217,38 @@ pub struct Core<B> {
     limits: CoreLimits,
     buffers: Box<dyn Buffers<B>>,
     grants: Grants,
-    dropped: Lru<InodeId, ()>,
+    dropped_inodes: Lru<InodeId, ()>,
     placement: Placement,
     /// Number of cluster maps in which this core began a new term as primary of some placement
     /// group.
-    terms_begun: u64,
+    primary_terms_begun: u64,
     /// The core's counters. `reactor_glue` updates those that count connections and frames.
     pub stats: CoreStats,
     now_ms: u64,
     io: io::Io<B>,
-    starved: VecDeque<(Starved, u64)>,
-    assemblies: HashMap<AsmId, Assembly<B>>,
+    buffer_waiters: VecDeque<(BufferWaiter, u64)>,
+    assemblies: HashMap<AssemblyId, Assembly<B>>,
     reads: HashMap<u64, read::ReadTask>,
     /// Completed reads whose reply waits until the other members of the placement group have acked
     /// the data.
-    parked_reads: HashMap<u64, (read::ReadTask, assembly::Assembled<B>)>,
+    parked_reads: HashMap<u64, (read::ReadTask, assembly::AssembledBlocks<B>)>,
     writes: HashMap<WriteKey, WriteTask<B>>,
     /// Writes that cannot start yet, in one queue per chunk, oldest first.
-    waiting: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteKey>>,
-    retry_waiting: bool,
+    waiting_writes: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteKey>>,
+    retry_waiting_writes: bool,
     space: space::Space,
     fills: fill::Fills<B>,
-    controls: HashMap<ControlId, ControlTask>,
+    control_tasks: HashMap<ControlId, ControlTask>,
     parked_controls: VecDeque<ControlId>,
-    await_map: VecDeque<control::AwaitsMap>,
-    puts: HashMap<u64, PutTask>,
+    requests_awaiting_map: VecDeque<control::RequestAwaitingMap>,
+    put_tasks: HashMap<u64, PutTask>,
     uploads: HashMap<UploadId, Upload<B>>,
     upload_queue: UploadQueue,
-    warms: HashMap<WarmId, WarmTask>,
-    journal: journal::Driver,
+    warm_tasks: HashMap<WarmId, WarmTask>,
+    journal: journal::JournalDriver,
     scrub: scrub::Scrub,
-    moved: peer_read::Moved,
-    peer_serves: HashMap<u64, peer_read::PeerServe>,
+    peer_read_state: peer_read::PeerReadState,
+    served_peer_reads: HashMap<u64, peer_read::ServedPeerRead>,
     replication: replica::Replication<B>,
 }
 
@@ -271,32 +271,32 @@ impl<B: Buffer> Core<B> {
             dram: dram::Dram::new(limits.dram_bytes),
             grants: Grants::new(limits.grants, limits.layouts),
             limits,
-            dropped: Lru::new(DROPPED_MAX),
+            dropped_inodes: Lru::new(DROPPED_INODES_MAX),
             placement: Placement::default(),
-            terms_begun: 0,
+            primary_terms_begun: 0,
             stats,
             now_ms: 0,
             io: io::Io::new(),
-            starved: VecDeque::new(),
+            buffer_waiters: VecDeque::new(),
             assemblies: HashMap::default(),
             reads: HashMap::default(),
             parked_reads: HashMap::default(),
             writes: HashMap::default(),
-            waiting: BTreeMap::new(),
-            retry_waiting: false,
+            waiting_writes: BTreeMap::new(),
+            retry_waiting_writes: false,
             space: space::Space::default(),
             fills: fill::Fills::new(),
-            controls: HashMap::default(),
+            control_tasks: HashMap::default(),
             parked_controls: VecDeque::new(),
-            await_map: VecDeque::new(),
-            puts: HashMap::default(),
+            requests_awaiting_map: VecDeque::new(),
+            put_tasks: HashMap::default(),
             uploads: HashMap::default(),
             upload_queue: UploadQueue::default(),
-            warms: HashMap::default(),
-            journal: journal::Driver::default(),
+            warm_tasks: HashMap::default(),
+            journal: journal::JournalDriver::default(),
             scrub: scrub::Scrub::default(),
-            moved: peer_read::Moved::default(),
-            peer_serves: HashMap::default(),
+            peer_read_state: peer_read::PeerReadState::default(),
+            served_peer_reads: HashMap::default(),
             replication: replica::Replication::default(),
         }
     }
@@ -306,11 +306,11 @@ impl<B: Buffer> Core<B> {
     pub fn handle(&mut self, now_ms: u64, event: Event<B>) {
         self.now_ms = self.now_ms.max(now_ms);
         match event {
-            Event::Request(request) => self.request(request),
-            Event::Read { token, buf, ok } => self.read_done(token, buf, ok),
-            Event::Written { token, ok } => self.written(token, ok),
-            Event::Job(done) => self.job_done(done),
-            Event::Answer(answer) => self.answered(answer),
+            Event::Request(request) => self.handle_request(request),
+            Event::Read { token, buf, ok } => self.on_device_read_done(token, buf, ok),
+            Event::Written { token, ok } => self.on_device_write_done(token, ok),
+            Event::Job(done) => self.on_s3_job_done(done),
+            Event::Answer(answer) => self.on_peer_answer(answer),
             Event::Placement { me, map, lease_until_ms } => {
                 let before = self.placement.map();
                 self.placement.update(me, map, lease_until_ms);
@@ -318,15 +318,15 @@ impl<B: Buffer> Core<B> {
                     // This core has become primary of a placement group in which the remembered
                     // file layouts were never journaled. So clients must present every layout
                     // again, including layouts that are being presented now.
-                    self.grants.present_again(self.placement.version());
-                    self.terms_begun += 1;
+                    self.grants.invalidate_layouts_before(self.placement.version());
+                    self.primary_terms_begun += 1;
                 }
                 self.forget_empty_scopes(before.as_deref());
-                self.note_moves(before);
-                self.thaw_returned();
-                self.follower().update_follows();
+                self.record_former_primaries(before);
+                self.thaw_returned_groups();
+                self.follower().update_incoming_streams();
                 self.with_primary(|primary| primary.update_terms());
-                self.follower().resume_early();
+                self.follower().resume_map_waiters();
                 self.resume_map_waiters();
             }
         }
@@ -335,10 +335,10 @@ impl<B: Buffer> Core<B> {
     /// Allows writes again in each placement group that was frozen to move away, but came back
     /// before this core was told to release it. Such a freeze belongs to an older epoch. If the
     /// freeze cannot be lifted now, the next heartbeat tries again.
-    fn thaw_returned(&mut self) {
+    fn thaw_returned_groups(&mut self) {
         for pg in self.placement.groups() {
             let Some(frozen) = self.store.frozen(pg) else { continue };
-            if self.placement.own_epoch(pg).is_some_and(|own| own > frozen) {
+            if self.placement.epoch_if_primary(pg).is_some_and(|own| own > frozen) {
                 // The result can be ignored: only clients' writes depend on the thaw, and clients
                 // retry them.
                 drop(self.store.thaw(pg, frozen));
@@ -350,17 +350,17 @@ impl<B: Buffer> Core<B> {
     /// advances the checkpoint.
     pub fn end_turn(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
-        self.retry_starved();
+        self.retry_buffer_waiters();
         self.retry_writes();
         self.retry_controls();
-        self.follower().pump_all();
+        self.follower().advance_all_streams();
         self.with_primary(|primary| primary.drive_copies());
         self.start_uploads();
-        self.keep_space();
-        self.keep_scrubbing();
+        self.evict_in_advance();
+        self.start_next_scrub_read();
         self.expire_handover_cache();
         self.with_journal(|journal| journal.drive());
-        self.expire();
+        self.expire_waiting_requests();
     }
 
     /// Gives early notice that the device write with `token` succeeded. Returns `true` if that
@@ -373,37 +373,41 @@ impl<B: Buffer> Core<B> {
 
     /// Takes the commands collected so far.
     pub fn drain(&mut self) -> std::vec::Drain<'_, Command<B>> {
-        for command in &self.io.out {
+        for command in &self.io.commands {
             match command {
-                Command::Write { offset, range, .. } => self.dram.forget(*offset, range.len()),
-                Command::WriteMeta { offset, bytes, .. } => self.dram.forget(*offset, bytes.len()),
+                Command::Write { offset, range, .. } => {
+                    self.dram.invalidate_range(*offset, range.len())
+                }
+                Command::WriteMeta { offset, bytes, .. } => {
+                    self.dram.invalidate_range(*offset, bytes.len())
+                }
                 _ => {}
             }
         }
-        self.io.out.drain(..)
+        self.io.commands.drain(..)
     }
 
     /// Whether some task needs a retry that no completion will trigger. The caller should then call
     /// [`Core::end_turn`] soon.
     pub fn wants_turn(&self) -> bool {
-        !self.starved.is_empty()
-            || !self.waiting.is_empty()
+        !self.buffer_waiters.is_empty()
+            || !self.waiting_writes.is_empty()
             || !self.parked_controls.is_empty()
-            || !self.await_map.is_empty()
+            || !self.requests_awaiting_map.is_empty()
             || self.replication.has_work()
     }
 
     /// Whether a waiting write can continue now. The caller should then call [`Core::end_turn`]
     /// without sleeping.
     pub fn has_ready_work(&self) -> bool {
-        self.retry_waiting && !self.waiting.is_empty()
+        self.retry_waiting_writes && !self.waiting_writes.is_empty()
     }
 
     /// Whether nothing is in progress: all requests are answered and the journal is quiet.
     pub fn is_idle(&self) -> bool {
-        self.io.requests == 0
-            && self.io.pending.is_empty()
-            && self.io.tickets.is_empty()
+        self.io.unanswered_requests == 0
+            && self.io.pending_by_token.is_empty()
+            && self.io.waiters_by_ticket.is_empty()
             && self.fills.tasks.is_empty()
     }
 
@@ -412,18 +416,18 @@ impl<B: Buffer> Core<B> {
         format!(
             "requests {} pending {} tickets {} starved {} assemblies {} writes {} waiting {} fills {} \
              controls {} parked {} uploads {} warms {} journal {:?} store {:?}",
-            self.io.requests,
-            self.io.pending.len(),
-            self.io.tickets.len(),
-            self.starved.len(),
+            self.io.unanswered_requests,
+            self.io.pending_by_token.len(),
+            self.io.waiters_by_ticket.len(),
+            self.buffer_waiters.len(),
             self.assemblies.len(),
             self.writes.len(),
-            self.waiting.len(),
+            self.waiting_writes.len(),
             self.fills.tasks.len(),
-            self.controls.len(),
+            self.control_tasks.len(),
             self.parked_controls.len(),
             self.uploads.len(),
-            self.warms.len(),
+            self.warm_tasks.len(),
             self.journal,
             self.store.stats(),
         )
@@ -457,7 +461,7 @@ impl<B: Buffer> Core<B> {
             })
             .collect();
         Report {
-            stats: self.counters(),
+            stats: self.current_stats(),
             map_version: self.placement.version(),
             dirty_groups,
             requests: MembershipRequests {
@@ -467,7 +471,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    fn counters(&self) -> CoreStats {
+    fn current_stats(&self) -> CoreStats {
         let s = self.store.stats();
         CoreStats {
             capacity_bytes: s.capacity_bytes,
@@ -476,7 +480,7 @@ impl<B: Buffer> Core<B> {
             pins: s.pinned_inodes,
             journal_batches: s.batches,
             journal_records: s.records,
-            pressure_permille: self.pressure(&s),
+            pressure_permille: self.pressure_permille(&s),
             members_syncing: self.replication.members_syncing(),
             dram_bytes: self.dram.bytes(),
             refused_frames: self.stats.refused_frames + self.io.bad_requests,
@@ -496,14 +500,14 @@ impl<B: Buffer> Core<B> {
 
     // --- requests -------------------------------------------------------------------------------
 
-    fn request(&mut self, r: Request<B>) {
+    fn handle_request(&mut self, r: Request<B>) {
         let reply_to = ReplyTo { conn: r.conn, header: r.header };
-        self.io.requests += 1;
+        self.io.unanswered_requests += 1;
         if r.header.is_reply() {
             return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
-        if self.io.requests > REQUESTS_MAX {
-            return self.io.refuse(reply_to, Refusal::after(Status::Busy, RETRY_BUSY_MS));
+        if self.io.unanswered_requests > REQUESTS_MAX {
+            return self.io.refuse(reply_to, Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS));
         }
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
@@ -526,11 +530,11 @@ impl<B: Buffer> Core<B> {
             return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
         }
         match r.header.opcode {
-            Opcode::Present => self.present(reply_to, r.peer, &r.body),
+            Opcode::Present => self.handle_present_grant(reply_to, r.peer, &r.body),
             Opcode::Read => self.read(reply_to, r.peer, &r.body),
             Opcode::Write => self.write(reply_to, r.peer, &r.body, r.payload),
-            Opcode::Control => self.control(reply_to, &r.body),
-            Opcode::PeerRead => self.peer_read(reply_to, &r.body),
+            Opcode::Control => self.handle_control_request(reply_to, &r.body),
+            Opcode::PeerRead => self.serve_peer_read(reply_to, &r.body),
             Opcode::Replicate => self.follower().replicate(reply_to, r.peer, &r.body, r.payload),
             _ => self.io.reply(reply_to, Status::Ok, Vec::new()),
         }
@@ -538,61 +542,67 @@ impl<B: Buffer> Core<B> {
 
     // --- completions -----------------------------------------------------------------------------
 
-    fn read_done(&mut self, token: Token, buf: B, ok: bool) {
-        match self.io.pending.remove(&token) {
-            Some(Pending::Target(id, piece)) => self.target_read(id, piece, buf, ok),
-            Some(Pending::Temporary(id, piece)) => self.temporary_read(id, piece, buf, ok),
-            Some(Pending::Edge(key, edge)) => self.edge_read(key, edge, buf, ok),
+    fn on_device_read_done(&mut self, token: Token, buf: B, ok: bool) {
+        match self.io.pending_by_token.remove(&token) {
+            Some(Pending::TargetBufferRead(id, piece)) => {
+                self.on_target_read_done(id, piece, buf, ok)
+            }
+            Some(Pending::TemporaryBufferRead(id, piece)) => {
+                self.on_temporary_read_done(id, piece, buf, ok)
+            }
+            Some(Pending::EdgeRead(key, edge)) => self.on_edge_read_done(key, edge, buf, ok),
             Some(Pending::Journal(step)) => self.with_journal(|j| j.read_done(step, buf, ok)),
-            Some(Pending::Scrub(piece)) => self.scrub_read(piece, &buf, ok),
+            Some(Pending::Scrub(piece)) => self.on_scrub_read_done(piece, &buf, ok),
             Some(Pending::CopyRead(stream, piece)) => {
-                self.with_primary(|primary| primary.copy_read(stream, piece, buf, ok))
+                self.with_primary(|primary| primary.on_copy_read_done(stream, piece, buf, ok))
             }
             other => debug_assert!(false, "a read completion for {other:?}"),
         }
     }
 
-    fn written(&mut self, token: Token, ok: bool) {
-        let what = self.io.pending.remove(&token);
+    fn on_device_write_done(&mut self, token: Token, ok: bool) {
+        let what = self.io.pending_by_token.remove(&token);
         if !ok {
             self.fail_store("a device write or sync failed");
         }
         match what {
-            Some(Pending::WriteData(key)) => self.data_written(key),
-            Some(Pending::FillData(no)) => self.with_filler(|filler| filler.fill_written(no)),
-            Some(Pending::ShippedData(reply_to)) => self.follower().shipped_written(reply_to),
+            Some(Pending::WriteData(key)) => self.on_data_written(key),
+            Some(Pending::FillData(no)) => self.with_filler(|filler| filler.on_fill_written(no)),
+            Some(Pending::ShippedData(reply_to)) => self.follower().on_mutation_written(reply_to),
             Some(Pending::Journal(step)) => {
                 let tickets = self.with_journal(|journal| journal.step_done(step));
                 debug_assert!(tickets.is_sorted());
-                tickets.into_iter().for_each(|ticket| self.ticket_durable(ticket));
+                tickets.into_iter().for_each(|ticket| self.on_ticket_durable(ticket));
             }
             other => debug_assert!(false, "a write completion for {other:?}"),
         }
     }
 
-    fn job_done(&mut self, done: JobDone<B>) {
+    fn on_s3_job_done(&mut self, done: JobDone<B>) {
         match done {
-            JobDone::Fetched { token, buf, result } => match self.io.pending.remove(&token) {
-                Some(Pending::Fetch(no)) => {
-                    self.fill_answered(no, |filler| filler.fetched(no, buf, result))
+            JobDone::Fetched { token, buf, result } => {
+                match self.io.pending_by_token.remove(&token) {
+                    Some(Pending::Fetch(no)) => {
+                        self.handle_fill_answer(no, |filler| filler.on_fetch_done(no, buf, result))
+                    }
+                    other => debug_assert!(false, "a fetch completion for {other:?}"),
                 }
-                other => debug_assert!(false, "a fetch completion for {other:?}"),
-            },
-            JobDone::Stored { token, outcome } => match self.io.pending.remove(&token) {
-                Some(Pending::Upload(id)) => self.uploaded(id, outcome),
+            }
+            JobDone::Stored { token, outcome } => match self.io.pending_by_token.remove(&token) {
+                Some(Pending::Upload(id)) => self.on_upload_done(id, outcome),
                 other => debug_assert!(false, "a store completion for {other:?}"),
             },
         }
     }
 
-    fn answered(&mut self, answer: Answer<B>) {
-        match self.io.pending.remove(&answer.token) {
-            Some(Pending::Asked(no, pg)) => {
-                self.fill_answered(no, |filler| filler.former_primary_answered(no, pg, answer))
+    fn on_peer_answer(&mut self, answer: Answer<B>) {
+        match self.io.pending_by_token.remove(&answer.token) {
+            Some(Pending::PeerRead(no, pg)) => {
+                self.handle_fill_answer(no, |filler| filler.former_primary_answered(no, pg, answer))
             }
-            Some(Pending::Ship(pg, member, stream, what)) => {
+            Some(Pending::ReplicationCall(pg, member, stream, what)) => {
                 self.with_primary(|primary| {
-                    primary.ship_answered(pg, member, stream, what, &answer)
+                    primary.on_member_answer(pg, member, stream, what, &answer)
                 });
             }
             other => debug_assert!(false, "an answer for {other:?}"),
@@ -601,13 +611,13 @@ impl<B: Buffer> Core<B> {
 
     fn run_waiter(&mut self, waiter: Waiter) {
         match waiter {
-            Waiter::Write(key) => self.write_durable(key),
-            Waiter::Control(id) => self.control_durable(id),
-            Waiter::Fill(no) => self.with_filler(|filler| filler.fill_durable(no)),
-            Waiter::Space => self.space_freed(),
-            Waiter::Repair(id) => self.replan(id),
+            Waiter::Write(key) => self.on_write_durable(key),
+            Waiter::Control(id) => self.on_control_durable(id),
+            Waiter::Fill(no) => self.with_filler(|filler| filler.on_fill_durable(no)),
+            Waiter::Space => self.on_eviction_durable(),
+            Waiter::Repair(id) => self.restart_assembly(id),
             Waiter::RepairWrite(key) => self.restart_write(key),
-            Waiter::Read(id) => self.read_again(id),
+            Waiter::Read(id) => self.resume_parked_read(id),
             Waiter::Shipped(reply_to) => self.io.reply(reply_to, Status::Ok, Vec::new()),
         }
     }
@@ -616,61 +626,61 @@ impl<B: Buffer> Core<B> {
     fn fail_store(&mut self, why: &'static str) {
         if !self.store.failed() {
             self.store.fail();
-            self.io.out.push(Command::Failed(why));
+            self.io.commands.push(Command::Failed(why));
         }
-        self.fail_waiting();
+        self.fail_waiting_requests();
     }
 
     // --- waiting ---------------------------------------------------------------------------------
 
-    fn starve(&mut self, who: Starved) {
-        self.starved.push_back((who, self.now_ms));
+    fn wait_for_buffer(&mut self, who: BufferWaiter) {
+        self.buffer_waiters.push_back((who, self.now_ms));
     }
 
-    fn retry_starved(&mut self) {
+    fn retry_buffer_waiters(&mut self) {
         // Try each task that waits for a buffer once, oldest first. A task that gets no buffer goes
         // back into the queue.
-        for _ in 0..self.starved.len() {
-            let Some((who, since)) = self.starved.pop_front() else { break };
+        for _ in 0..self.buffer_waiters.len() {
+            let Some((who, since)) = self.buffer_waiters.pop_front() else { break };
             let settled = match who {
-                Starved::Assembly(id) => self.start_assembly(id),
-                Starved::Edge(key, edge) => self.start_edge(key, edge),
-                Starved::Fill(no) => self.with_filler(|filler| filler.start_fill(no)),
+                BufferWaiter::Assembly(id) => self.start_assembly(id),
+                BufferWaiter::Edge(key, edge) => self.start_edge(key, edge),
+                BufferWaiter::Fill(no) => self.with_filler(|filler| filler.start_fill(no)),
             };
             if !settled {
-                self.starved.push_back((who, since));
+                self.buffer_waiters.push_back((who, since));
             }
         }
     }
 
     /// Answers `Busy` to requests that waited too long for a buffer, for another write or for a
     /// cluster map. Cache fills go on waiting for a buffer, because no single request owns them.
-    fn expire(&mut self) {
+    fn expire_waiting_requests(&mut self) {
         let now = self.now_ms;
         let late = |since: u64| now >= since.saturating_add(WAIT_TIMEOUT_MS);
         let mut i = 0;
-        while i < self.starved.len() {
-            let (who, since) = self.starved[i];
-            if late(since) && self.give_up(who) {
-                self.starved.remove(i);
+        while i < self.buffer_waiters.len() {
+            let (who, since) = self.buffer_waiters[i];
+            if late(since) && self.fail_buffer_waiter(who) {
+                self.buffer_waiters.remove(i);
             } else {
                 i += 1;
             }
         }
         self.expire_writes();
         self.expire_map_waiters();
-        self.follower().expire_early();
+        self.follower().expire_map_waiters();
     }
 
-    fn give_up(&mut self, who: Starved) -> bool {
-        let busy = Refusal::after(Status::Busy, RETRY_BUSY_MS);
+    fn fail_buffer_waiter(&mut self, who: BufferWaiter) -> bool {
+        let busy = Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS);
         match who {
-            Starved::Assembly(id) => self.give_up_assembly(id),
-            Starved::Edge(key, _) => {
+            BufferWaiter::Assembly(id) => self.give_up_assembly(id),
+            BufferWaiter::Edge(key, _) => {
                 self.fail_write(key, busy);
                 true
             }
-            Starved::Fill(_) => false,
+            BufferWaiter::Fill(_) => false,
         }
     }
 }

@@ -3,17 +3,17 @@
 //! handlers do. A part never calls back into the core: it lists the tasks that can continue, and
 //! the core resumes them afterwards.
 
-use super::fill::{FillNo, Fills, Progress, Target};
+use super::fill::{FillProgress, FillTaskId, Fills, Target};
 use super::grants::Grants;
 use super::io::Io;
 use super::journal::{self, Journal};
 use super::lru::Lru;
-use super::peer_read::Moved;
+use super::peer_read::PeerReadState;
 use super::placement::{Placement, Refusal};
 use super::replica::Replication;
 use super::space::Space;
-use super::write::RETRY_SPACE_MS;
-use super::{Buffer, Buffers, Core, RETRY_BUSY_MS, Starved, Waiter};
+use super::write::NO_SPACE_RETRY_AFTER_MS;
+use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Buffers, Core, Waiter};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{InodeId, PgId, Status};
 use ebb_store::{BLOCK, Store, Ticket};
@@ -23,21 +23,21 @@ use std::collections::VecDeque;
 /// ([`super::fill`]).
 pub(super) struct Filler<'a, B> {
     pub(super) fills: &'a mut Fills<B>,
-    pub(super) moved: &'a mut Moved,
-    pub(super) starved: &'a mut VecDeque<(Starved, u64)>,
+    pub(super) peer_read_state: &'a mut PeerReadState,
+    pub(super) buffer_waiters: &'a mut VecDeque<(BufferWaiter, u64)>,
     pub(super) store: &'a mut Store,
     pub(super) space: &'a mut Space,
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
     pub(super) stats: &'a mut CoreStats,
     pub(super) grants: &'a mut Grants,
-    pub(super) dropped: &'a Lru<InodeId, ()>,
+    pub(super) dropped_inodes: &'a Lru<InodeId, ()>,
     pub(super) placement: &'a Placement,
     pub(super) now_ms: u64,
-    pub(super) progress: Vec<(Target, Progress<B>)>,
+    pub(super) waiter_updates: Vec<(Target, FillProgress<B>)>,
     /// Cache fills that completed at once, because the file's content was inline in its layout.
     /// Their bytes are written to the device after the waiting tasks got them.
-    pub(super) arrived: Vec<FillNo>,
+    pub(super) completed_inline_fills: Vec<FillTaskId>,
 }
 
 /// Borrows the fields of a core that a primary needs to replicate to the other members of its
@@ -49,15 +49,15 @@ pub(super) struct Primary<'a, B> {
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
     pub(super) stats: &'a mut CoreStats,
-    pub(super) retry_waiting: &'a mut bool,
+    pub(super) retry_waiting_writes: &'a mut bool,
     pub(super) placement: &'a Placement,
     pub(super) now_ms: u64,
-    pub(super) woken: Vec<(Waiter, Outcome)>,
+    pub(super) woken_waiters: Vec<(Waiter, ReplicationOutcome)>,
 }
 
 /// How the wait for the other members of a placement group has ended.
 #[derive(Clone, Copy)]
-pub(super) enum Outcome {
+pub(super) enum ReplicationOutcome {
     /// The members whose acks are required now have the awaited mutations, or more of them than
     /// before, so the waiter should check again.
     Ready,
@@ -91,7 +91,7 @@ impl<B: Buffer> Core<B> {
             store: &mut self.store,
             buffers: &mut *self.buffers,
             io: &mut self.io,
-            has_room: &mut self.retry_waiting,
+            retry_waiting_writes: &mut self.retry_waiting_writes,
         });
         result.inspect_err(|why| self.fail_store(why)).unwrap_or_default()
     }
@@ -99,24 +99,24 @@ impl<B: Buffer> Core<B> {
     pub(super) fn with_filler<T>(&mut self, work: impl FnOnce(&mut Filler<'_, B>) -> T) -> T {
         let mut filler = Filler {
             fills: &mut self.fills,
-            moved: &mut self.moved,
-            starved: &mut self.starved,
+            peer_read_state: &mut self.peer_read_state,
+            buffer_waiters: &mut self.buffer_waiters,
             store: &mut self.store,
             space: &mut self.space,
             buffers: &mut *self.buffers,
             io: &mut self.io,
             stats: &mut self.stats,
             grants: &mut self.grants,
-            dropped: &self.dropped,
+            dropped_inodes: &self.dropped_inodes,
             placement: &self.placement,
             now_ms: self.now_ms,
-            progress: Vec::new(),
-            arrived: Vec::new(),
+            waiter_updates: Vec::new(),
+            completed_inline_fills: Vec::new(),
         };
         let result = work(&mut filler);
-        let Filler { progress, arrived, .. } = filler;
+        let Filler { waiter_updates: progress, completed_inline_fills: arrived, .. } = filler;
         for (target, progress) in progress {
-            self.fill_progressed(target, progress);
+            self.notify_fill_waiter(target, progress);
         }
         arrived.into_iter().for_each(|no| self.cache_fill(no));
         result
@@ -124,30 +124,36 @@ impl<B: Buffer> Core<B> {
 
     /// Handles the answer to a fetch of missing blocks with `take`. The waiting tasks get the bytes
     /// first; then the bytes are written to the device.
-    pub(super) fn fill_answered(&mut self, no: FillNo, take: impl FnOnce(&mut Filler<'_, B>)) {
+    pub(super) fn handle_fill_answer(
+        &mut self,
+        no: FillTaskId,
+        take: impl FnOnce(&mut Filler<'_, B>),
+    ) {
         self.with_filler(take);
         self.cache_fill(no);
     }
 
-    fn cache_fill(&mut self, no: FillNo) {
+    fn cache_fill(&mut self, no: FillTaskId) {
         self.with_filler(|filler| filler.cache_fill(no));
     }
 
-    fn fill_progressed(&mut self, target: Target, progress: Progress<B>) {
+    fn notify_fill_waiter(&mut self, target: Target, progress: FillProgress<B>) {
         match (target, progress) {
-            (Target::Assembly(id, _), Progress::Waits) => self.assembly_waits(id),
-            (Target::Assembly(id, _), Progress::Served { blocks, buf, at, crcs }) => {
-                self.assembly_filled(id, blocks, &buf, at, &crcs);
+            (Target::Assembly(id, _), FillProgress::Waits) => self.add_awaited_fill(id),
+            (Target::Assembly(id, _), FillProgress::Served { blocks, buf, at, crcs }) => {
+                self.copy_fill_into_assembly(id, blocks, &buf, at, &crcs);
             }
-            (Target::Assembly(id, _), Progress::Failed(why)) => self.assembly_fill_failed(id, why),
-            (Target::Edge(..), Progress::Waits) => {}
-            (Target::Edge(key, edge), Progress::Served { buf, at, .. }) => {
+            (Target::Assembly(id, _), FillProgress::Failed(why)) => {
+                self.assembly_fill_failed(id, why)
+            }
+            (Target::Edge(..), FillProgress::Waits) => {}
+            (Target::Edge(key, edge), FillProgress::Served { buf, at, .. }) => {
                 self.merge_edge(key, edge, &buf.bytes()[at..at + BLOCK]);
-                self.edge_done(key);
+                self.count_finished_edge(key);
             }
-            (Target::Edge(key, _), Progress::Failed(why)) => self.edge_failed(key, why),
-            (Target::Warm(id), Progress::Waits) => self.warm_waits(id),
-            (Target::Warm(id), _) => self.warmed(id),
+            (Target::Edge(key, _), FillProgress::Failed(why)) => self.fail_edge_read(key, why),
+            (Target::Warm(id), FillProgress::Waits) => self.add_warm_fill(id),
+            (Target::Warm(id), _) => self.on_warm_fill_done(id),
         }
     }
 
@@ -171,41 +177,41 @@ impl<B: Buffer> Core<B> {
             buffers: &mut *self.buffers,
             io: &mut self.io,
             stats: &mut self.stats,
-            retry_waiting: &mut self.retry_waiting,
+            retry_waiting_writes: &mut self.retry_waiting_writes,
             placement: &self.placement,
             now_ms: self.now_ms,
-            woken: Vec::new(),
+            woken_waiters: Vec::new(),
         };
         work(&mut primary);
-        for (waiter, outcome) in primary.woken {
-            self.wait_ended(waiter, outcome);
+        for (waiter, outcome) in primary.woken_waiters {
+            self.resume_after_replication(waiter, outcome);
         }
     }
 
-    fn wait_ended(&mut self, waiter: Waiter, outcome: Outcome) {
-        let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
-        let busy = Refusal::after(Status::Busy, RETRY_BUSY_MS);
+    fn resume_after_replication(&mut self, waiter: Waiter, outcome: ReplicationOutcome) {
+        let stale = Refusal { needs_map_refresh: true, ..Refusal::of(Status::StaleEpoch) };
+        let busy = Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS);
         match (waiter, outcome) {
-            (Waiter::Write(key), Outcome::TermEnded) => self.end_write(key, Err(stale)),
-            (Waiter::Control(id), Outcome::TermEnded) => self.refuse_control(id, stale),
+            (Waiter::Write(key), ReplicationOutcome::TermEnded) => self.end_write(key, Err(stale)),
+            (Waiter::Control(id), ReplicationOutcome::TermEnded) => self.refuse_control(id, stale),
             // The client may safely retry: the write is journaled here and recorded as applied, so
             // a retry waits for the members again and is not applied twice.
-            (Waiter::Write(key), Outcome::MemberFull) => {
-                self.end_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
+            (Waiter::Write(key), ReplicationOutcome::MemberFull) => {
+                self.end_write(key, Err(Refusal::after(Status::NoSpace, NO_SPACE_RETRY_AFTER_MS)));
             }
-            (Waiter::Control(id), Outcome::MemberFull) => self.refuse_control(id, busy),
-            (Waiter::Read(id), Outcome::MemberFull) => self.refuse_read(id, busy),
+            (Waiter::Control(id), ReplicationOutcome::MemberFull) => self.refuse_control(id, busy),
+            (Waiter::Read(id), ReplicationOutcome::MemberFull) => self.refuse_read(id, busy),
             (waiter, _) => self.run_waiter(waiter),
         }
     }
 
     /// Handles a journal record that has become durable. The tasks that waited for the record
     /// resume, or, if it is replicated, wait for the other members of its placement group too.
-    pub(super) fn ticket_durable(&mut self, ticket: Ticket) {
-        let waiters = self.io.tickets.remove(&ticket).unwrap_or_default();
+    pub(super) fn on_ticket_durable(&mut self, ticket: Ticket) {
+        let waiters = self.io.waiters_by_ticket.remove(&ticket).unwrap_or_default();
         match self.replication.shipped.remove(&ticket) {
             Some((pg, term, number)) => {
-                self.with_primary(|primary| primary.durable_here(pg, term, number, waiters))
+                self.with_primary(|primary| primary.on_locally_durable(pg, term, number, waiters))
             }
             None => waiters.into_iter().for_each(|waiter| self.run_waiter(waiter)),
         }
@@ -213,7 +219,7 @@ impl<B: Buffer> Core<B> {
 
     /// Resumes `waiters` as soon as all required members of placement group `pg` have the mutation
     /// with sequence number `number`.
-    pub(super) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) {
+    pub(super) fn wait_for_replication(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) {
         for waiter in self.replication.wait_op(pg, number, waiters) {
             self.run_waiter(waiter);
         }

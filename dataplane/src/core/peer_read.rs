@@ -15,8 +15,8 @@
 //! Checksums travel with the blocks: they come from the former primary's index, and the new primary
 //! verifies them (I10).
 
-use super::assembly::{Assembled, Consumer, Wanted};
-use super::fill::FillNo;
+use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
+use super::fill::FillTaskId;
 use super::parts::Filler;
 use super::placement::Refusal;
 use super::{
@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 /// How long after a placement group has moved its former primary keeps the clean data, and the new
 /// primary asks for that data, in ms.
-const RETENTION_MS: u64 = 600_000;
+const HANDOVER_RETENTION_MS: u64 = 600_000;
 /// Maximum number of reads from former primaries in flight. Further cache misses go directly to S3.
 const PEER_READS_MAX: usize = 64;
 /// The timeout of a read from a former primary, in ms. A timeout closes the connection, so it is
@@ -48,7 +48,7 @@ const EMPTY_ANSWERS_MAX: u32 = 32;
 #[derive(Debug)]
 struct FormerPrimary {
     core: CoreRef,
-    until_ms: u64,
+    expires_at_ms: u64,
     /// Number of consecutive answers in which the former primary did not have the requested blocks.
     empty_answers: u32,
 }
@@ -56,17 +56,17 @@ struct FormerPrimary {
 /// A core's state for reading cached data across a move of placement groups: the former primaries
 /// that it may ask, and the groups whose data it keeps for others.
 #[derive(Debug, Default)]
-pub(crate) struct Moved {
+pub(crate) struct PeerReadState {
     former_primaries: HashMap<PgId, FormerPrimary>,
-    asked: usize,
+    reads_in_flight: usize,
     /// The placement groups that moved away from this core, each with the time in ms until which
     /// its clean data is kept, earliest first.
-    released: VecDeque<(u64, PgId)>,
+    released_groups: VecDeque<(u64, PgId)>,
 }
 
 /// Another node's read of cached blocks that this core is serving.
 #[derive(Debug)]
-pub(crate) struct PeerServe {
+pub(crate) struct ServedPeerRead {
     reply_to: ReplyTo,
     blocks: Range<u32>,
 }
@@ -74,19 +74,19 @@ pub(crate) struct PeerServe {
 impl<B: Buffer> Filler<'_, B> {
     /// Requests missing blocks from the former primary of their placement group. Returns `buf` if
     /// no former primary can be asked; the caller then fetches from S3.
-    pub(crate) fn ask_former_primary(&mut self, no: FillNo, buf: B) -> Option<B> {
+    pub(crate) fn ask_former_primary(&mut self, no: FillTaskId, buf: B) -> Option<B> {
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return Some(buf) };
         let (inode, chunk, content) = fill.key;
-        if fill.asked || self.moved.asked >= PEER_READS_MAX {
+        if fill.has_asked_former_primary || self.peer_read_state.reads_in_flight >= PEER_READS_MAX {
             return Some(buf);
         }
         let Some(pg) = self.placement.pg_of(inode, chunk) else { return Some(buf) };
-        let Some(former) = self.moved.former_primaries.get(&pg) else { return Some(buf) };
-        if self.now_ms >= former.until_ms {
-            self.moved.former_primaries.remove(&pg);
+        let Some(former) = self.peer_read_state.former_primaries.get(&pg) else { return Some(buf) };
+        if self.now_ms >= former.expires_at_ms {
+            self.peer_read_state.former_primaries.remove(&pg);
             return Some(buf);
         }
-        fill.asked = true;
+        fill.has_asked_former_primary = true;
         let peer = former.core;
         let bytes = fill.blocks.len() * BLOCK;
         let valid_bytes = fill.layout.backing.as_ref().map_or(0, Backing::valid_bytes);
@@ -99,9 +99,9 @@ impl<B: Buffer> Filler<'_, B> {
             ..Header::request(Opcode::PeerRead, 0)
         };
         let body = PeerRead { content, valid_bytes }.encode().to_vec();
-        self.moved.asked += 1;
-        let token = self.io.expect(Pending::Asked(no, pg));
-        self.io.out.push(Command::Call(Call {
+        self.peer_read_state.reads_in_flight += 1;
+        let token = self.io.register_pending(Pending::PeerRead(no, pg));
+        self.io.commands.push(Command::Call(Call {
             token,
             peer,
             channel: Channel::Bulk,
@@ -117,8 +117,8 @@ impl<B: Buffer> Filler<'_, B> {
 
     /// Handles the result of a request for blocks to a placement group's former primary. Falls back
     /// to S3 unless the reply has all blocks with matching checksums.
-    pub(crate) fn former_primary_answered(&mut self, no: FillNo, pg: PgId, answer: Answer<B>) {
-        self.moved.asked -= 1;
+    pub(crate) fn former_primary_answered(&mut self, no: FillTaskId, pg: PgId, answer: Answer<B>) {
+        self.peer_read_state.reads_in_flight -= 1;
         let Some(buf) = answer.buf else {
             debug_assert!(false, "an answer without the call's buffer");
             return;
@@ -138,17 +138,17 @@ impl<B: Buffer> Filler<'_, B> {
             Err(_) => true,
             Ok(_) => false,
         };
-        if let Some(former) = self.moved.former_primaries.get_mut(&pg) {
+        if let Some(former) = self.peer_read_state.former_primaries.get_mut(&pg) {
             former.empty_answers = if good { 0 } else { former.empty_answers + 1 };
             if gone || former.empty_answers >= EMPTY_ANSWERS_MAX {
-                self.moved.former_primaries.remove(&pg);
+                self.peer_read_state.former_primaries.remove(&pg);
             }
         }
         if good {
             self.stats.peer_reads += 1;
-            self.fetched(no, buf, Ok(()));
+            self.on_fetch_done(no, buf, Ok(()));
         } else {
-            self.fetch(no, buf);
+            self.fetch_from_s3(no, buf);
         }
     }
 }
@@ -156,44 +156,44 @@ impl<B: Buffer> Filler<'_, B> {
 impl<B: Buffer> Core<B> {
     /// Compares a new cluster map with the map `before`, and records the former primary of each
     /// placement group that this core now leads.
-    pub(crate) fn note_moves(&mut self, before: Option<Arc<ClusterMap>>) {
+    pub(crate) fn record_former_primaries(&mut self, before: Option<Arc<ClusterMap>>) {
         let Some(before) = before.filter(|b| b.version < self.placement.version()) else { return };
         for (n, old) in before.pgs.iter().enumerate() {
             let pg = PgId(n as u16);
-            if self.placement.own_epoch(pg).is_none() {
-                self.moved.former_primaries.remove(&pg);
+            if self.placement.epoch_if_primary(pg).is_none() {
+                self.peer_read_state.former_primaries.remove(&pg);
                 continue;
             }
             if let Some(core) = old.primary().filter(|s| !self.placement.is_me(*s)) {
-                let until_ms = self.now_ms + RETENTION_MS;
-                self.moved
+                let until_ms = self.now_ms + HANDOVER_RETENTION_MS;
+                self.peer_read_state
                     .former_primaries
-                    .insert(pg, FormerPrimary { core, until_ms, empty_answers: 0 });
+                    .insert(pg, FormerPrimary { core, expires_at_ms: until_ms, empty_answers: 0 });
             }
         }
     }
 
     /// Records that a placement group has moved away from this core. Its clean data stays readable
     /// for the new primary for a limited time.
-    pub(crate) fn note_released(&mut self, pg: PgId) {
-        self.moved.released.retain(|(_, other)| *other != pg);
-        self.moved.released.push_back((self.now_ms + RETENTION_MS, pg));
+    pub(crate) fn record_group_release(&mut self, pg: PgId) {
+        self.peer_read_state.released_groups.retain(|(_, other)| *other != pg);
+        self.peer_read_state.released_groups.push_back((self.now_ms + HANDOVER_RETENTION_MS, pg));
     }
 
     /// Drops the cached data of placement groups that moved away from this core longer ago than the
     /// retention time.
     pub(crate) fn expire_handover_cache(&mut self) {
-        while let Some(&(until_ms, pg)) = self.moved.released.front() {
+        while let Some(&(until_ms, pg)) = self.peer_read_state.released_groups.front() {
             if self.now_ms < until_ms {
                 return;
             }
-            self.moved.released.pop_front();
+            self.peer_read_state.released_groups.pop_front();
             self.store.drop_handover_group(pg);
         }
     }
 
     /// Serves another core's read of a placement group that this core led before.
-    pub(crate) fn peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
+    pub(crate) fn serve_peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let h = reply_to.header;
         let block = BLOCK as u32;
         let aligned =
@@ -212,22 +212,28 @@ impl<B: Buffer> Core<B> {
         let layout =
             FileLayout { content: ask.content, backing: Some(backing), ..FileLayout::default() };
         let id = self.io.next_id();
-        self.peer_serves.insert(id, PeerServe { reply_to, blocks: blocks.clone() });
-        let wanted = Wanted {
+        self.served_peer_reads.insert(id, ServedPeerRead { reply_to, blocks: blocks.clone() });
+        let wanted = BlockRangeRequest {
             inode: h.inode,
             chunk: h.chunk,
             blocks,
             layout: Arc::new(layout),
-            pinned: None,
+            sealed_generation: None,
             from_handover_cache: true,
             purpose: Purpose::Fill,
-            sequential: false,
+            is_sequential: false,
         };
-        self.assemble(wanted, Consumer::Peer(id));
+        self.assemble_blocks(wanted, AssemblyConsumer::Peer(id));
     }
 
-    pub(crate) fn peer_assembled(&mut self, id: u64, outcome: Result<Assembled<B>, Refusal>) {
-        let Some(PeerServe { reply_to, blocks }) = self.peer_serves.remove(&id) else { return };
+    pub(crate) fn reply_to_peer_read(
+        &mut self,
+        id: u64,
+        outcome: Result<AssembledBlocks<B>, Refusal>,
+    ) {
+        let Some(ServedPeerRead { reply_to, blocks }) = self.served_peer_reads.remove(&id) else {
+            return;
+        };
         let done = match outcome {
             Ok(done) => done,
             Err(refusal) if refusal.status == Status::Busy => {

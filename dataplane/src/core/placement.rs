@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 /// How long a client should wait before it retries when this core's cluster map is too old, in ms.
 /// The next constants give that time for other refusals.
-pub(crate) const RETRY_MAP_MS: u32 = 20;
-const RETRY_LEASE_MS: u32 = 100;
-const RETRY_FROZEN_MS: u32 = 50;
-const RETRY_DEGRADED_MS: u32 = 200;
+pub(crate) const OLD_MAP_RETRY_AFTER_MS: u32 = 20;
+const NO_LEASE_RETRY_AFTER_MS: u32 = 100;
+const FROZEN_RETRY_AFTER_MS: u32 = 50;
+const DEGRADED_RETRY_AFTER_MS: u32 = 200;
 
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,22 +26,22 @@ pub(crate) struct Refusal {
     pub(crate) retry_after_ms: u32,
     /// Whether the refusal suggests that a newer cluster map exists, which this core should then
     /// fetch.
-    pub(crate) refresh: bool,
+    pub(crate) needs_map_refresh: bool,
 }
 
 impl Refusal {
     pub(crate) const fn of(status: Status) -> Self {
-        Self { status, retry_after_ms: 0, refresh: false }
+        Self { status, retry_after_ms: 0, needs_map_refresh: false }
     }
     pub(crate) const fn after(status: Status, retry_after_ms: u32) -> Self {
-        Self { status, retry_after_ms, refresh: false }
+        Self { status, retry_after_ms, needs_map_refresh: false }
     }
 }
 
 /// The placement group, its epoch and the cluster map version by which a client routed a read or
 /// write to this core.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct PlacementClaim {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) pg: PgId,
@@ -54,7 +54,7 @@ pub(crate) struct Placement {
     me: CoreRefOrNone,
     map: Option<Arc<ClusterMap>>,
     lease_until_ms: u64,
-    released: HashMap<PgId, PgEpoch>,
+    release_epochs: HashMap<PgId, PgEpoch>,
 }
 
 type CoreRefOrNone = Option<CoreRef>;
@@ -68,7 +68,7 @@ impl Placement {
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
             // Forget that a placement group was given away once the new cluster map has a later
             // epoch of the group: the map then says so itself.
-            self.released.retain(|pg, epoch| {
+            self.release_epochs.retain(|pg, epoch| {
                 map.pgs.get(usize::from(pg.0)).is_none_or(|entry| entry.epoch <= *epoch)
             });
             self.map = Some(map);
@@ -81,7 +81,7 @@ impl Placement {
     }
 
     /// Returns the number of nodes that are in the state `Active` in the cluster map.
-    pub(crate) fn active_nodes(&self) -> u64 {
+    pub(crate) fn active_node_count(&self) -> u64 {
         let nodes = self.map.iter().flat_map(|m| &m.nodes);
         nodes.filter(|n| n.state == NodeState::Active).count() as u64
     }
@@ -110,8 +110,8 @@ impl Placement {
     }
 
     /// The placement group's cluster map entry, if this core is its primary.
-    pub(crate) fn led(&self, pg: PgId) -> Option<&PgEntry> {
-        self.own_epoch(pg)?;
+    pub(crate) fn entry_if_primary(&self, pg: PgId) -> Option<&PgEntry> {
+        self.epoch_if_primary(pg)?;
         self.map.as_ref()?.pgs.get(usize::from(pg.0))
     }
 
@@ -122,7 +122,7 @@ impl Placement {
             let left = e.members.len() - usize::from(in_sync);
             left >= usize::from(e.min_in_sync.max(1))
         };
-        self.led(pg).is_some_and(enough)
+        self.entry_if_primary(pg).is_some_and(enough)
     }
 
     /// Whether this core has begun a primary term of any placement group since the cluster map
@@ -141,7 +141,9 @@ impl Placement {
     /// Whether this core became primary of every placement group that it leads after cluster map
     /// `version`.
     pub(crate) fn all_terms_began_after(&self, version: MapVersion) -> bool {
-        self.groups().filter_map(|pg| self.led(pg)).all(|e| e.since_map_version > version)
+        self.groups()
+            .filter_map(|pg| self.entry_if_primary(pg))
+            .all(|e| e.since_map_version > version)
     }
 
     /// Whether any placement group, on any core, began a new primary term after this cluster map
@@ -158,7 +160,7 @@ impl Placement {
 
     /// If this core is a member of the placement group but not its primary, returns the group's
     /// epoch, its primary, and the cluster map version at which that primary took over.
-    pub(crate) fn followed(&self, pg: PgId) -> Option<(PgEpoch, CoreRef, MapVersion)> {
+    pub(crate) fn backup_role(&self, pg: PgId) -> Option<(PgEpoch, CoreRef, MapVersion)> {
         let entry = self.map.as_ref()?.pgs.get(usize::from(pg.0))?;
         let (me, leader) = (self.me?, entry.primary()?);
         let member = entry.members[1..].contains(&me) || entry.syncing.contains(&me);
@@ -167,9 +169,9 @@ impl Placement {
 
     /// Returns the placement groups that this core leads and that hold bytes of the file below
     /// offset `limit`.
-    pub(crate) fn groups_below(&self, inode: InodeId, limit: u64) -> Vec<PgId> {
+    pub(crate) fn led_groups_of_file(&self, inode: InodeId, limit: u64) -> Vec<PgId> {
         let Some(map) = &self.map else { return Vec::new() };
-        let own = |pg: &PgId| self.own_epoch(*pg).is_some();
+        let own = |pg: &PgId| self.epoch_if_primary(*pg).is_some();
         let stripes = StripeIndex::count_for(limit);
         let many = map.pgs.len() * 4;
         // A file with this many stripes is in nearly every placement group, so skip the
@@ -195,20 +197,20 @@ impl Placement {
 
     /// Records that a placement group belongs to other cores from `epoch` on, so that this core
     /// stops serving it even under an older cluster map.
-    pub(crate) fn release(&mut self, pg: PgId, epoch: PgEpoch) {
-        let e = self.released.entry(pg).or_insert(epoch);
+    pub(crate) fn record_release(&mut self, pg: PgId, epoch: PgEpoch) {
+        let e = self.release_epochs.entry(pg).or_insert(epoch);
         *e = (*e).max(epoch);
     }
 
     /// The placement group's epoch, if this core is its primary in the cluster map.
-    pub(crate) fn own_epoch(&self, pg: PgId) -> Option<PgEpoch> {
+    pub(crate) fn epoch_if_primary(&self, pg: PgId) -> Option<PgEpoch> {
         let entry = self.map.as_ref()?.pgs.get(usize::from(pg.0))?;
         (entry.primary().is_some() && entry.primary() == self.me).then_some(entry.epoch)
     }
 
     /// Whether this core is a member of the placement group, in any role, in this epoch or a later
     /// one.
-    pub(crate) fn holds_since(&self, pg: PgId, epoch: PgEpoch) -> bool {
+    pub(crate) fn is_member_since(&self, pg: PgId, epoch: PgEpoch) -> bool {
         let entry = self.map.as_ref().and_then(|map| map.pgs.get(usize::from(pg.0)));
         let mut members = entry.into_iter().flat_map(|e| e.members.iter().chain(&e.syncing));
         entry.is_some_and(|e| e.epoch >= epoch) && members.any(|m| Some(*m) == self.me)
@@ -219,37 +221,37 @@ impl Placement {
     /// is the primary.
     pub(crate) fn admit(
         &self,
-        claim: &Claim,
+        claim: &PlacementClaim,
         write: bool,
         now_ms: u64,
     ) -> Result<MapVersion, Refusal> {
         let Some(map) = self.map.as_ref().filter(|m| m.version >= claim.map_version) else {
-            let busy = Refusal::after(Status::Busy, RETRY_MAP_MS);
-            return Err(Refusal { refresh: true, ..busy });
+            let busy = Refusal::after(Status::Busy, OLD_MAP_RETRY_AFTER_MS);
+            return Err(Refusal { needs_map_refresh: true, ..busy });
         };
         let Some((pg, entry)) = map.pg_of(claim.inode, claim.chunk) else {
             return Err(Refusal::of(Status::StaleEpoch));
         };
-        let released = self.released.get(&pg).is_some_and(|epoch| entry.epoch < *epoch);
+        let released = self.release_epochs.get(&pg).is_some_and(|epoch| entry.epoch < *epoch);
         let own = entry.primary().is_some() && entry.primary() == self.me;
         if pg != claim.pg || entry.epoch != claim.epoch || !own || released {
-            return Err(Refusal { refresh: released, ..Refusal::of(Status::StaleEpoch) });
+            return Err(Refusal { needs_map_refresh: released, ..Refusal::of(Status::StaleEpoch) });
         }
         if !self.lease_lives(now_ms) {
-            return Err(Refusal::after(Status::NoLease, RETRY_LEASE_MS));
+            return Err(Refusal::after(Status::NoLease, NO_LEASE_RETRY_AFTER_MS));
         }
         if write && entry.members.len() < usize::from(entry.min_in_sync) {
-            return Err(Refusal::after(Status::Busy, RETRY_DEGRADED_MS));
+            return Err(Refusal::after(Status::Busy, DEGRADED_RETRY_AFTER_MS));
         }
         if write && entry.moving {
-            return Err(Refusal::after(Status::Frozen, RETRY_FROZEN_MS));
+            return Err(Refusal::after(Status::Frozen, FROZEN_RETRY_AFTER_MS));
         }
         Ok(entry.since_map_version)
     }
 
     /// Checks again, just before a reply is sent, that this core still is the primary and has a
     /// valid lease (I5).
-    pub(crate) fn still_holds(&self, claim: &Claim, now_ms: u64) -> Result<(), Refusal> {
+    pub(crate) fn recheck_claim(&self, claim: &PlacementClaim, now_ms: u64) -> Result<(), Refusal> {
         self.admit(claim, false, now_ms).map(|_| ())
     }
 }
@@ -277,8 +279,8 @@ mod tests {
             ..ClusterMap::default()
         })
     }
-    fn claim(epoch: u64, version: u64) -> Claim {
-        Claim {
+    fn claim(epoch: u64, version: u64) -> PlacementClaim {
+        PlacementClaim {
             inode: InodeId(5),
             chunk: ChunkIndex(0),
             pg: PgId(0),
@@ -286,7 +288,7 @@ mod tests {
             map_version: MapVersion(version),
         }
     }
-    fn status(p: &Placement, c: Claim, write: bool, now: u64) -> Status {
+    fn status(p: &Placement, c: PlacementClaim, write: bool, now: u64) -> Status {
         p.admit(&c, write, now).map_or_else(|r| r.status, |_| Status::Ok)
     }
 
@@ -299,7 +301,10 @@ mod tests {
         assert_eq!(status(&p, claim(1, 3), true, 1000), Status::NoLease);
         assert_eq!(status(&p, claim(1, 4), true, 0), Status::Busy, "a newer map exists");
         assert_eq!(status(&p, claim(2, 3), true, 0), Status::StaleEpoch);
-        assert_eq!(status(&p, Claim { pg: PgId(1), ..claim(1, 3) }, true, 0), Status::StaleEpoch);
+        assert_eq!(
+            status(&p, PlacementClaim { pg: PgId(1), ..claim(1, 3) }, true, 0),
+            Status::StaleEpoch
+        );
         p.update(ME, map(4, 1, ME, true), 1000);
         assert_eq!(status(&p, claim(1, 3), true, 0), Status::Frozen);
         assert_eq!(status(&p, claim(1, 3), false, 0), Status::Ok, "reads go on while moving");
@@ -321,7 +326,7 @@ mod tests {
     fn a_released_group_is_not_served_under_a_late_map() {
         let mut p = Placement::default();
         p.update(ME, map(3, 1, ME, false), 1000);
-        p.release(PgId(0), PgEpoch(2));
+        p.record_release(PgId(0), PgEpoch(2));
         assert_eq!(status(&p, claim(1, 3), false, 0), Status::StaleEpoch);
         p.update(ME, map(4, 2, ME, false), 1000);
         assert_eq!(status(&p, claim(2, 4), false, 0), Status::Ok, "it came back in that epoch");

@@ -5,8 +5,8 @@
 //! (PROTOCOL §4). Nothing is journaled if the layout has no truncates and the store has no layout
 //! of the inode: reads name the content id, so older clean data is never used.
 
-use super::control::{Finish, Step};
-use super::grants::{Freshness, base_of};
+use super::control::{ReplyKind, Step};
+use super::grants::{LayoutFreshness, base_layout_of};
 use super::placement::Refusal;
 use super::{Buffer, Core, PeerInfo, ReplyTo};
 use ebb_dataplane_protocol::control::FlushDone;
@@ -19,11 +19,11 @@ use ebb_store::{LayoutUpdate, Scope};
 use std::sync::Arc;
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn present(&mut self, reply_to: ReplyTo, peer: PeerInfo, body: &[u8]) {
+    pub(crate) fn handle_present_grant(&mut self, reply_to: ReplyTo, peer: PeerInfo, body: &[u8]) {
         let Ok(signed) = codec::decode::<SignedGrant>(body) else {
             return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
-        let grant = match self.open_grant(&signed) {
+        let grant = match self.verify_grant(&signed) {
             Some(grant) if grant.session == peer.session => grant,
             _ => {
                 self.stats.refused_grants += 1;
@@ -35,13 +35,13 @@ impl<B: Buffer> Core<B> {
         }
         match self.layout_steps(&grant) {
             Err(refusal) => self.io.refuse(reply_to, refusal),
-            Ok(steps) => self.run_control(reply_to, steps, Finish::Present(Box::new(grant))),
+            Ok(steps) => self.run_control(reply_to, steps, ReplyKind::Present(Box::new(grant))),
         }
     }
 
     /// Decodes a signed grant. Returns `None` unless the signature is valid, the grant is for this
     /// cluster, and its file layout is within the size limits.
-    pub(crate) fn open_grant(&self, signed: &SignedGrant) -> Option<Grant> {
+    pub(crate) fn verify_grant(&self, signed: &SignedGrant) -> Option<Grant> {
         let grant = signed.open(&self.key).ok()?;
         let fits = grant.layout.truncates.len() <= PENDING_TRUNCATES_MAX
             && grant.layout.inline_data.0.len() <= InlineData::BYTES_MAX;
@@ -50,13 +50,13 @@ impl<B: Buffer> Core<B> {
 
     /// Verifies a grant that the metadata plane sent with a control request. The grant must be for
     /// reading, and for `inode` if that is given.
-    pub(crate) fn open_meta_grant(
+    pub(crate) fn verify_meta_grant(
         &mut self,
         signed: &SignedGrant,
         inode: Option<InodeId>,
     ) -> Option<Grant> {
         let grant = self
-            .open_grant(signed)
+            .verify_grant(signed)
             .filter(|g| g.mode == GrantMode::Read && inode.is_none_or(|wanted| wanted == g.inode));
         if grant.is_none() {
             self.stats.refused_grants += 1;
@@ -67,7 +67,7 @@ impl<B: Buffer> Core<B> {
     /// Whether the layout has the newest content id that the store knows. Under an older layout,
     /// flushed data would look like a hole (I4). Every step that uses a remembered layout must
     /// check this again.
-    pub(crate) fn is_current(&self, inode: InodeId, layout: &FileLayout) -> bool {
+    pub(crate) fn is_layout_current(&self, inode: InodeId, layout: &FileLayout) -> bool {
         self.store.content(inode) <= layout.content
     }
 
@@ -75,18 +75,18 @@ impl<B: Buffer> Core<B> {
     /// before requests are served under the grant's file layout.
     pub(crate) fn layout_steps(&self, grant: &Grant) -> Result<Vec<Step>, Refusal> {
         let (inode, layout) = (grant.inode, &grant.layout);
-        if self.dropped.peek(&inode).is_some() || layout.lacks_inline_data() {
+        if self.dropped_inodes.peek(&inode).is_some() || layout.lacks_inline_data() {
             return Err(Refusal::of(Status::StaleLayout));
         }
-        let known = self.own_scopes(inode);
+        let known = self.scopes_led_here(inode);
         let stored =
             known.iter().map(|s| self.store.layout_version(*s).0).max().unwrap_or_default();
-        let lineage = match self.grants.freshness(inode, layout.version) {
-            Freshness::Stale => return Err(Refusal::of(Status::StaleLayout)),
-            Freshness::Same => return Ok(Vec::new()),
-            Freshness::Newer { lineage } => lineage,
+        let lineage = match self.grants.layout_freshness(inode, layout.version) {
+            LayoutFreshness::Stale => return Err(Refusal::of(Status::StaleLayout)),
+            LayoutFreshness::Same => return Ok(Vec::new()),
+            LayoutFreshness::Newer { lineage } => lineage,
         };
-        if stored > layout.version || !self.is_current(inode, layout) {
+        if stored > layout.version || !self.is_layout_current(inode, layout) {
             return Err(Refusal::of(Status::StaleLayout));
         }
         let mut steps = Vec::new();
@@ -98,7 +98,7 @@ impl<B: Buffer> Core<B> {
         let all = if layout.truncates.is_empty() {
             known
         } else {
-            self.scopes_below(inode, grant.alloc_limit)
+            self.scopes_to_fence(inode, grant.alloc_limit)
         };
         for scope in all {
             let (stored, durable) = self.store.layout_version(scope);
@@ -106,7 +106,7 @@ impl<B: Buffer> Core<B> {
                 steps.push(Step::Layout(LayoutUpdate {
                     scope,
                     version: layout.version,
-                    base: base_of(layout),
+                    base: base_layout_of(layout),
                     truncates: layout.truncates.clone(),
                 }));
             }
@@ -118,13 +118,13 @@ impl<B: Buffer> Core<B> {
     /// Returns the steps for a file layout that the store already has. They append no record, but
     /// make the caller's reply wait until the layout is durable, and where needed on all members
     /// (R14, R42).
-    pub(crate) fn applied_steps(&self, grant: &Grant) -> Vec<Step> {
+    pub(crate) fn known_layout_steps(&self, grant: &Grant) -> Vec<Step> {
         let (inode, layout) = (grant.inode, &grant.layout);
-        let mut scopes = self.scopes_below(inode, grant.alloc_limit);
+        let mut scopes = self.scopes_to_fence(inode, grant.alloc_limit);
         scopes.retain(|scope| self.store.layout_version(*scope).0 >= layout.version);
         let again = |scope| {
             let (version, base, truncates) =
-                (layout.version, base_of(layout), layout.truncates.clone());
+                (layout.version, base_layout_of(layout), layout.truncates.clone());
             Step::Layout(LayoutUpdate { scope, version, base, truncates })
         };
         scopes.into_iter().map(again).collect()
@@ -142,7 +142,7 @@ impl<B: Buffer> Core<B> {
         known: Option<(Lineage, MapVersion)>,
     ) -> Option<Step> {
         let g = layout.clean_generation;
-        let led_since = self.placement.led(scope.pg)?.since_map_version;
+        let led_since = self.placement.entry_if_primary(scope.pg)?.since_map_version;
         let same = known.is_some_and(|(lineage, at)| lineage == layout.lineage && at >= led_since);
         if same || self.store.sealed(scope, g).is_none() {
             return None;

@@ -1,8 +1,8 @@
 //! Clients' reads. A read is admitted, its blocks are collected, lease and epoch are checked again,
 //! and the reply carries whole blocks.
 
-use super::assembly::{Assembled, Consumer, Wanted};
-use super::placement::{Claim, Refusal};
+use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
+use super::placement::{PlacementClaim, Refusal};
 use super::{Buffer, Core, PeerInfo, Purpose, Reply, ReplyTo, Waiter};
 use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_MISSED, FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
@@ -15,7 +15,7 @@ use std::ops::Range;
 pub(crate) struct ReadTask {
     reply_to: ReplyTo,
     request: RequestId,
-    claim: Claim,
+    claim: PlacementClaim,
     blocks: Range<u32>,
 }
 
@@ -47,25 +47,25 @@ impl<B: Buffer> Core<B> {
         let id = self.io.next_id();
         let task = ReadTask { reply_to, request, claim: admitted.claim, blocks: start..end };
         self.reads.insert(id, task);
-        let wanted = Wanted {
+        let wanted = BlockRangeRequest {
             inode: header.inode,
             chunk: header.chunk,
             blocks: start..end,
             layout: admitted.layout,
-            pinned: None,
+            sealed_generation: None,
             from_handover_cache: false,
             purpose: Purpose::Reply,
-            sequential,
+            is_sequential: sequential,
         };
-        self.assemble(wanted, Consumer::Read(id));
+        self.assemble_blocks(wanted, AssemblyConsumer::Read(id));
     }
 
     /// Resumes a read whose reply was held back until the other members of the placement group had
     /// the writes that the read returns.
-    pub(crate) fn read_again(&mut self, id: u64) {
+    pub(crate) fn resume_parked_read(&mut self, id: u64) {
         let Some((task, done)) = self.parked_reads.remove(&id) else { return };
         self.reads.insert(id, task);
-        self.read_assembled(id, Ok(done));
+        self.reply_to_read(id, Ok(done));
     }
 
     /// Refuses a read whose reply was held back for the other members of its placement group.
@@ -75,10 +75,10 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    pub(crate) fn read_assembled(&mut self, id: u64, outcome: Result<Assembled<B>, Refusal>) {
+    pub(crate) fn reply_to_read(&mut self, id: u64, outcome: Result<AssembledBlocks<B>, Refusal>) {
         let Some(task) = self.reads.remove(&id) else { return };
         // The data is served only if the lease and the epoch still hold (I5).
-        let held = self.placement.still_holds(&task.claim, self.now_ms);
+        let held = self.placement.recheck_claim(&task.claim, self.now_ms);
         let done = match held.and(outcome) {
             Ok(done) => done,
             Err(refusal) => return self.io.refuse_client(task.reply_to, task.request, refusal),
@@ -88,26 +88,26 @@ impl<B: Buffer> Core<B> {
         let (pg, key) = (task.claim.pg, (task.claim.inode, task.claim.chunk));
         if let Some(number) = self.replication.open_op_of(pg, key) {
             self.parked_reads.insert(id, (task, done));
-            return self.wait_op(pg, number, vec![Waiter::Read(id)]);
+            return self.wait_for_replication(pg, number, vec![Waiter::Read(id)]);
         }
         let bytes = task.blocks.len() * BLOCK;
         debug_assert_eq!(done.crcs.len(), task.blocks.len());
         tracing::debug!(target: RequestId::LOG, request = %task.request, inode = %key.0, "read");
         self.stats.reads += 1;
         self.stats.read_bytes += bytes as u64;
-        if done.missed {
+        if done.had_cache_miss {
             self.stats.misses += 1;
             // Estimate whether one more node would have avoided this miss. That node would take
             // placement groups from all nodes equally, which gives each core `more` bytes of
             // additional cache.
-            let more = self.stats.capacity_bytes / self.placement.active_nodes().max(1);
+            let more = self.stats.capacity_bytes / self.placement.active_node_count().max(1);
             let (inode, chunk) = key;
             self.stats.ghost_bytes += self.store.missed(inode, chunk, bytes as u64, more);
         } else {
             self.stats.hits += 1;
         }
         let body = encode_checksums(&done.crcs);
-        let missed = if done.missed { FLAG_MISSED } else { 0 };
+        let missed = if done.had_cache_miss { FLAG_MISSED } else { 0 };
         let payload = done.into_pieces(bytes);
         let mut header =
             task.reply_to.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);

@@ -7,7 +7,7 @@
 //!
 //! Small PUTs have their own concurrency limit and memory, so they wait for no large upload (R146).
 
-use super::assembly::{Assembled, Consumer, Wanted};
+use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
 use super::placement::Refusal;
 use super::{Buffer, Command, Core, CoreLimits, Job, Pending, Piece, Purpose, ReplyTo, Work};
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 
 /// Bytes of memory that each core reserves for the bodies of small PUTs, in addition to
 /// `flush_bytes`.
-pub(crate) const SMALL_RESERVE_BYTES: u64 = 2 << 20;
+pub(crate) const SMALL_PUT_RESERVE_BYTES: u64 = 2 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct UploadId(u64);
@@ -44,14 +44,14 @@ impl PutTask {
 
 /// The control request that an upload belongs to, and that gets its result.
 #[derive(Clone, Copy, Debug)]
-enum Requester {
+enum UploadRequester {
     Put(u64, usize),
     Part(ReplyTo),
 }
 
 /// The kind of S3 request that uploads the data, a PUT or a multipart part, with its parameters.
 #[derive(Clone, Debug)]
-enum Kind {
+enum UploadKind {
     Put {
         key: String,
         metadata: Vec<(String, String)>,
@@ -67,36 +67,36 @@ enum Kind {
 
 #[derive(Debug)]
 pub(crate) struct Upload<B> {
-    requester: Requester,
-    kind: Kind,
+    requester: UploadRequester,
+    kind: UploadKind,
     inode: InodeId,
     generation: Generation,
     grant: SignedGrant,
     /// The offset in the file of the first byte to upload.
-    start: u64,
+    file_offset: u64,
     bytes: u64,
     parts: Vec<Option<Piece<B>>>,
-    outstanding: usize,
-    failed: Option<StoreOutcome>,
-    started: bool,
+    unassembled_parts: usize,
+    failure: Option<StoreOutcome>,
+    has_started: bool,
 }
 
 impl<B> Upload<B> {
     fn is_small(&self) -> bool {
-        matches!(self.kind, Kind::Put { .. }) && self.bytes <= SMALL_PUT_BYTES_MAX
+        matches!(self.kind, UploadKind::Put { .. }) && self.bytes <= SMALL_PUT_BYTES_MAX
     }
 }
 
 /// An upload that has not started.
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct QueuedUpload {
     id: UploadId,
     bytes: u64,
 }
 
 /// The number of uploads in progress, and the total size of their bodies.
 #[derive(Clone, Copy, Debug, Default)]
-struct Load {
+struct ActiveUploads {
     count: usize,
     bytes: u64,
 }
@@ -104,56 +104,61 @@ struct Load {
 /// Decides which upload starts next.
 #[derive(Debug, Default)]
 pub(crate) struct UploadQueue {
-    small: VecDeque<Waiting>,
+    small_puts: VecDeque<QueuedUpload>,
     /// The queue of large PUTs, and the queue of multipart parts. The two take turns, because a PUT
     /// completes a whole file, and would otherwise wait behind the parts of many files.
-    large: [VecDeque<Waiting>; 2],
+    large_uploads: [VecDeque<QueuedUpload>; 2],
     /// The index in `large_uploads` of the queue from which the next large upload starts.
-    turn: usize,
-    small_load: Load,
-    large_load: Load,
+    next_large_queue: usize,
+    active_small: ActiveUploads,
+    active_large: ActiveUploads,
 }
 
 impl UploadQueue {
     fn push<B>(&mut self, id: UploadId, upload: &Upload<B>) {
         let queue = match upload.kind {
-            _ if upload.is_small() => &mut self.small,
-            Kind::Put { .. } => &mut self.large[0],
-            Kind::Part { .. } => &mut self.large[1],
+            _ if upload.is_small() => &mut self.small_puts,
+            UploadKind::Put { .. } => &mut self.large_uploads[0],
+            UploadKind::Part { .. } => &mut self.large_uploads[1],
         };
-        queue.push_back(Waiting { id, bytes: upload.bytes });
+        queue.push_back(QueuedUpload { id, bytes: upload.bytes });
     }
 
-    fn load_of<B>(&mut self, upload: &Upload<B>) -> &mut Load {
-        if upload.is_small() { &mut self.small_load } else { &mut self.large_load }
+    fn active_uploads_like<B>(&mut self, upload: &Upload<B>) -> &mut ActiveUploads {
+        if upload.is_small() { &mut self.active_small } else { &mut self.active_large }
     }
 
     /// Returns how many bytes of running uploads count against the limit `flush_bytes`: those of
     /// large uploads, and those of small PUTs beyond their reserve.
-    fn shared_bytes(&self) -> u64 {
-        self.large_load.bytes + self.small_load.bytes.saturating_sub(SMALL_RESERVE_BYTES)
+    fn flush_bytes_in_use(&self) -> u64 {
+        self.active_large.bytes + self.active_small.bytes.saturating_sub(SMALL_PUT_RESERVE_BYTES)
     }
 
     fn pop_small(&mut self, limits: &CoreLimits) -> Option<UploadId> {
-        let bytes = self.small.front()?.bytes;
+        let bytes = self.small_puts.front()?.bytes;
         // Once their reserved memory is used up, small PUTs may use the shared upload memory, but
         // only while no large upload waits for it.
-        let fits = self.small_load.bytes + bytes <= SMALL_RESERVE_BYTES
-            || self.large.iter().all(VecDeque::is_empty)
-                && self.shared_bytes() + bytes <= limits.flush_bytes;
-        let may_start = fits && self.small_load.count < limits.uploads.max(1);
-        self.small.pop_front_if(|_| may_start).map(|waiting| waiting.id)
+        let fits = self.active_small.bytes + bytes <= SMALL_PUT_RESERVE_BYTES
+            || self.large_uploads.iter().all(VecDeque::is_empty)
+                && self.flush_bytes_in_use() + bytes <= limits.flush_bytes;
+        let may_start = fits && self.active_small.count < limits.uploads.max(1);
+        self.small_puts.pop_front_if(|_| may_start).map(|waiting| waiting.id)
     }
 
     fn pop_large(&mut self, limits: &CoreLimits) -> Option<UploadId> {
-        let turn = if self.large[self.turn].is_empty() { 1 - self.turn } else { self.turn };
-        let Waiting { id, bytes } = *self.large[turn].front()?;
-        let fits = self.shared_bytes() == 0 || self.shared_bytes() + bytes <= limits.flush_bytes;
-        if !fits || self.large_load.count >= limits.uploads.max(1) {
+        let turn = if self.large_uploads[self.next_large_queue].is_empty() {
+            1 - self.next_large_queue
+        } else {
+            self.next_large_queue
+        };
+        let QueuedUpload { id, bytes } = *self.large_uploads[turn].front()?;
+        let fits = self.flush_bytes_in_use() == 0
+            || self.flush_bytes_in_use() + bytes <= limits.flush_bytes;
+        if !fits || self.active_large.count >= limits.uploads.max(1) {
             return None;
         }
-        self.large[turn].pop_front();
-        self.turn = 1 - turn;
+        self.large_uploads[turn].pop_front();
+        self.next_large_queue = 1 - turn;
         Some(id)
     }
 }
@@ -162,32 +167,32 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn put_objects(&mut self, task: PutTask) {
         let id = self.io.next_id();
         let items = task.items.clone();
-        self.puts.insert(id, task);
+        self.put_tasks.insert(id, task);
         if items.is_empty() {
-            return self.put_progress(id);
+            return self.reply_if_puts_done(id);
         }
         for (i, item) in items.into_iter().enumerate() {
             if item.size > STRIPE_BYTES {
-                self.settle(
-                    Requester::Put(id, i),
+                self.report_upload_outcome(
+                    UploadRequester::Put(id, i),
                     StoreOutcome::Failed("larger than a stripe".into()),
                 );
                 continue;
             }
             let PutObject { key, metadata, condition, expires_s, .. } = item;
-            let kind = Kind::Put { key, metadata, condition, expires_s };
+            let kind = UploadKind::Put { key, metadata, condition, expires_s };
             self.queue_upload(Upload {
-                requester: Requester::Put(id, i),
+                requester: UploadRequester::Put(id, i),
                 kind,
                 inode: item.inode,
                 generation: item.generation,
                 grant: item.grant,
-                start: 0,
+                file_offset: 0,
                 bytes: item.size,
                 parts: Vec::new(),
-                outstanding: 0,
-                failed: None,
-                started: false,
+                unassembled_parts: 0,
+                failure: None,
+                has_started: false,
             });
         }
     }
@@ -196,20 +201,23 @@ impl<B: Buffer> Core<B> {
         if u64::from(part.length) > STRIPE_BYTES || part.length == 0 {
             return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
-        let kind =
-            Kind::Part { key: part.key, upload_id: part.upload_id, part_number: part.part_number };
+        let kind = UploadKind::Part {
+            key: part.key,
+            upload_id: part.upload_id,
+            part_number: part.part_number,
+        };
         self.queue_upload(Upload {
-            requester: Requester::Part(reply_to),
+            requester: UploadRequester::Part(reply_to),
             kind,
             inode: part.inode,
             generation: part.generation,
             grant: part.grant,
-            start: StripeIndex(part.stripe.0).start(),
+            file_offset: StripeIndex(part.stripe.0).start(),
             bytes: u64::from(part.length),
             parts: Vec::new(),
-            outstanding: 0,
-            failed: None,
-            started: false,
+            unassembled_parts: 0,
+            failure: None,
+            has_started: false,
         });
     }
 
@@ -232,14 +240,14 @@ impl<B: Buffer> Core<B> {
 
     fn start_upload(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
-        upload.started = true;
-        let load = self.upload_queue.load_of(upload);
+        upload.has_started = true;
+        let load = self.upload_queue.active_uploads_like(upload);
         load.count += 1;
         load.bytes += upload.bytes;
         let signed = upload.grant.clone();
         let (inode, generation) = (upload.inode, upload.generation);
-        let (start, bytes) = (upload.start, upload.bytes);
-        let Some(grant) = self.open_meta_grant(&signed, Some(inode)) else {
+        let (start, bytes) = (upload.file_offset, upload.bytes);
+        let Some(grant) = self.verify_meta_grant(&signed, Some(inode)) else {
             return self.end_upload(id, StoreOutcome::Failed("the grant is refused".into()));
         };
         let scope = self.store.scope_of(inode, ChunkIndex::of_offset(start));
@@ -258,39 +266,39 @@ impl<B: Buffer> Core<B> {
         upload.parts = chunks.iter().map(|(_, len)| Some(Piece::Zeros(*len as usize))).collect();
         // Count one extra unread part during the loop. Otherwise parts that complete at once could
         // send the upload before the remaining parts are requested.
-        upload.outstanding = chunks.len() + 1;
+        upload.unassembled_parts = chunks.len() + 1;
         for (part, (chunk, len)) in chunks.into_iter().enumerate() {
-            let wanted = Wanted {
+            let wanted = BlockRangeRequest {
                 inode,
                 chunk,
                 blocks: 0..len.div_ceil(BLOCK as u32),
                 layout: std::sync::Arc::clone(&layout),
-                pinned: Some(generation),
+                sealed_generation: Some(generation),
                 from_handover_cache: false,
                 purpose: Purpose::Flush,
-                sequential: true,
+                is_sequential: true,
             };
-            self.assemble(wanted, Consumer::Upload(id, part));
+            self.assemble_blocks(wanted, AssemblyConsumer::Upload(id, part));
         }
-        self.part_settled(id);
+        self.count_finished_part(id);
     }
 
-    pub(crate) fn part_assembled(
+    pub(crate) fn on_upload_part_assembled(
         &mut self,
         id: UploadId,
         part: usize,
-        outcome: Result<Assembled<B>, Refusal>,
+        outcome: Result<AssembledBlocks<B>, Refusal>,
     ) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         match outcome {
-            Ok(Assembled { buf: Some(buf), .. }) => {
+            Ok(AssembledBlocks { buf: Some(buf), .. }) => {
                 let slot = &mut upload.parts[part];
                 let len = slot.as_ref().map_or(0, Piece::len);
                 *slot = Some(Piece::Buf(buf, 0..len));
             }
-            Ok(Assembled { buf: None, .. }) => {}
+            Ok(AssembledBlocks { buf: None, .. }) => {}
             Err(refusal) => {
-                upload.failed = Some(match refusal.status {
+                upload.failure = Some(match refusal.status {
                     Status::BackingChanged => StoreOutcome::BaseGone,
                     Status::StaleGeneration => StoreOutcome::NotSealed,
                     Status::Io => StoreOutcome::Damaged(format!(
@@ -305,16 +313,16 @@ impl<B: Buffer> Core<B> {
                 });
             }
         }
-        self.part_settled(id);
+        self.count_finished_part(id);
     }
 
-    fn part_settled(&mut self, id: UploadId) {
+    fn count_finished_part(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
-        upload.outstanding -= 1;
-        if upload.outstanding > 0 {
+        upload.unassembled_parts -= 1;
+        if upload.unassembled_parts > 0 {
             return;
         }
-        match upload.failed.take() {
+        match upload.failure.take() {
             Some(outcome) => self.end_upload(id, outcome),
             None => self.send_upload(id),
         }
@@ -325,48 +333,50 @@ impl<B: Buffer> Core<B> {
         let body: Vec<Piece<B>> = upload.parts.iter_mut().filter_map(Option::take).collect();
         debug_assert_eq!(body.iter().map(Piece::len).sum::<usize>() as u64, upload.bytes);
         let work = match upload.kind.clone() {
-            Kind::Put { key, metadata, condition, expires_s } => {
+            UploadKind::Put { key, metadata, condition, expires_s } => {
                 Work::Put { key, body, metadata, condition, expires_s }
             }
-            Kind::Part { key, upload_id, part_number } => {
+            UploadKind::Part { key, upload_id, part_number } => {
                 Work::UploadPart { key, upload_id, part_number, body }
             }
         };
-        let token = self.io.expect(Pending::Upload(id));
-        self.io.out.push(Command::Job(Job { token, work }));
+        let token = self.io.register_pending(Pending::Upload(id));
+        self.io.commands.push(Command::Job(Job { token, work }));
     }
 
-    pub(crate) fn uploaded(&mut self, id: UploadId, outcome: StoreOutcome) {
+    pub(crate) fn on_upload_done(&mut self, id: UploadId, outcome: StoreOutcome) {
         self.end_upload(id, outcome);
     }
 
     fn end_upload(&mut self, id: UploadId, outcome: StoreOutcome) {
         let Some(upload) = self.uploads.remove(&id) else { return };
-        debug_assert!(upload.started);
-        let load = self.upload_queue.load_of(&upload);
+        debug_assert!(upload.has_started);
+        let load = self.upload_queue.active_uploads_like(&upload);
         load.count -= 1;
         load.bytes -= upload.bytes;
-        self.settle(upload.requester, outcome);
+        self.report_upload_outcome(upload.requester, outcome);
     }
 
-    fn settle(&mut self, requester: Requester, outcome: StoreOutcome) {
+    fn report_upload_outcome(&mut self, requester: UploadRequester, outcome: StoreOutcome) {
         match requester {
-            Requester::Part(reply_to) => self.control_reply(reply_to, &ControlReply::Part(outcome)),
-            Requester::Put(id, item) => {
-                if let Some(task) = self.puts.get_mut(&id) {
+            UploadRequester::Part(reply_to) => {
+                self.send_control_reply(reply_to, &ControlReply::Part(outcome))
+            }
+            UploadRequester::Put(id, item) => {
+                if let Some(task) = self.put_tasks.get_mut(&id) {
                     task.results[item] = Some(outcome);
                 }
-                self.put_progress(id);
+                self.reply_if_puts_done(id);
             }
         }
     }
 
-    fn put_progress(&mut self, id: u64) {
-        if !self.puts.get(&id).is_some_and(|t| t.results.iter().all(Option::is_some)) {
+    fn reply_if_puts_done(&mut self, id: u64) {
+        if !self.put_tasks.get(&id).is_some_and(|t| t.results.iter().all(Option::is_some)) {
             return;
         }
-        let Some(task) = self.puts.remove(&id) else { return };
+        let Some(task) = self.put_tasks.remove(&id) else { return };
         let results = task.results.into_iter().flatten().collect();
-        self.control_reply(task.reply_to, &ControlReply::Stored(results));
+        self.send_control_reply(task.reply_to, &ControlReply::Stored(results));
     }
 }

@@ -12,9 +12,10 @@
 //! flight waits the same way and is then answered as done. If the lease or epoch ends meanwhile,
 //! the write is durable but not acked: the client retries elsewhere, and the window answers.
 
-use super::placement::{Claim, Refusal};
+use super::placement::{PlacementClaim, Refusal};
 use super::{
-    Buffer, Command, Core, PeerInfo, Pending, Purpose, RETRY_BUSY_MS, ReplyTo, Starved, Waiter,
+    BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Command, Core, PeerInfo, Pending, Purpose, ReplyTo,
+    Waiter,
 };
 use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
@@ -26,9 +27,9 @@ use std::sync::Arc;
 
 /// How long a client should wait before it retries after `NoSpace`, in ms. Flushes must free space
 /// first.
-pub(crate) const RETRY_SPACE_MS: u32 = 200;
+pub(crate) const NO_SPACE_RETRY_AFTER_MS: u32 = 200;
 /// How long a client should wait before it retries a write to a frozen placement group, in ms.
-const RETRY_FROZEN_MS: u32 = 50;
+const FROZEN_RETRY_AFTER_MS: u32 = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct WriteKey(u64);
@@ -38,19 +39,19 @@ enum WriteState {
     /// The write is queued behind another write of its chunk, or waits for space or for a repair.
     Waiting,
     /// The old data of the blocks that the write covers only partly is being read.
-    Edges,
+    ReadingEdges,
     /// The write's data is being written to the device.
-    Data,
+    WritingData,
     /// The write's journal record is appended, and the reply waits until the record is durable and
     /// replicated.
-    Journal,
+    AwaitingJournal,
 }
 
 #[derive(Debug)]
 pub(crate) struct WriteTask<B> {
     reply_to: ReplyTo,
     op: WriteOp,
-    claim: Claim,
+    claim: PlacementClaim,
     pg: PgId,
     pub(crate) layout: Arc<FileLayout>,
     /// One checksum per block, as the client sent them.
@@ -60,17 +61,17 @@ pub(crate) struct WriteTask<B> {
     state: WriteState,
     /// Number of unfinished I/Os of this write: reads of partly overwritten blocks, or device
     /// writes of its data.
-    outstanding: usize,
+    ios_in_flight: usize,
     /// The error to reply with once all I/O of this write has ended.
-    failed: Option<Refusal>,
+    failure: Option<Refusal>,
     /// Whether this request repeats a write that was already applied. The reply then only waits
     /// until all members of the placement group have the chunk's data.
-    duplicate: bool,
+    is_duplicate: bool,
     /// The write's data, kept to be sent to the other members of the placement group.
-    shared: Option<Arc<B>>,
+    replication_data: Option<Arc<B>>,
     /// Number of times that the old data of a partly overwritten block failed its checksum.
     edge_retries: u8,
-    since_ms: u64,
+    arrived_at_ms: u64,
 }
 
 impl<B: Buffer> Core<B> {
@@ -117,7 +118,7 @@ impl<B: Buffer> Core<B> {
             session: context.session,
             sequence: context.sequence,
             answered_below: context.answered_below,
-            base: super::grants::base_of(&admitted.layout),
+            base: super::grants::base_layout_of(&admitted.layout),
         };
         let key = WriteKey(self.io.next_id());
         let task = WriteTask {
@@ -130,17 +131,17 @@ impl<B: Buffer> Core<B> {
             buf: Some(buf),
             plan: None,
             state: WriteState::Waiting,
-            outstanding: 0,
-            failed: None,
-            duplicate: false,
-            shared: None,
+            ios_in_flight: 0,
+            failure: None,
+            is_duplicate: false,
+            replication_data: None,
             edge_retries: 0,
-            since_ms: self.now_ms,
+            arrived_at_ms: self.now_ms,
         };
         self.writes.insert(key, task);
         // If earlier writes wait on the same chunk, queue behind them, so that writes take effect
         // in order of arrival.
-        if self.waiting.contains_key(&(op.inode, op.chunk)) || !self.try_write(key) {
+        if self.waiting_writes.contains_key(&(op.inode, op.chunk)) || !self.try_write(key) {
             self.enqueue_write(key, false);
         }
     }
@@ -148,7 +149,7 @@ impl<B: Buffer> Core<B> {
     fn enqueue_write(&mut self, key: WriteKey, front: bool) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         task.state = WriteState::Waiting;
-        let line = self.waiting.entry((task.op.inode, task.op.chunk)).or_default();
+        let line = self.waiting_writes.entry((task.op.inode, task.op.chunk)).or_default();
         if front {
             line.push_front(key);
         } else {
@@ -170,7 +171,7 @@ impl<B: Buffer> Core<B> {
             return true;
         }
         let scope = self.store.scope_of(inode, task.op.chunk);
-        if self.replication.is_held(scope, &self.store) {
+        if self.replication.must_delay_mutations(scope, &self.store) {
             return false;
         }
         let must_wait = is_job && self.is_full_for_jobs();
@@ -180,37 +181,43 @@ impl<B: Buffer> Core<B> {
                 // This repeats a write that is durable here. Other members may not have it yet, so
                 // the reply may still have to wait for them.
                 task.op.generation = generation;
-                task.state = WriteState::Journal;
-                task.duplicate = true;
-                self.write_durable(key);
+                task.state = WriteState::AwaitingJournal;
+                task.is_duplicate = true;
+                self.on_write_durable(key);
                 true
             }
             begun @ (Ok(_) | Err(WriteError::NoSpace { .. })) if must_wait => {
                 task.plan = begun.ok();
-                self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
+                self.finish_write(
+                    key,
+                    Err(Refusal::after(Status::NoSpace, NO_SPACE_RETRY_AFTER_MS)),
+                );
                 true
             }
             Ok(plan) => {
                 assert_eq!(plan.blocks as usize, task.crcs.len(), "one checksum per block");
-                task.outstanding = plan.edges.len();
-                task.state = WriteState::Edges;
+                task.ios_in_flight = plan.edges.len();
+                task.state = WriteState::ReadingEdges;
                 let pg = task.pg;
                 let edges = plan.edges.len();
                 task.plan = Some(plan);
                 if self.replication.has_full_member(pg) {
                     // Refuse a new write while a member whose ack is required has no space for it
                     // (R56). A repeated write needs no space, and was handled above.
-                    self.space.refused(self.now_ms);
-                    self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
+                    self.space.record_refused_write(self.now_ms);
+                    self.finish_write(
+                        key,
+                        Err(Refusal::after(Status::NoSpace, NO_SPACE_RETRY_AFTER_MS)),
+                    );
                     return true;
                 }
                 for edge in 0..edges {
                     if !self.start_edge(key, edge) {
-                        self.starve(Starved::Edge(key, edge));
+                        self.wait_for_buffer(BufferWaiter::Edge(key, edge));
                     }
                 }
                 if edges == 0 {
-                    self.edges_done(key);
+                    self.write_merged_blocks(key);
                 }
                 true
             }
@@ -218,13 +225,16 @@ impl<B: Buffer> Core<B> {
             Err(WriteError::NoSpace { needed, .. }) => {
                 // Keep the write queued if space will be free soon: an eviction is running or can
                 // be started, or freed blocks only wait for reads to end (I11).
-                if self.space.evict_for(needed, &mut self.store, &mut self.io)
+                if self.space.evict_to_free(needed, &mut self.store, &mut self.io)
                     || self.store.stats().waiting_bytes > 0
                 {
                     return false;
                 }
-                self.space.refused(self.now_ms);
-                self.finish_write(key, Err(Refusal::after(Status::NoSpace, RETRY_SPACE_MS)));
+                self.space.record_refused_write(self.now_ms);
+                self.finish_write(
+                    key,
+                    Err(Refusal::after(Status::NoSpace, NO_SPACE_RETRY_AFTER_MS)),
+                );
                 true
             }
             Err(e) => {
@@ -245,10 +255,10 @@ impl<B: Buffer> Core<B> {
                 self.stats.refused_grants += 1;
                 Refusal::of(Status::StaleGeneration)
             }
-            WriteError::Frozen { .. } => Refusal::after(Status::Frozen, RETRY_FROZEN_MS),
-            WriteError::NoSpace { .. } => Refusal::after(Status::NoSpace, RETRY_SPACE_MS),
+            WriteError::Frozen { .. } => Refusal::after(Status::Frozen, FROZEN_RETRY_AFTER_MS),
+            WriteError::NoSpace { .. } => Refusal::after(Status::NoSpace, NO_SPACE_RETRY_AFTER_MS),
             WriteError::Wait(_) | WriteError::WindowFull => {
-                Refusal::after(Status::Busy, RETRY_BUSY_MS)
+                Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS)
             }
             WriteError::Dropped => Refusal::of(Status::StaleLayout),
             WriteError::Corrupt { .. } => Refusal::of(Status::Corrupt),
@@ -278,13 +288,13 @@ impl<B: Buffer> Core<B> {
                 for r in &e.fill {
                     buf.bytes_mut()[e.at + r.start..e.at + r.end].fill(0);
                 }
-                self.edge_done(key);
+                self.count_finished_edge(key);
                 true
             }
             EdgeSource::Device { offset, .. } => {
                 let Some(buf) = self.buffers.take(BLOCK, Purpose::Edge) else { return false };
-                let token = self.io.expect(Pending::Edge(key, edge));
-                self.io.out.push(Command::Read { token, offset, buf, range: 0..BLOCK });
+                let token = self.io.register_pending(Pending::EdgeRead(key, edge));
+                self.io.commands.push(Command::Read { token, offset, buf, range: 0..BLOCK });
                 true
             }
             EdgeSource::Miss { .. } => {
@@ -292,14 +302,21 @@ impl<B: Buffer> Core<B> {
                 let layout = Arc::clone(&task.layout);
                 let to = super::fill::Target::Edge(key, edge);
                 self.with_filler(|filler| {
-                    filler.want_fill(op.inode, op.chunk, &layout, block..block + 1, false, to)
+                    filler.request_missing_blocks(
+                        op.inode,
+                        op.chunk,
+                        &layout,
+                        block..block + 1,
+                        false,
+                        to,
+                    )
                 });
                 true
             }
         }
     }
 
-    pub(crate) fn edge_read(&mut self, key: WriteKey, edge: usize, old: B, ok: bool) {
+    pub(crate) fn on_edge_read_done(&mut self, key: WriteKey, edge: usize, old: B, ok: bool) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         let Some(e) = task.plan.as_ref().and_then(|p| p.edges.get(edge)).cloned() else { return };
         let EdgeSource::Device { crc, valid, .. } = e.source else { return };
@@ -310,9 +327,9 @@ impl<B: Buffer> Core<B> {
             task.edge_retries += 1;
             // `write_merged_blocks` sees this error and retries the read. After a second mismatch
             // it tries to repair the block.
-            task.failed = Some(Refusal::of(Status::Io));
+            task.failure = Some(Refusal::of(Status::Io));
         }
-        self.edge_done(key);
+        self.count_finished_edge(key);
     }
 
     /// Copies a block's old bytes into the parts of the block that the write doesn't cover. Bytes
@@ -331,25 +348,25 @@ impl<B: Buffer> Core<B> {
 
     /// Records that the old bytes of a partly overwritten block could not be fetched, which fails
     /// the write.
-    pub(crate) fn edge_failed(&mut self, key: WriteKey, refusal: Refusal) {
+    pub(crate) fn fail_edge_read(&mut self, key: WriteKey, refusal: Refusal) {
         if let Some(task) = self.writes.get_mut(&key) {
-            task.failed = Some(refusal);
+            task.failure = Some(refusal);
         }
-        self.edge_done(key);
+        self.count_finished_edge(key);
     }
 
-    pub(crate) fn edge_done(&mut self, key: WriteKey) {
+    pub(crate) fn count_finished_edge(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        debug_assert_eq!(task.state, WriteState::Edges);
-        task.outstanding -= 1;
-        if task.outstanding == 0 {
-            self.edges_done(key);
+        debug_assert_eq!(task.state, WriteState::ReadingEdges);
+        task.ios_in_flight -= 1;
+        if task.ios_in_flight == 0 {
+            self.write_merged_blocks(key);
         }
     }
 
-    fn edges_done(&mut self, key: WriteKey) {
+    fn write_merged_blocks(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        if let Some(refusal) = task.failed {
+        if let Some(refusal) = task.failure {
             if refusal.status == Status::Io && self.repair_edge(key) {
                 return;
             }
@@ -363,18 +380,18 @@ impl<B: Buffer> Core<B> {
             task.crcs[i] = crc32c(&buf.bytes()[e.at..e.at + BLOCK]);
         }
         if plan.writes.is_empty() {
-            return self.commit(key);
+            return self.journal_write(key);
         }
-        task.state = WriteState::Data;
-        task.outstanding = plan.writes.len();
+        task.state = WriteState::WritingData;
+        task.ios_in_flight = plan.writes.len();
         let writes = plan.writes.clone();
         let Some(buf) = task.buf.take() else { return };
         let buf = Arc::new(buf);
-        task.shared = Some(Arc::clone(&buf));
+        task.replication_data = Some(Arc::clone(&buf));
         for w in writes {
-            let token = self.io.expect(Pending::WriteData(key));
+            let token = self.io.register_pending(Pending::WriteData(key));
             let buf = Arc::clone(&buf);
-            self.io.out.push(Command::Write { token, offset: w.offset, buf, range: w.range });
+            self.io.commands.push(Command::Write { token, offset: w.offset, buf, range: w.range });
         }
     }
 
@@ -385,8 +402,8 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.writes.get_mut(&key) else { return false };
         let Some(plan) = task.plan.take() else { return false };
         self.store.abort_write(plan.id);
-        self.retry_waiting = true;
-        task.failed = None;
+        self.retry_waiting_writes = true;
+        task.failure = None;
         if task.edge_retries <= 1 {
             self.enqueue_write(key, true);
             return true;
@@ -426,25 +443,25 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn restart_write(&mut self, key: WriteKey) {
         self.enqueue_write(key, true);
-        self.retry_waiting = true;
+        self.retry_waiting_writes = true;
     }
 
     // --- data, journal, answer -------------------------------------------------------------------
 
-    pub(crate) fn data_written(&mut self, key: WriteKey) {
+    pub(crate) fn on_data_written(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        task.outstanding -= 1;
-        if task.outstanding == 0 {
-            self.commit(key);
+        task.ios_in_flight -= 1;
+        if task.ios_in_flight == 0 {
+            self.journal_write(key);
         }
     }
 
-    fn commit(&mut self, key: WriteKey) {
+    fn journal_write(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         // Refuse the write if the placement group's epoch has changed since it was admitted. The
         // store may have forgotten the minimum write generation by which it would refuse the write
         // (R96).
-        if self.placement.own_epoch(task.pg) != Some(task.claim.epoch) {
+        if self.placement.epoch_if_primary(task.pg) != Some(task.claim.epoch) {
             return self.finish_write(key, Err(Refusal::of(Status::StaleEpoch)));
         }
         let Some(plan) = task.plan.take() else { return };
@@ -453,20 +470,20 @@ impl<B: Buffer> Core<B> {
             _ => &[][..],
         };
         let committed = self.store.commit_write(plan.id, &task.crcs, in_journal);
-        let data = task.buf.take().map(Arc::new).or_else(|| task.shared.take());
-        task.shared = None;
-        self.retry_waiting = true;
+        let data = task.buf.take().map(Arc::new).or_else(|| task.replication_data.take());
+        task.replication_data = None;
+        self.retry_waiting_writes = true;
         match committed {
             Ok(ticket) => {
-                task.state = WriteState::Journal;
+                task.state = WriteState::AwaitingJournal;
                 let (op, crcs) = (task.op, std::mem::take(&mut task.crcs));
                 self.io.wait_ticket(ticket, Waiter::Write(key));
-                self.ship_write(op, ticket, crcs, data);
+                self.replicate_write(op, ticket, crcs, data);
             }
             Err(WriteError::Wait(_)) => {
                 // The store has aborted the write and freed its blocks, so it can't be retried
                 // here. The client must send the data again.
-                self.finish_write(key, Err(Refusal::after(Status::Busy, RETRY_BUSY_MS)));
+                self.finish_write(key, Err(Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS)));
             }
             Err(e) => {
                 let outcome = self.refusal_of(e);
@@ -475,18 +492,18 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    pub(crate) fn write_durable(&mut self, key: WriteKey) {
+    pub(crate) fn on_write_durable(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get(&key) else { return };
-        let (generation, pg, duplicate) = (task.op.generation, task.pg, task.duplicate);
+        let (generation, pg, duplicate) = (task.op.generation, task.pg, task.is_duplicate);
         let chunk = (task.op.inode, task.op.chunk);
         if duplicate && let Some(open) = self.replication.open_op_of(pg, chunk) {
-            return self.wait_op(pg, open, vec![Waiter::Write(key)]);
+            return self.wait_for_replication(pg, open, vec![Waiter::Write(key)]);
         }
         self.finish_write(key, Ok(generation));
     }
 
     /// Sends a write that is appended to the journal to the other members of its placement group.
-    fn ship_write(
+    fn replicate_write(
         &mut self,
         op: WriteOp,
         ticket: ebb_store::Ticket,
@@ -521,14 +538,14 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.writes.get_mut(&key) else { return };
         match task.state {
             WriteState::Waiting => self.finish_write(key, Err(refusal)),
-            WriteState::Edges if task.outstanding > 1 => {
+            WriteState::ReadingEdges if task.ios_in_flight > 1 => {
                 // The write's other partly covered block is still being read. The error is sent
                 // when that read is done.
-                task.failed = Some(refusal);
-                task.outstanding -= 1;
+                task.failure = Some(refusal);
+                task.ios_in_flight -= 1;
             }
-            WriteState::Edges => self.finish_write(key, Err(refusal)),
-            WriteState::Data | WriteState::Journal => {}
+            WriteState::ReadingEdges => self.finish_write(key, Err(refusal)),
+            WriteState::WritingData | WriteState::AwaitingJournal => {}
         }
     }
 
@@ -537,10 +554,10 @@ impl<B: Buffer> Core<B> {
         if let Some(plan) = task.plan {
             self.store.abort_write(plan.id);
         }
-        self.retry_waiting = true;
+        self.retry_waiting_writes = true;
         // A durable write is acked only if the lease and the epoch still hold (I5).
         let outcome = outcome.and_then(|generation| {
-            self.placement.still_holds(&task.claim, self.now_ms).map(|()| generation)
+            self.placement.recheck_claim(&task.claim, self.now_ms).map(|()| generation)
         });
         let request = RequestId(task.op.session, task.op.sequence);
         match outcome {
@@ -561,40 +578,42 @@ impl<B: Buffer> Core<B> {
     /// Retries the queued writes of each chunk in order of arrival, if something has happened that
     /// may let them start.
     pub(crate) fn retry_writes(&mut self) {
-        if !std::mem::take(&mut self.retry_waiting) {
+        if !std::mem::take(&mut self.retry_waiting_writes) {
             return;
         }
-        let chunks: Vec<_> = self.waiting.keys().copied().collect();
+        let chunks: Vec<_> = self.waiting_writes.keys().copied().collect();
         for chunk in chunks {
-            while let Some(key) = self.waiting.get(&chunk).and_then(|line| line.front().copied()) {
+            while let Some(key) =
+                self.waiting_writes.get(&chunk).and_then(|line| line.front().copied())
+            {
                 let gone = !self.writes.contains_key(&key);
                 if !gone && !self.try_write(key) {
                     break;
                 }
-                if let Some(line) = self.waiting.get_mut(&chunk)
+                if let Some(line) = self.waiting_writes.get_mut(&chunk)
                     && line.front() == Some(&key)
                 {
                     line.pop_front();
                 }
             }
-            if self.waiting.get(&chunk).is_some_and(|line| line.is_empty()) {
-                self.waiting.remove(&chunk);
+            if self.waiting_writes.get(&chunk).is_some_and(|line| line.is_empty()) {
+                self.waiting_writes.remove(&chunk);
             }
         }
     }
 
     pub(crate) fn expire_writes(&mut self) {
-        if self.waiting.is_empty() {
+        if self.waiting_writes.is_empty() {
             return;
         }
-        let busy = Refusal::after(Status::Busy, RETRY_BUSY_MS);
+        let busy = Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS);
         let late: Vec<WriteKey> = self
-            .waiting
+            .waiting_writes
             .values()
             .flatten()
             .filter(|key| {
                 self.writes.get(key).is_some_and(|t| {
-                    self.now_ms >= t.since_ms.saturating_add(super::WAIT_TIMEOUT_MS)
+                    self.now_ms >= t.arrived_at_ms.saturating_add(super::WAIT_TIMEOUT_MS)
                 })
             })
             .copied()
@@ -602,7 +621,7 @@ impl<B: Buffer> Core<B> {
         for key in late {
             self.finish_write(key, Err(busy));
         }
-        self.waiting.retain(|_, line| {
+        self.waiting_writes.retain(|_, line| {
             line.retain(|key| self.writes.contains_key(key));
             !line.is_empty()
         });
@@ -610,7 +629,7 @@ impl<B: Buffer> Core<B> {
 
     /// Refuses every write that has no I/O in flight, and all control requests. Called after the
     /// store has failed.
-    pub(crate) fn fail_waiting(&mut self) {
+    pub(crate) fn fail_waiting_requests(&mut self) {
         let io = Refusal::of(Status::Io);
         let mut keys: Vec<WriteKey> = self.writes.keys().copied().collect();
         keys.sort_unstable();
@@ -619,11 +638,13 @@ impl<B: Buffer> Core<B> {
             match task.state {
                 // Leave writes with I/O in flight alone: they are refused when their I/O completes
                 // and finds that the store has failed.
-                WriteState::Data | WriteState::Edges => {}
-                WriteState::Waiting | WriteState::Journal => self.finish_write(key, Err(io)),
+                WriteState::WritingData | WriteState::ReadingEdges => {}
+                WriteState::Waiting | WriteState::AwaitingJournal => {
+                    self.finish_write(key, Err(io))
+                }
             }
         }
-        self.waiting.clear();
+        self.waiting_writes.clear();
         self.fail_controls();
     }
 }

@@ -6,7 +6,7 @@
 //! 1. The core emits a [`Job`], and its [`JobSender`] puts it into the queue.
 //! 2. [`run`] takes the job, waits for a free slot, and starts a task.
 //! 3. `work.rs` calls S3, and translates the result for the core.
-//! 4. [`deliver`] puts the result into the core's mailbox, which wakes the core's ring.
+//! 4. [`deliver_result`] puts the result into the core's mailbox, which wakes the core's ring.
 //!
 //! Everything is bounded: the queue here, the requests in flight in the bucket's client, and the
 //! jobs of a core (by its fill buffers and uploads). The mover decides nothing: it returns what S3
@@ -27,34 +27,35 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 /// Maximum number of S3 jobs that wait in the queue, from all cores together.
-const QUEUE_MAX: usize = 1024;
+const QUEUED_JOBS_MAX: usize = 1024;
 /// Maximum number of GETs from S3 in progress on a node. Uploads don't count: each core limits its
 /// own, and slow uploads would hold up the queue (R146).
 const FETCHES_MAX: usize = 256;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
-const FULL_PAUSE: Duration = Duration::from_millis(2);
+const MAILBOX_FULL_PAUSE: Duration = Duration::from_millis(2);
 /// The pause after a probe of S3 has failed.
-const PROBE_PAUSE: Duration = Duration::from_secs(5);
+const S3_PROBE_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
 /// shows operators why files are not in S3.
 #[derive(Debug, Default)]
 pub(crate) struct LastS3Error {
-    last: Mutex<Option<(String, u64)>>,
-    lines: LogLimiter,
+    error_and_time_ms: Mutex<Option<(String, u64)>>,
+    log_limiter: LogLimiter,
 }
 
 impl LastS3Error {
-    fn note(&self, error: String) {
-        if let Some(left_out) = self.lines.due() {
+    fn record_error(&self, error: String) {
+        if let Some(left_out) = self.log_limiter.due() {
             tracing::warn!(error, left_out, "an S3 request failed");
         }
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((error, clock::now_ms()));
+        *self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((error, clock::now_ms()));
     }
 
     /// Returns the message of the last S3 error, and how many ms ago the error happened.
     pub(crate) fn last(&self) -> Option<(String, u64)> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner);
         last.as_ref().map(|(what, at)| (what.clone(), clock::now_ms().saturating_sub(*at)))
     }
 }
@@ -78,7 +79,7 @@ pub(crate) type JobQueue = mpsc::Receiver<(usize, Job<Buf>)>;
 
 /// Creates the queue of S3 jobs, with one sender per core.
 pub(crate) fn queue(cores: usize) -> (Vec<JobSender>, JobQueue) {
-    let (tx, rx) = mpsc::channel(QUEUE_MAX);
+    let (tx, rx) = mpsc::channel(QUEUED_JOBS_MAX);
     let senders = (0..cores).map(|core| JobSender { core, queue: tx.clone() }).collect();
     (senders, rx)
 }
@@ -91,7 +92,7 @@ pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
         && let Err(error) = ebb_bucket::probe::probe(&bucket, &format!("node-{}", node.0)).await
     {
         tracing::debug!(%error, "probing S3 failed; trying again");
-        tokio::time::sleep(PROBE_PAUSE).await;
+        tokio::time::sleep(S3_PROBE_RETRY_PAUSE).await;
     }
 }
 
@@ -111,18 +112,22 @@ pub(crate) async fn run(
         let bucket = bucket.borrow().clone();
         let (mailboxes, s3_error) = (Arc::clone(&mailboxes), Arc::clone(&s3_error));
         tokio::spawn(async move {
-            let done = execute(bucket, job, &s3_error).await;
+            let done = execute_job(bucket, job, &s3_error).await;
             drop(slot);
-            deliver(&mailboxes, core, done).await;
+            deliver_result(&mailboxes, core, done).await;
         });
     }
 }
 
-async fn execute(bucket: Option<Bucket>, job: Job<Buf>, s3_error: &LastS3Error) -> JobDone<Buf> {
+async fn execute_job(
+    bucket: Option<Bucket>,
+    job: Job<Buf>,
+    s3_error: &LastS3Error,
+) -> JobDone<Buf> {
     let Job { token, work } = job;
     match (bucket, work) {
         (Some(bucket), Work::Fetch { key, etag, size, range, mut buf, at }) => {
-            let object = work::Object { key: &key, etag: &etag, size };
+            let object = work::ExpectedObject { key: &key, etag: &etag, size };
             let result = work::fetch(&bucket, object, range, &mut buf, at, s3_error).await;
             JobDone::Fetched { token, buf, result }
         }
@@ -140,7 +145,7 @@ async fn execute(bucket: Option<Bucket>, job: Job<Buf>, s3_error: &LastS3Error) 
     }
 }
 
-async fn deliver(mailboxes: &Mailboxes, core: usize, done: JobDone<Buf>) {
+async fn deliver_result(mailboxes: &Mailboxes, core: usize, done: JobDone<Buf>) {
     let Some(mailbox) = mailboxes.get().and_then(|m| m.get(core)) else { return };
     let mut mail = Mail::Job(done);
     loop {
@@ -148,6 +153,6 @@ async fn deliver(mailboxes: &Mailboxes, core: usize, done: JobDone<Buf>) {
             Ok(()) | Err(SendRefused::Gone(_)) => return,
             Err(SendRefused::Full(back)) => mail = back,
         }
-        tokio::time::sleep(FULL_PAUSE).await;
+        tokio::time::sleep(MAILBOX_FULL_PAUSE).await;
     }
 }

@@ -15,9 +15,9 @@ use std::time::Duration;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A range of a buffer, in the form that `Bytes::from_owner` needs.
-struct Part<T>(T, Range<usize>);
+struct BufferRange<T>(T, Range<usize>);
 
-impl<T: Borrow<Buf>> AsRef<[u8]> for Part<T> {
+impl<T: Borrow<Buf>> AsRef<[u8]> for BufferRange<T> {
     fn as_ref(&self) -> &[u8] {
         &self.0.borrow()[self.1.clone()]
     }
@@ -26,12 +26,12 @@ impl<T: Borrow<Buf>> AsRef<[u8]> for Part<T> {
 /// A shared source of zeros, for holes in uploads.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
-fn body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
+fn upload_body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
     let mut body = Vec::with_capacity(pieces.len());
     for piece in pieces {
         match piece {
-            Piece::Buf(buf, range) => body.push(Bytes::from_owner(Part(buf, range))),
-            Piece::Shared(buf, range) => body.push(Bytes::from_owner(Part(buf, range))),
+            Piece::Buf(buf, range) => body.push(Bytes::from_owner(BufferRange(buf, range))),
+            Piece::Shared(buf, range) => body.push(Bytes::from_owner(BufferRange(buf, range))),
             Piece::Zeros(mut n) => {
                 while n > 0 {
                     let take = n.min(ZEROS.len());
@@ -45,7 +45,7 @@ fn body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
 }
 
 /// The object that a fetch expects to find in S3.
-pub(super) struct Object<'a> {
+pub(super) struct ExpectedObject<'a> {
     pub(super) key: &'a str,
     pub(super) etag: &'a str,
     pub(super) size: u64,
@@ -54,13 +54,13 @@ pub(super) struct Object<'a> {
 /// Fetches a range of an object into `buf[at..]`.
 pub(crate) async fn fetch(
     bucket: &Bucket,
-    object: Object<'_>,
+    object: ExpectedObject<'_>,
     range: Range<u64>,
     buf: &mut Buf,
     at: usize,
     s3_error: &LastS3Error,
 ) -> Result<(), FetchError> {
-    let Object { key, etag, size } = object;
+    let ExpectedObject { key, etag, size } = object;
     let etag = Etag::new(etag);
     let wanted = range.end - range.start;
     let fetching = bucket.fetch(key, Some(&etag), range.clone(), Some(size), |from, piece| {
@@ -72,7 +72,8 @@ pub(crate) async fn fetch(
         Ok(Ok(_)) => return Err(FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
-            s3_error.note(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
+            s3_error
+                .record_error(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
             return Err(FetchError::Unavailable);
         }
     };
@@ -92,7 +93,7 @@ pub(crate) async fn fetch(
             _ => {}
         }
     }
-    s3_error.note(error.to_string());
+    s3_error.record_error(error.to_string());
     Err(match error.kind {
         ErrorKind::Corrupt => FetchError::Damaged,
         ErrorKind::Archived => FetchError::Archived,
@@ -112,12 +113,12 @@ pub(crate) async fn store(
         Work::Put { key, body, metadata, condition, expires_s } => {
             let bucket = bucket.until(expires_s);
             let metadata = metadata.into_iter().collect();
-            let put = bucket.put(&key, body_of(body), &metadata, &(&condition).into()).await;
+            let put = bucket.put(&key, upload_body_of(body), &metadata, &(&condition).into()).await;
             put.map(|etag| (etag, Vec::new()))
         }
         Work::UploadPart { key, upload_id, part_number, body } => {
             let upload = UploadId::new(upload_id);
-            let part = bucket.upload_part(&key, &upload, part_number, body_of(body)).await;
+            let part = bucket.upload_part(&key, &upload, part_number, upload_body_of(body)).await;
             part.map(|p| (p.etag, p.crcs))
         }
         Work::Fetch { .. } => {
@@ -130,7 +131,7 @@ pub(crate) async fn store(
         Err(e) => {
             let outcome = e.outcome();
             if outcome != StoreOutcome::ConditionFailed && e.kind != ErrorKind::Late {
-                s3_error.note(e.to_string());
+                s3_error.record_error(e.to_string());
             }
             outcome
         }

@@ -10,25 +10,25 @@ use ebb_store::AlignedBuf;
 use std::sync::Arc;
 
 impl Glue {
-    pub(super) fn carry_out(&mut self) {
+    pub(super) fn run_core_commands(&mut self) {
         // Retry deferred commands before new ones, so that no command starves. The core does not
         // depend on the order of device commands.
-        for _ in 0..self.deferred.len() {
-            let Some(command) = self.deferred.pop_front() else { break };
-            self.command(command);
+        for _ in 0..self.deferred_commands.len() {
+            let Some(command) = self.deferred_commands.pop_front() else { break };
+            self.run_command(command);
         }
         let commands: Vec<Command<Buf>> = self.core.drain().collect();
         for command in commands {
-            self.command(command);
+            self.run_command(command);
         }
     }
 
-    fn command(&mut self, command: Command<Buf>) {
+    fn run_command(&mut self, command: Command<Buf>) {
         if let Command::Sync { token } | Command::WriteMeta { token, durable: true, .. } = command
             && self.timed_sync.is_none()
         {
             self.timed_sync = Some(token);
-            self.syncs.begin(self.now_ms);
+            self.sync_times.begin(self.now_ms);
         }
         match command {
             Command::Read { token, offset, buf, range } => {
@@ -36,7 +36,11 @@ impl Glue {
                     self.net.ring.read(self.file, RingToken(token.0), buf, range.clone(), offset);
                 if let Err(r) = done {
                     let buf = r.back;
-                    self.refused(r.why, token, Command::Read { token, offset, buf, range });
+                    self.on_device_command_refused(
+                        r.why,
+                        token,
+                        Command::Read { token, offset, buf, range },
+                    );
                 }
             }
             Command::Write { token, offset, buf, range } => {
@@ -51,7 +55,11 @@ impl Glue {
                 if let Err(r) = done {
                     let back = r.back.into_vec().pop();
                     let Some(Segment::Shared(buf, range)) = back else { return };
-                    self.refused(r.why, token, Command::Write { token, offset, buf, range });
+                    self.on_device_command_refused(
+                        r.why,
+                        token,
+                        Command::Write { token, offset, buf, range },
+                    );
                 }
             }
             Command::WriteMeta { token, offset, bytes, durable } => {
@@ -59,23 +67,23 @@ impl Glue {
             }
             Command::Sync { token } => {
                 if let Err(why) = self.net.ring.sync(self.file, RingToken(token.0)) {
-                    self.refused(why, token, Command::Sync { token });
+                    self.on_device_command_refused(why, token, Command::Sync { token });
                 }
             }
             Command::Reply(reply) => self.reply(reply),
             Command::Job(job) => {
                 if let Some(job) = self.jobs.try_send(job) {
-                    self.deferred.push_back(Command::Job(job));
+                    self.deferred_commands.push_back(Command::Job(job));
                 }
             }
             Command::Call(call) => self.peers.call(&mut self.net, call, self.now_ms),
             Command::RefreshMap => {
                 // Publish the core's report first, so that the heartbeat that is triggered now
                 // carries current data.
-                if self.published_ms < self.now_ms {
-                    self.publish();
+                if self.report_published_at_ms < self.now_ms {
+                    self.publish_report();
                 }
-                self.refresh.notify_one();
+                self.heartbeat_now.notify_one();
             }
             Command::Failed(why) => self.failure = Some(why),
         }
@@ -92,19 +100,23 @@ impl Glue {
         let segment = Segment::Buf(buf, 0..len);
         let done = self.net.ring.write(self.file, RingToken(token.0), segment, offset, durability);
         if let Err(r) = done {
-            self.refused(r.why, token, Command::WriteMeta { token, offset, bytes, durable });
+            self.on_device_command_refused(
+                r.why,
+                token,
+                Command::WriteMeta { token, offset, bytes, durable },
+            );
         }
     }
 
     /// Handles a device command that the reactor refused. If too many operations are in flight, the
     /// command is retried later; any other reason stops the core.
-    fn refused(&mut self, why: Refusal, token: Token, command: Command<Buf>) {
+    fn on_device_command_refused(&mut self, why: Refusal, token: Token, command: Command<Buf>) {
         match why {
-            Refusal::TooManyOps => self.deferred.push_back(command),
+            Refusal::TooManyOps => self.deferred_commands.push_back(command),
             why => {
                 // Any other refusal means a bug or a shutdown. The core cannot use its device any
                 // more, so stop it.
-                tracing::error!(core = self.index, ?token, %why, "device operation refused");
+                tracing::error!(core = self.core_index, ?token, %why, "device operation refused");
                 self.failure = Some("the ring refused a device operation");
             }
         }
@@ -116,11 +128,11 @@ impl Glue {
         let Some(conn) = self.conns.get_mut(&reply.conn) else { return };
         let id = conn.id;
         // After a malformed request, read nothing more from this connection.
-        conn.closing |= close;
-        if conn.sending == 0 {
-            conn.sending_ms = self.now_ms;
+        conn.is_closing |= close;
+        if conn.queued_replies == 0 {
+            conn.send_progress_at_ms = self.now_ms;
         }
-        conn.sending += 1;
+        conn.queued_replies += 1;
         let mut head = Vec::with_capacity(HEADER_BYTES + reply.body.len());
         head.extend_from_slice(&reply.header.encode());
         head.extend_from_slice(&reply.body);
@@ -141,7 +153,7 @@ impl Glue {
         }
         if self.net.send(id, segments.into()).is_err() {
             // The connection is broken or closing, so the reply is dropped.
-            self.sent(id);
+            self.on_reply_sent(id);
             self.net.ring.close(id);
         } else if close {
             self.net.close_when_sent(id);

@@ -11,25 +11,25 @@ use std::ops::Range;
 pub(super) const RECEIVE_BYTES: usize = 16 << 10;
 /// Maximum number of requests of one connection whose reply is not sent yet. At this limit the
 /// connection is not read.
-pub(super) const IN_FLIGHT_MAX: usize = 256;
+pub(super) const REQUESTS_PER_CONN_MAX: usize = 256;
 /// When a core has room for fewer than this many further connections, it closes its oldest
 /// unauthenticated connection (R83). Up to half this many unauthenticated connections are spared,
 /// so that peers can finish their handshakes.
 const FREE_CONNS_MIN: usize = 64;
 /// How long a new connection may take to authenticate itself before it is closed, in ms.
-const HANDSHAKE_MS: u64 = 5000;
+const HANDSHAKE_TIMEOUT_MS: u64 = 5000;
 /// How long a frame may take to arrive completely before its connection is closed, in ms. An
 /// incomplete frame holds a buffer.
-const FRAME_MS: u64 = 30_000;
+const FRAME_TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of payload bytes that one receive waits for. Receiving a payload in such pieces
 /// shows whether the sender makes progress.
-pub(super) const PIECE_BYTES: usize = 256 << 10;
+pub(super) const PAYLOAD_PIECE_BYTES: usize = 256 << 10;
 /// While buffers are scarce, a connection is closed if one piece (256 KiB) of a payload takes this
 /// many ms to arrive (R103).
-const PIECE_MS: u64 = 2000;
+const PAYLOAD_PIECE_TIMEOUT_MS: u64 = 2000;
 /// While buffers are scarce, a connection is closed if its peer reads no reply for this many ms,
 /// because unsent replies hold buffers.
-const REPLIES_MS: u64 = 10_000;
+const UNREAD_REPLY_TIMEOUT_MS: u64 = 10_000;
 
 /// The state of a connection's handshake.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(super) enum Stage {
 
 /// A frame whose header was received.
 #[derive(Debug)]
-pub(super) struct Partial {
+pub(super) struct PartialFrame {
     pub(super) header: Header,
     pub(super) body: Vec<u8>,
     pub(super) payload: Payload,
@@ -81,15 +81,15 @@ pub(super) struct Conn {
     /// buffer is in flight.
     pub(super) buf: Option<Buf>,
     pub(super) unparsed: Range<usize>,
-    pub(super) partial: Option<Partial>,
+    pub(super) partial_frame: Option<PartialFrame>,
     /// Number of requests from this connection whose reply is not sent yet.
-    pub(super) in_flight: usize,
+    pub(super) requests_in_flight: usize,
     /// Number of replies that are queued for sending on this connection.
-    pub(super) sending: usize,
-    pub(super) sending_ms: u64,
-    pub(super) opened_ms: u64,
+    pub(super) queued_replies: usize,
+    pub(super) send_progress_at_ms: u64,
+    pub(super) opened_at_ms: u64,
     /// When the header of the partly received frame arrived, in ms.
-    pub(super) partial_ms: u64,
+    pub(super) frame_started_at_ms: u64,
     /// The key under which this connection is registered, so that a reconnect of the same peer can
     /// replace it.
     pub(super) lane: Option<Lane>,
@@ -97,14 +97,14 @@ pub(super) struct Conn {
     /// the cluster key.
     pub(super) user: Option<UserId>,
     /// This connection's requests in progress that count against its user's limits.
-    pub(super) requests: super::users::Requests,
-    pub(super) closing: bool,
+    pub(super) requests: super::users::RequestCounts,
+    pub(super) is_closing: bool,
 }
 
 impl Conn {
     /// The number of replies that are not sent yet.
-    pub(super) fn unsent(&self) -> usize {
-        self.in_flight
+    pub(super) fn unsent_replies(&self) -> usize {
+        self.requests_in_flight
     }
 
     /// The buffer pool for the connection's current payload. Only other cores may use the
@@ -112,44 +112,46 @@ impl Conn {
     pub(super) fn pool(&self) -> Pool {
         let is_core = matches!(self.stage, Stage::Ready(PeerInfo { node: Some(_), .. }));
         let replicates =
-            self.partial.as_ref().is_some_and(|p| p.header.opcode == Opcode::Replicate);
+            self.partial_frame.as_ref().is_some_and(|p| p.header.opcode == Opcode::Replicate);
         if is_core && replicates { Pool::Replication } else { Pool::Clients }
     }
 
     /// Whether the connection holds buffers of the clients' pool while its peer has stopped sending
     /// or reading.
     fn is_stalled(&self, now_ms: u64) -> bool {
-        let receives = match self.partial {
-            Some(Partial { payload: Payload::Receiving { since_ms }, .. }) => {
-                self.pool() == Pool::Clients && now_ms >= since_ms + PIECE_MS
+        let receives = match self.partial_frame {
+            Some(PartialFrame { payload: Payload::Receiving { since_ms }, .. }) => {
+                self.pool() == Pool::Clients && now_ms >= since_ms + PAYLOAD_PIECE_TIMEOUT_MS
             }
             _ => false,
         };
-        receives || self.sending > 0 && now_ms >= self.sending_ms + REPLIES_MS
+        receives
+            || self.queued_replies > 0
+                && now_ms >= self.send_progress_at_ms + UNREAD_REPLY_TIMEOUT_MS
     }
 }
 
 impl Glue {
-    pub(super) fn accepted(&mut self, id: ConnId, peer: SocketAddr) {
+    pub(super) fn on_conn_accepted(&mut self, id: ConnId, peer: SocketAddr) {
         let conn = Conn {
             id,
             peer,
             stage: Stage::Handshake,
             buf: None,
             unparsed: 0..0,
-            partial: None,
-            in_flight: 0,
-            sending: 0,
-            sending_ms: self.now_ms,
-            opened_ms: self.now_ms,
-            partial_ms: self.now_ms,
+            partial_frame: None,
+            requests_in_flight: 0,
+            queued_replies: 0,
+            send_progress_at_ms: self.now_ms,
+            opened_at_ms: self.now_ms,
+            frame_started_at_ms: self.now_ms,
             lane: None,
             user: None,
             requests: Default::default(),
-            closing: false,
+            is_closing: false,
         };
         self.conns.insert(Self::conn_ref(id), conn);
-        self.net.answer(id, &self.port);
+        self.net.start_server_handshake(id, &self.port);
         if self.net.ring.room_for_conns() < FREE_CONNS_MIN {
             self.close_oldest_unauthenticated();
         }
@@ -157,30 +159,30 @@ impl Glue {
 
     fn close_oldest_unauthenticated(&mut self) {
         let unauthenticated =
-            self.conns.iter().filter(|(_, c)| !c.closing && !matches!(c.stage, Stage::Ready(_)));
+            self.conns.iter().filter(|(_, c)| !c.is_closing && !matches!(c.stage, Stage::Ready(_)));
         let (count, oldest) = unauthenticated.fold((0, None), |(n, oldest), (key, c)| {
-            let this = (c.opened_ms, key.0);
+            let this = (c.opened_at_ms, key.0);
             (n + 1, Some(oldest.map_or(this, |o: (u64, u64)| o.min(this))))
         });
         if let Some((_, key)) = oldest
             && count > FREE_CONNS_MIN / 2
         {
             self.core.stats.refused_handshakes += 1;
-            self.hang_up(ConnRef(key));
+            self.close_conn(ConnRef(key));
         }
     }
 
     /// Starts the next receive on a connection, unless the connection is closing, is at its request
     /// limit, or is busy with a payload.
-    pub(super) fn resume(&mut self, key: ConnRef) {
+    pub(super) fn start_next_receive(&mut self, key: ConnRef) {
         let draining = self.draining_since_ms.is_some();
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        if conn.closing || draining || conn.in_flight >= IN_FLIGHT_MAX {
+        if conn.is_closing || draining || conn.requests_in_flight >= REQUESTS_PER_CONN_MAX {
             return;
         }
         if matches!(
-            conn.partial,
-            Some(Partial { payload: Payload::Waiting { .. } | Payload::Receiving { .. }, .. })
+            conn.partial_frame,
+            Some(PartialFrame { payload: Payload::Waiting { .. } | Payload::Receiving { .. }, .. })
         ) {
             return;
         }
@@ -197,50 +199,51 @@ impl Glue {
             if let Some(conn) = self.conns.get_mut(&key) {
                 conn.buf = Some(r.back);
             }
-            self.hang_up(key);
+            self.close_conn(key);
         }
     }
 
     /// Updates a connection's counters after a reply was sent or dropped, and resumes the
     /// connection if it was paused at its request limit.
-    pub(super) fn sent(&mut self, id: ConnId) {
+    pub(super) fn on_reply_sent(&mut self, id: ConnId) {
         let key = Self::conn_ref(id);
         self.end_request(key);
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        conn.in_flight = conn.in_flight.saturating_sub(1);
-        (conn.sending, conn.sending_ms) = (conn.sending.saturating_sub(1), self.now_ms);
-        if conn.in_flight + 1 == IN_FLIGHT_MAX {
+        conn.requests_in_flight = conn.requests_in_flight.saturating_sub(1);
+        (conn.queued_replies, conn.send_progress_at_ms) =
+            (conn.queued_replies.saturating_sub(1), self.now_ms);
+        if conn.requests_in_flight + 1 == REQUESTS_PER_CONN_MAX {
             // The connection was paused at its request limit and may have unparsed bytes, so resume
             // parsing.
-            self.parse(key);
+            self.parse_frames(key);
         }
     }
 
-    pub(super) fn hang_up(&mut self, key: ConnRef) {
+    pub(super) fn close_conn(&mut self, key: ConnRef) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        if !std::mem::replace(&mut conn.closing, true) {
+        if !std::mem::replace(&mut conn.is_closing, true) {
             let id = conn.id;
             if let Some(lane) = conn.lane.take()
-                && self.lanes.get(&lane) == Some(&key)
+                && self.conn_by_lane.get(&lane) == Some(&key)
             {
-                self.lanes.remove(&lane);
+                self.conn_by_lane.remove(&lane);
             }
             self.net.ring.close(id);
         }
     }
 
-    pub(super) fn closed(&mut self, id: ConnId) {
+    pub(super) fn on_conn_closed(&mut self, id: ConnId) {
         let key = Self::conn_ref(id);
         if let Some(conn) = self.conns.remove(&key) {
             if let Some(user) = conn.user {
-                self.give_back(user, 1, conn.requests);
+                self.release_user_share(user, 1, conn.requests);
             }
             if let Some(lane) = conn.lane
-                && self.lanes.get(&lane) == Some(&key)
+                && self.conn_by_lane.get(&lane) == Some(&key)
             {
-                self.lanes.remove(&lane);
+                self.conn_by_lane.remove(&lane);
             }
-            if !matches!(conn.stage, Stage::Ready(_)) && !conn.closing {
+            if !matches!(conn.stage, Stage::Ready(_)) && !conn.is_closing {
                 self.core.stats.refused_handshakes += 1;
             }
         }
@@ -248,7 +251,7 @@ impl Glue {
 
     /// Closes connections that took too long to authenticate or to complete a frame, and stalled
     /// connections that hold scarce buffers.
-    pub(super) fn close_late(&mut self) {
+    pub(super) fn close_timed_out_conns(&mut self) {
         let now = self.now_ms;
         let arena = self.net.ring.arena();
         let is_short =
@@ -258,11 +261,13 @@ impl Glue {
             .iter()
             // Includes connections that are to close after their last reply, because the peer may
             // never read that reply.
-            .filter(|(_, c)| !c.closing || c.sending > 0)
+            .filter(|(_, c)| !c.is_closing || c.queued_replies > 0)
             .filter_map(|(key, c)| {
                 let ready = matches!(c.stage, Stage::Ready(_));
-                let silent = !ready && now >= c.opened_ms + HANDSHAKE_MS;
-                let stuck = ready && c.partial.is_some() && now >= c.partial_ms + FRAME_MS;
+                let silent = !ready && now >= c.opened_at_ms + HANDSHAKE_TIMEOUT_MS;
+                let stuck = ready
+                    && c.partial_frame.is_some()
+                    && now >= c.frame_started_at_ms + FRAME_TIMEOUT_MS;
                 let is_short = is_short || self.is_at_limit(c.user);
                 (silent || stuck || is_short && c.is_stalled(now)).then_some((*key, ready))
             })
@@ -273,7 +278,7 @@ impl Glue {
             } else {
                 self.core.stats.refused_handshakes += 1;
             }
-            self.hang_up(key);
+            self.close_conn(key);
             if let Some(conn) = self.conns.get(&key) {
                 self.net.ring.close(conn.id);
             }

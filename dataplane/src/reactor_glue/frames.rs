@@ -6,8 +6,10 @@
 //! to the device without a copy. A bad frame (magic, length, checksum, or an unexpected payload)
 //! closes its connection and is counted, and has no other effect (I12).
 
-use super::conn::{Conn, IN_FLIGHT_MAX, PIECE_BYTES, Partial, Payload, RECEIVE_BYTES, Stage};
-use super::net::ALTERED;
+use super::conn::{
+    Conn, PAYLOAD_PIECE_BYTES, PartialFrame, Payload, RECEIVE_BYTES, REQUESTS_PER_CONN_MAX, Stage,
+};
+use super::net::TLS_TAMPERED_ERROR;
 use super::{ConnRef, Glue};
 use crate::core::{Event as CoreEvent, Reply, Request};
 use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
@@ -18,25 +20,25 @@ use std::ops::Range;
 
 /// How long a client's write may wait for a free payload buffer before it is answered `Busy`, in
 /// ms.
-const SLOT_TIMEOUT_MS: u64 = 1000;
+const BUFFER_WAIT_TIMEOUT_MS: u64 = 1000;
 /// How long a client should wait before it retries a write that found no free buffer, in ms.
-const RETRY_SLOT_MS: u32 = 50;
+const NO_BUFFER_RETRY_AFTER_MS: u32 = 50;
 
 /// The result of one parsing step.
-enum Parsed {
+enum ParseResult {
     /// A complete frame. Its payload, if any, was completely in the buffer.
     Frame(Header, Vec<u8>, Option<Buf>),
     /// Parsing is paused: the payload is still being received, or the frame waits for a buffer or
     /// for its user's request limit.
-    Later,
+    Paused,
     /// More bytes are needed.
-    More,
+    NeedsMoreBytes,
     /// Not a valid frame.
-    Bad(String),
+    Invalid(String),
 }
 
 impl Glue {
-    pub(super) fn received(
+    pub(super) fn on_bytes_received(
         &mut self,
         id: ConnId,
         buf: Buf,
@@ -45,9 +47,10 @@ impl Glue {
     ) {
         let key = Self::conn_ref(id);
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        let into_slot =
-            matches!(conn.partial, Some(Partial { payload: Payload::Receiving { .. }, .. }))
-                && conn.buf.is_some();
+        let into_slot = matches!(
+            conn.partial_frame,
+            Some(PartialFrame { payload: Payload::Receiving { .. }, .. })
+        ) && conn.buf.is_some();
         let n = match result {
             Ok(n) => n,
             Err(error) => {
@@ -56,207 +59,228 @@ impl Glue {
                 if !into_slot {
                     conn.buf = Some(buf);
                 }
-                if error == ALTERED {
-                    return self.bad_frame(key, "TLS: the bytes were changed on their way");
+                if error == TLS_TAMPERED_ERROR {
+                    return self
+                        .close_after_bad_frame(key, "TLS: the bytes were changed on their way");
                 }
-                return self.hang_up(key);
+                return self.close_conn(key);
             }
         };
         if into_slot {
             debug_assert_eq!(n, range.len());
-            if conn.partial.as_ref().is_some_and(|p| range.end < in_slot(&p.header).end) {
+            if conn
+                .partial_frame
+                .as_ref()
+                .is_some_and(|p| range.end < payload_range_in_buffer(&p.header).end)
+            {
                 return self.receive_piece(key, buf, range.end);
             }
-            let Some(partial) = conn.partial.take() else { return };
-            self.dispatch(key, partial.header, partial.body, Some(buf));
+            let Some(partial) = conn.partial_frame.take() else { return };
+            self.dispatch_frame(key, partial.header, partial.body, Some(buf));
         } else {
             conn.unparsed.end = range.start + n;
             conn.buf = Some(buf);
         }
-        self.parse(key);
+        self.parse_frames(key);
     }
 
     /// Parses the received bytes, and starts the next receive.
-    pub(super) fn parse(&mut self, key: ConnRef) {
+    pub(super) fn parse_frames(&mut self, key: ConnRef) {
         loop {
             let Some(conn) = self.conns.get_mut(&key) else { return };
-            if conn.closing || conn.buf.is_none() || conn.in_flight >= IN_FLIGHT_MAX {
+            if conn.is_closing
+                || conn.buf.is_none()
+                || conn.requests_in_flight >= REQUESTS_PER_CONN_MAX
+            {
                 return;
             }
-            match self.parse_one(key) {
-                Parsed::Frame(header, body, payload) => self.dispatch(key, header, body, payload),
-                Parsed::Later => return,
-                Parsed::More => return self.resume(key),
-                Parsed::Bad(why) => return self.bad_frame(key, &why),
+            match self.parse_next_frame(key) {
+                ParseResult::Frame(header, body, payload) => {
+                    self.dispatch_frame(key, header, body, payload)
+                }
+                ParseResult::Paused => return,
+                ParseResult::NeedsMoreBytes => return self.start_next_receive(key),
+                ParseResult::Invalid(why) => return self.close_after_bad_frame(key, &why),
             }
         }
     }
 
-    fn bad_frame(&mut self, key: ConnRef, why: &str) {
+    fn close_after_bad_frame(&mut self, key: ConnRef, why: &str) {
         let Some(conn) = self.conns.get(&key) else { return };
         let peer = conn.peer;
         self.core.stats.refused_frames += 1;
-        if let Some(others) = self.refusals.due() {
-            let core = self.index;
+        if let Some(others) = self.refusal_log_limiter.due() {
+            let core = self.core_index;
             tracing::warn!(core, %peer, why, others, "connection closed after a bad frame");
         }
-        self.hang_up(key);
+        self.close_conn(key);
     }
 
-    fn parse_one(&mut self, key: ConnRef) -> Parsed {
+    fn parse_next_frame(&mut self, key: ConnRef) -> ParseResult {
         let now_ms = self.now_ms;
-        let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
-        let Conn { buf: Some(buf), unparsed, partial, .. } = conn else {
-            return Parsed::Later;
+        let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
+        let Conn { buf: Some(buf), unparsed, partial_frame: partial, .. } = conn else {
+            return ParseResult::Paused;
         };
         if partial.is_none() {
             let Some(bytes) = buf[unparsed.clone()].first_chunk::<HEADER_BYTES>() else {
-                return Parsed::More;
+                return ParseResult::NeedsMoreBytes;
             };
             let header = match Header::decode(bytes, BODY_BYTES_MAX_DATA) {
                 Ok(header) => header,
-                Err(e) => return Parsed::Bad(e.to_string()),
+                Err(e) => return ParseResult::Invalid(e.to_string()),
             };
-            if let Err(why) = expected(&header) {
-                return Parsed::Bad(why.into());
+            if let Err(why) = check_request_header(&header) {
+                return ParseResult::Invalid(why.into());
             }
             if conn.user.is_some() && header.opcode == Opcode::Replicate {
-                return Parsed::Bad("a user's frame for another core".into());
+                return ParseResult::Invalid("a user's frame for another core".into());
             }
             if conn.user.is_some() && !self.begin_request(key, &header) {
-                return Parsed::Later;
+                return ParseResult::Paused;
             }
-            let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
+            let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
             conn.unparsed.start += HEADER_BYTES;
             let body = Vec::with_capacity(header.body_bytes.min(RECEIVE_BYTES as u32) as usize);
-            conn.partial = Some(Partial { header, body, payload: Payload::None });
-            conn.partial_ms = now_ms;
+            conn.partial_frame = Some(PartialFrame { header, body, payload: Payload::None });
+            conn.frame_started_at_ms = now_ms;
         }
-        let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
-        let Conn { buf: Some(buf), unparsed, partial: Some(frame), .. } = conn else {
-            return Parsed::Later;
+        let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
+        let Conn { buf: Some(buf), unparsed, partial_frame: Some(frame), .. } = conn else {
+            return ParseResult::Paused;
         };
         let wanted = frame.header.body_bytes as usize - frame.body.len();
         let take = wanted.min(unparsed.len());
         frame.body.extend_from_slice(&buf[unparsed.start..unparsed.start + take]);
         unparsed.start += take;
         if take < wanted {
-            return Parsed::More;
+            return ParseResult::NeedsMoreBytes;
         }
         match frame.payload {
             Payload::None if crc32c(&frame.body) != frame.header.body_crc => {
-                Parsed::Bad("body checksum mismatch".into())
+                ParseResult::Invalid("body checksum mismatch".into())
             }
-            Payload::None if frame.header.payload_bytes == 0 => match conn.partial.take() {
-                Some(p) => Parsed::Frame(p.header, p.body, None),
-                None => Parsed::Later,
+            Payload::None if frame.header.payload_bytes == 0 => match conn.partial_frame.take() {
+                Some(p) => ParseResult::Frame(p.header, p.body, None),
+                None => ParseResult::Paused,
             },
             Payload::None | Payload::Waiting { .. } => self.parse_payload(key),
-            Payload::Receiving { .. } => Parsed::Later,
+            Payload::Receiving { .. } => ParseResult::Paused,
             Payload::Discarding { left } => {
                 let gone = left.min(unparsed.len());
                 unparsed.start += gone;
                 frame.payload = Payload::Discarding { left: left - gone };
                 if left > gone {
-                    return Parsed::More;
+                    return ParseResult::NeedsMoreBytes;
                 }
-                if let Some(p) = conn.partial.take() {
-                    conn.in_flight += 1;
-                    self.busy(key, p.header);
+                if let Some(p) = conn.partial_frame.take() {
+                    conn.requests_in_flight += 1;
+                    self.reply_busy(key, p.header);
                 }
-                self.parse_one(key)
+                self.parse_next_frame(key)
             }
         }
     }
 
     /// Gets a buffer for the payload of a frame whose body is complete, and copies the payload
     /// bytes that have already arrived into it.
-    fn parse_payload(&mut self, key: ConnRef) -> Parsed {
+    fn parse_payload(&mut self, key: ConnRef) -> ParseResult {
         let now_ms = self.now_ms;
-        let Some(conn) = self.conns.get_mut(&key) else { return Parsed::Later };
+        let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
         let pool = conn.pool();
-        let Conn { buf: Some(buf), unparsed, partial: Some(frame), .. } = conn else {
-            return Parsed::Later;
+        let Conn { buf: Some(buf), unparsed, partial_frame: Some(frame), .. } = conn else {
+            return ParseResult::Paused;
         };
-        let place = in_slot(&frame.header);
+        let place = payload_range_in_buffer(&frame.header);
         let (head, len, need) = (place.start, place.len(), place.end.next_multiple_of(BLOCK));
         if unparsed.len() < len.min(BLOCK) {
-            return Parsed::More;
+            return ParseResult::NeedsMoreBytes;
         }
         let Some(mut slot) = super::slots::take(self.net.ring.arena(), need, pool) else {
             if matches!(frame.payload, Payload::None) {
                 frame.payload = Payload::Waiting { since_ms: now_ms };
-                self.slotless.push_back(key);
+                self.conns_awaiting_buffer.push_back(key);
             }
-            return Parsed::Later;
+            return ParseResult::Paused;
         };
         let here = len.min(unparsed.len());
         slot[head..head + here].copy_from_slice(&buf[unparsed.start..unparsed.start + here]);
         unparsed.start += here;
         if here == len {
-            return match conn.partial.take() {
-                Some(p) => Parsed::Frame(p.header, p.body, Some(slot)),
-                None => Parsed::Later,
+            return match conn.partial_frame.take() {
+                Some(p) => ParseResult::Frame(p.header, p.body, Some(slot)),
+                None => ParseResult::Paused,
             };
         }
         self.receive_piece(key, slot, head + here);
-        Parsed::Later
+        ParseResult::Paused
     }
 
     /// Starts receiving the next piece of a payload into its buffer `slot`, which is filled up to
     /// byte `from`.
     fn receive_piece(&mut self, key: ConnRef, slot: Buf, from: usize) {
-        let Some(Conn { id, partial: Some(frame), .. }) = self.conns.get_mut(&key) else { return };
+        let Some(Conn { id, partial_frame: Some(frame), .. }) = self.conns.get_mut(&key) else {
+            return;
+        };
         frame.payload = Payload::Receiving { since_ms: self.now_ms };
-        let piece = from..in_slot(&frame.header).end.min(from + PIECE_BYTES);
+        let piece =
+            from..payload_range_in_buffer(&frame.header).end.min(from + PAYLOAD_PIECE_BYTES);
         if self.net.recv_exact(*id, slot, piece).is_err() {
-            self.hang_up(key);
+            self.close_conn(key);
         }
     }
 
     /// Retries the connections that wait for a payload buffer, oldest first. A client that waited
     /// too long gets `Busy`. A replication stream keeps waiting instead, with all frames behind it,
     /// because `Busy` would end the stream.
-    pub(super) fn retry_slotless(&mut self) {
+    pub(super) fn retry_conns_awaiting_buffer(&mut self) {
         // The buffer pools that were found empty in this round. Later connections skip these pools,
         // but may still use other pools.
         let mut empty: Vec<Pool> = Vec::new();
-        for _ in 0..self.slotless.len() {
-            let Some(key) = self.slotless.pop_front() else { break };
-            let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.closing) else { continue };
+        for _ in 0..self.conns_awaiting_buffer.len() {
+            let Some(key) = self.conns_awaiting_buffer.pop_front() else { break };
+            let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.is_closing) else { continue };
             let pool = conn.pool();
-            let Some(Partial { payload, header, .. }) = conn.partial.as_mut() else { continue };
+            let Some(PartialFrame { payload, header, .. }) = conn.partial_frame.as_mut() else {
+                continue;
+            };
             let Payload::Waiting { since_ms } = *payload else { continue };
             if empty.contains(&pool) {
-                self.slotless.push_back(key);
+                self.conns_awaiting_buffer.push_back(key);
                 continue;
             }
-            if pool == Pool::Clients && self.now_ms >= since_ms + SLOT_TIMEOUT_MS {
+            if pool == Pool::Clients && self.now_ms >= since_ms + BUFFER_WAIT_TIMEOUT_MS {
                 *payload = Payload::Discarding { left: header.payload_bytes as usize };
-                self.parse(key);
+                self.parse_frames(key);
                 continue;
             }
-            self.parse(key);
-            let waits = self.conns.get(&key).and_then(|c| c.partial.as_ref());
+            self.parse_frames(key);
+            let waits = self.conns.get(&key).and_then(|c| c.partial_frame.as_ref());
             if waits.is_some_and(|p| matches!(p.payload, Payload::Waiting { .. })) {
-                self.slotless.push_back(key);
+                self.conns_awaiting_buffer.push_back(key);
                 empty.push(pool);
             }
         }
     }
 
-    fn busy(&mut self, key: ConnRef, header: Header) {
+    fn reply_busy(&mut self, key: ConnRef, header: Header) {
         let mut header = header.reply(Status::Busy).with_body(&[]);
-        header.retry_after_ms = RETRY_SLOT_MS;
+        header.retry_after_ms = NO_BUFFER_RETRY_AFTER_MS;
         self.reply(Reply { conn: key, header, body: Vec::new(), payload: Vec::new() });
     }
 
     /// Passes a completely received request frame to the core.
-    fn dispatch(&mut self, key: ConnRef, header: Header, body: Vec<u8>, payload: Option<Buf>) {
+    fn dispatch_frame(
+        &mut self,
+        key: ConnRef,
+        header: Header,
+        body: Vec<u8>,
+        payload: Option<Buf>,
+    ) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        let (Stage::Ready(peer), false) = (&conn.stage, conn.closing) else { return };
-        conn.in_flight += 1;
-        self.request_ms = self.now_ms;
+        let (Stage::Ready(peer), false) = (&conn.stage, conn.is_closing) else { return };
+        conn.requests_in_flight += 1;
+        self.last_request_at_ms = self.now_ms;
         let request = Request { conn: key, peer: *peer, header, body, payload };
         self.core.handle(self.now_ms, CoreEvent::Request(request));
     }
@@ -264,14 +288,14 @@ impl Glue {
 
 /// Returns the byte range that a frame's payload takes in its buffer. The range starts at
 /// `offset % 4096`, so that whole blocks are aligned.
-fn in_slot(header: &Header) -> Range<usize> {
+fn payload_range_in_buffer(header: &Header) -> Range<usize> {
     let head = header.offset as usize % BLOCK;
     head..head + header.payload_bytes as usize
 }
 
 /// Checks that a request's opcode and payload length are allowed, before anything is allocated for
 /// the frame.
-fn expected(header: &Header) -> Result<(), &'static str> {
+fn check_request_header(header: &Header) -> Result<(), &'static str> {
     if header.is_reply() {
         return Err("a reply instead of a request");
     }

@@ -7,7 +7,7 @@
 
 use super::Glue;
 use super::conn::{Conn, Lane, RECEIVE_BYTES, Stage};
-use super::link::Caller;
+use super::link::CoreIdentity;
 use crate::core::PeerInfo;
 use ebb_dataplane_protocol::auth::{Hello, LiveSessions, PeerHello, Proof, Role};
 use ebb_dataplane_protocol::{CoreRef, SessionId};
@@ -16,10 +16,10 @@ use ebb_rpc::handshake::HandshakeError;
 use std::sync::Arc;
 
 impl Glue {
-    pub(super) fn hello(&mut self, id: ConnId, hello: &Hello) {
+    pub(super) fn handle_hello(&mut self, id: ConnId, hello: &Hello) {
         let key = Self::conn_ref(id);
         let user = if let Proof::Pass(user, _) = hello.proof { Some(user) } else { None };
-        let caller = self.other_core(hello).and_then(|node| match user {
+        let caller = self.verify_calling_core(hello).and_then(|node| match user {
             Some(_) if self.sessions.has_ended(hello.session) => {
                 Err("the session has ended".into())
             }
@@ -33,10 +33,11 @@ impl Glue {
                 return self.handshake_failed(id, &HandshakeError::Refused(why));
             }
         };
-        let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.closing) else { return };
-        let clear = self.net.ends(id).is_some_and(|here| hello.may_go_clear(&here, self.encrypt));
+        let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.is_closing) else { return };
+        let clear =
+            self.net.endpoints(id).is_some_and(|here| hello.may_go_clear(&here, self.encrypt));
         if !self.net.welcome(id, clear) {
-            return self.hang_up(key);
+            return self.close_conn(key);
         }
         conn.stage = Stage::Ready(PeerInfo { role: hello.role, session: hello.session, node });
         conn.buf = Some(Buf::unpooled(RECEIVE_BYTES));
@@ -47,11 +48,11 @@ impl Glue {
         };
         if let Some(lane) = lane {
             conn.lane = Some(lane);
-            if let Some(older) = self.lanes.insert(lane, key) {
-                self.hang_up(older);
+            if let Some(older) = self.conn_by_lane.insert(lane, key) {
+                self.close_conn(older);
             }
         }
-        self.resume(key);
+        self.start_next_receive(key);
     }
 
     /// Closes the connections of access tokens whose sessions have ended, so that the grants of
@@ -66,7 +67,7 @@ impl Glue {
         };
         let ended: Vec<_> =
             self.conns.iter().filter(|(_, c)| has_ended(c)).map(|(k, _)| *k).collect();
-        ended.into_iter().for_each(|key| self.hang_up(key));
+        ended.into_iter().for_each(|key| self.close_conn(key));
         self.core.forget_sessions(&sessions);
         self.sessions = sessions;
     }
@@ -74,10 +75,10 @@ impl Glue {
     /// If the caller is another node's core, checks that it meant to reach this core, and returns
     /// the caller's identity. With an old cluster map, the caller may expect another core or store
     /// at this port.
-    fn other_core(&self, hello: &Hello) -> Result<Option<PeerHello>, String> {
+    fn verify_calling_core(&self, hello: &Hello) -> Result<Option<PeerHello>, String> {
         match (hello.role, hello.peer) {
             (Role::Node, Some(peer)) => {
-                let Caller { me, store, .. } = self.caller;
+                let CoreIdentity { me, store, .. } = self.identity;
                 if (peer.to, peer.to_store) == (me, store) {
                     Ok(Some(peer))
                 } else {
@@ -94,15 +95,16 @@ impl Glue {
     /// Counts and logs a failed handshake. Its connection closes when the refusal is sent.
     pub(super) fn handshake_failed(&mut self, id: ConnId, why: &HandshakeError) {
         let Some(conn) = self.conns.get_mut(&Self::conn_ref(id)) else { return };
-        if std::mem::replace(&mut conn.closing, true) {
+        if std::mem::replace(&mut conn.is_closing, true) {
             return;
         }
         self.core.stats.refused_handshakes += 1;
         // Don't log a peer that just closed the connection: health checks do that all the time.
         if !matches!(why, HandshakeError::Closed)
-            && let Some(others) = self.refusals.due()
+            && let Some(others) = self.refusal_log_limiter.due()
         {
-            tracing::warn!(core = self.index, peer = %conn.peer, %why, others, "handshake refused");
+            let core = self.core_index;
+            tracing::warn!(core, peer = %conn.peer, %why, others, "handshake refused");
         }
     }
 }

@@ -6,13 +6,13 @@
 //! next turn.
 
 /// A core counts as saturated if its idle time is at most the elapsed time divided by this number.
-const IDLE_SHARE: u64 = 10;
+const SATURATED_IDLE_DIVISOR: u64 = 10;
 
 /// A sample of the counters of a core's thread, each counted from the thread's start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     /// When the stats were read.
-    pub(super) at_ms: u64,
+    pub(super) sampled_at_ms: u64,
     /// Time that the thread ran or waited for a processor.
     awake_ms: u64,
     turns: u64,
@@ -26,17 +26,17 @@ impl Load {
         // slices.
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let awake_ns: u64 = text.split(' ').take(2).filter_map(|ns| ns.parse::<u64>().ok()).sum();
-        Self { at_ms, awake_ms: awake_ns / 1_000_000, turns, requests }
+        Self { sampled_at_ms: at_ms, awake_ms: awake_ns / 1_000_000, turns, requests }
     }
 
     /// Estimates the total time, in ms, that requests waited for the core between the sample `past`
     /// and this sample. Returns 0 if the core was not saturated.
-    pub(super) fn waited_ms(self, past: Self) -> u64 {
-        let span = self.at_ms.saturating_sub(past.at_ms);
+    pub(super) fn request_wait_ms_since(self, past: Self) -> u64 {
+        let span = self.sampled_at_ms.saturating_sub(past.sampled_at_ms);
         let rest = span.saturating_sub(self.awake_ms.saturating_sub(past.awake_ms));
         let turns = self.turns.saturating_sub(past.turns).max(1);
         let requests = self.requests.saturating_sub(past.requests);
-        if rest * IDLE_SHARE > span { 0 } else { span * requests / turns }
+        if rest * SATURATED_IDLE_DIVISOR > span { 0 } else { span * requests / turns }
     }
 }
 
@@ -46,12 +46,20 @@ mod tests {
 
     #[test]
     fn requests_wait_only_for_a_core_that_never_rests() {
-        let then = Load { at_ms: 1_000, awake_ms: 500, turns: 10, requests: 70 };
-        let now = Load { at_ms: 1_250, awake_ms: 745, turns: 60, requests: 470 };
-        assert_eq!(now.waited_ms(then), 2_000, "400 requests, for 5 ms each");
-        assert_eq!(Load { awake_ms: 700, ..now }.waited_ms(then), 0, "it rested for 50 ms");
-        assert_eq!(Load { requests: 70, ..now }.waited_ms(then), 0, "it works for itself");
-        assert_eq!(then.waited_ms(then), 0);
+        let then = Load { sampled_at_ms: 1_000, awake_ms: 500, turns: 10, requests: 70 };
+        let now = Load { sampled_at_ms: 1_250, awake_ms: 745, turns: 60, requests: 470 };
+        assert_eq!(now.request_wait_ms_since(then), 2_000, "400 requests, for 5 ms each");
+        assert_eq!(
+            Load { awake_ms: 700, ..now }.request_wait_ms_since(then),
+            0,
+            "it rested for 50 ms"
+        );
+        assert_eq!(
+            Load { requests: 70, ..now }.request_wait_ms_since(then),
+            0,
+            "it works for itself"
+        );
+        assert_eq!(then.request_wait_ms_since(then), 0);
     }
 
     #[test]

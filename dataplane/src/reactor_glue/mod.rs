@@ -46,7 +46,7 @@ use ebb_ring::{
 use ebb_rpc::handshake::Port;
 use ebb_rpc::{LogLimiter, awake};
 use ebb_store::Store;
-pub(crate) use link::Caller;
+pub(crate) use link::CoreIdentity;
 use net::{Net, NetEvent};
 use nix::time::{ClockId, clock_gettime};
 use peers::Peers;
@@ -57,22 +57,22 @@ use std::time::Duration;
 
 /// Maximum number of messages in a core's mailbox, which gets one message per S3 job and per
 /// heartbeat.
-const MAILBOX_MAX: usize = 8192;
+const MAILBOX_MESSAGES_MAX: usize = 8192;
 /// The interval of a core's periodic work, such as publishing its report, in ms. The event loop
 /// never sleeps longer.
-const TICK_MS: u64 = 250;
+const TICK_INTERVAL_MS: u64 = 250;
 /// How long the event loop sleeps, in ms, while a task needs a retry that no I/O completion will
 /// trigger.
-const RETRY_MS: u64 = 10;
+const RETRY_INTERVAL_MS: u64 = 10;
 /// A core counts as busy for this many ms after a request. While it is busy, the CPU time for
 /// handshakes is limited.
-const BUSY_MS: u64 = 20;
+const BUSY_AFTER_REQUEST_MS: u64 = 20;
 /// How long a draining core waits for requests in progress.
-const DRAIN_MS: u64 = 5000;
+const DRAIN_TIMEOUT_MS: u64 = 5000;
 
 /// Everything that a core needs to start.
 pub(crate) struct CoreSetup {
-    pub(crate) index: u16,
+    pub(crate) core_index: u16,
     pub(crate) ring: ebb_ring::Config,
     pub(crate) listener: TcpListener,
     pub(crate) device: DeviceFile,
@@ -81,9 +81,9 @@ pub(crate) struct CoreSetup {
     pub(crate) jobs: JobSender,
     pub(crate) report: Arc<Mutex<Report>>,
     /// Notifying this makes the node send a heartbeat at once.
-    pub(crate) refresh: Arc<tokio::sync::Notify>,
+    pub(crate) heartbeat_now: Arc<tokio::sync::Notify>,
     /// The identity with which this core authenticates itself to other cores.
-    pub(crate) caller: Caller,
+    pub(crate) identity: CoreIdentity,
     /// Whether file data from and to other machines is encrypted.
     pub(crate) encrypt: bool,
     pub(crate) resolver: ResolveSender,
@@ -137,7 +137,7 @@ pub enum CoreError {
 /// The event loop of one core: connects the I/O-free [`Core`] to its io_uring, its sockets and its
 /// device file.
 pub(crate) struct Glue {
-    index: u16,
+    core_index: u16,
     net: Net,
     port: Port,
     encrypt: bool,
@@ -148,40 +148,40 @@ pub(crate) struct Glue {
     conns: HashMap<ConnRef, Conn>,
     /// The current connection for each (session or core, connection number), so that a reconnect
     /// can close the connection that it replaces.
-    lanes: HashMap<Lane, ConnRef>,
-    users: HashMap<UserId, users::User>,
+    conn_by_lane: HashMap<Lane, ConnRef>,
+    users: HashMap<UserId, users::UserUsage>,
     /// Users whose paused connections may continue.
-    with_room: Vec<UserId>,
+    resumable_users: Vec<UserId>,
     /// Connections that wait for a payload buffer, oldest first.
-    slotless: VecDeque<ConnRef>,
+    conns_awaiting_buffer: VecDeque<ConnRef>,
     /// Commands to retry, because the io_uring or the queue of S3 jobs was full.
-    deferred: VecDeque<crate::core::Command<Buf>>,
+    deferred_commands: VecDeque<crate::core::Command<Buf>>,
     mail: Mailbox<Mail>,
-    caller: Caller,
+    identity: CoreIdentity,
     peers: Peers,
     jobs: JobSender,
     report: Arc<Mutex<Report>>,
-    refresh: Arc<tokio::sync::Notify>,
+    heartbeat_now: Arc<tokio::sync::Notify>,
     /// The node's clock minus the stalls of this process, so that a stall doesn't make peers time
     /// out (R101).
     now_ms: u64,
     /// The total time for which this process was stalled, in ms. It is subtracted from the clock to
     /// give `now_ms`.
     stalled_ms: u64,
-    tick_at_ms: u64,
+    next_tick_at_ms: u64,
     /// When the last request came.
-    request_ms: u64,
+    last_request_at_ms: u64,
     /// When the report was last published.
-    published_ms: u64,
+    report_published_at_ms: u64,
     load: load::Load,
-    syncs: SyncTimes,
+    sync_times: SyncTimes,
     /// The token of the sync or durable write whose duration is being measured for `sync_times`.
     timed_sync: Option<crate::core::Token>,
     draining_since_ms: Option<u64>,
-    stop: bool,
+    must_stop: bool,
     failure: Option<&'static str>,
     /// Limits the log lines about refused peers.
-    refusals: LogLimiter,
+    refusal_log_limiter: LogLimiter,
     zero_slab: &'static [u8],
 }
 
@@ -191,10 +191,10 @@ static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 impl Glue {
     /// Sets up a core and its io_uring. Call this on the thread that will run the core.
     pub(crate) fn new(setup: CoreSetup) -> Result<(Self, MailSender<Mail>), CoreError> {
-        let core = setup.index;
+        let core = setup.core_index;
         let mut reactor =
             Reactor::new(setup.ring).map_err(|source| CoreError::Setup { core, source })?;
-        let (sender, mail) = mailbox(MAILBOX_MAX, reactor.waker());
+        let (sender, mail) = mailbox(MAILBOX_MESSAGES_MAX, reactor.waker());
         let file = reactor.add_file(setup.device).map_err(|r| CoreError::Refused {
             core,
             what: "device file",
@@ -215,12 +215,12 @@ impl Glue {
                 })
                 .ok(),
         };
-        let buffers = Box::new(slots::Slots::new(reactor.arena().clone(), dram));
-        let Caller { key, cluster, .. } = &setup.caller;
+        let buffers = Box::new(slots::ArenaBuffers::new(reactor.arena().clone(), dram));
+        let CoreIdentity { key, cluster, .. } = &setup.identity;
         let (key, cluster) = (key, *cluster);
         let core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
         let glue = Self {
-            index: setup.index,
+            core_index: setup.core_index,
             net: Net::new(reactor),
             port: Port::new(key.clone(), cluster).with_passes(),
             sessions: Arc::default(),
@@ -229,29 +229,29 @@ impl Glue {
             file,
             listener: Some(listener),
             conns: HashMap::default(),
-            lanes: HashMap::default(),
+            conn_by_lane: HashMap::default(),
             users: HashMap::default(),
-            with_room: Vec::new(),
-            slotless: VecDeque::new(),
-            deferred: VecDeque::new(),
+            resumable_users: Vec::new(),
+            conns_awaiting_buffer: VecDeque::new(),
+            deferred_commands: VecDeque::new(),
             mail,
-            peers: Peers::new(setup.caller.clone(), setup.resolver),
-            caller: setup.caller,
+            peers: Peers::new(setup.identity.clone(), setup.resolver),
+            identity: setup.identity,
             jobs: setup.jobs,
             report: setup.report,
-            refresh: setup.refresh,
+            heartbeat_now: setup.heartbeat_now,
             now_ms: clock::now_ms(),
             stalled_ms: 0,
-            tick_at_ms: 0,
-            request_ms: 0,
-            published_ms: 0,
+            next_tick_at_ms: 0,
+            last_request_at_ms: 0,
+            report_published_at_ms: 0,
             load: load::Load::default(),
-            syncs: SyncTimes::default(),
+            sync_times: SyncTimes::default(),
             timed_sync: None,
             draining_since_ms: None,
-            stop: false,
+            must_stop: false,
             failure: None,
-            refusals: LogLimiter::default(),
+            refusal_log_limiter: LogLimiter::default(),
             zero_slab: &ZEROS,
         };
         Ok((glue, sender))
@@ -259,28 +259,33 @@ impl Glue {
 
     /// Runs until a message tells the core to end.
     pub(crate) fn run(mut self) -> Result<(), CoreError> {
-        let core = self.index;
+        let core = self.core_index;
         loop {
-            self.net.turn(self.timeout()).map_err(|source| CoreError::Turn { core, source })?;
+            self.net
+                .turn(self.sleep_timeout())
+                .map_err(|source| CoreError::Turn { core, source })?;
             self.read_clock();
             self.take_events();
-            self.net.answer_callers(self.now_ms, self.now_ms < self.request_ms + BUSY_MS);
+            self.net.run_waiting_handshakes(
+                self.now_ms,
+                self.now_ms < self.last_request_at_ms + BUSY_AFTER_REQUEST_MS,
+            );
             self.take_events();
-            self.retry_slotless();
+            self.retry_conns_awaiting_buffer();
             self.resume_users();
-            self.peers.expire(&mut self.net, self.now_ms);
+            self.peers.end_timed_out_links(&mut self.net, self.now_ms);
             self.deliver_answers();
             self.core.end_turn(self.now_ms);
-            self.carry_out();
-            if self.now_ms >= self.tick_at_ms {
+            self.run_core_commands();
+            if self.now_ms >= self.next_tick_at_ms {
                 self.tick();
             }
             if let Some(why) = self.failure {
-                self.publish();
+                self.publish_report();
                 return Err(CoreError::Device { core, why });
             }
-            if self.done() {
-                self.publish();
+            if self.is_finished() {
+                self.publish_report();
                 return Ok(());
             }
         }
@@ -295,16 +300,16 @@ impl Glue {
         self.now_ms = self.now_ms.max(clock::now_ms().saturating_sub(stalled_ms));
     }
 
-    fn timeout(&self) -> Duration {
+    fn sleep_timeout(&self) -> Duration {
         let peers = self.peers.wake_at_ms().saturating_sub(self.now_ms).max(1);
         let ms = if self.core.has_ready_work() || self.peers.has_answers() {
             0
-        } else if !self.deferred.is_empty() {
+        } else if !self.deferred_commands.is_empty() {
             1
-        } else if self.core.wants_turn() || !self.slotless.is_empty() {
-            RETRY_MS
+        } else if self.core.wants_turn() || !self.conns_awaiting_buffer.is_empty() {
+            RETRY_INTERVAL_MS
         } else {
-            self.tick_at_ms.saturating_sub(self.now_ms).clamp(1, TICK_MS)
+            self.next_tick_at_ms.saturating_sub(self.now_ms).clamp(1, TICK_INTERVAL_MS)
         };
         Duration::from_millis(ms.min(peers))
     }
@@ -318,18 +323,18 @@ impl Glue {
     }
 
     /// Handles an event of a connection to another core.
-    fn peer_event(&mut self, event: Event) {
+    fn handle_peer_event(&mut self, event: Event) {
         let (peers, net, now) = (&mut self.peers, &mut self.net, self.now_ms);
         match event {
-            Event::Connected { conn, result, .. } => peers.connected(net, conn, result, now),
+            Event::Connected { conn, result, .. } => peers.on_connected(net, conn, result, now),
             Event::Received { conn, buf, range, result, .. } => {
-                peers.received(net, conn, buf, range, result, now);
+                peers.on_bytes_received(net, conn, buf, range, result, now);
             }
             Event::Sent { conn, segments, result, .. } => {
                 drop(segments);
-                peers.sent(net, conn, result, now);
+                peers.on_message_sent(net, conn, result, now);
             }
-            Event::Closed { conn, .. } => peers.closed(net, conn, now),
+            Event::Closed { conn, .. } => peers.on_conn_closed(net, conn, now),
             other => debug_assert!(false, "not of a connection: {other:?}"),
         }
     }
@@ -337,10 +342,12 @@ impl Glue {
     fn take_events(&mut self) {
         while let Some(event) = self.net.next_event() {
             match event {
-                NetEvent::Ring(event) => self.event(event),
-                NetEvent::Hello(conn, hello) => self.hello(conn, &hello),
-                NetEvent::Welcomed(conn) => self.peers.welcomed(&mut self.net, conn, self.now_ms),
-                NetEvent::Failed(conn, why) if self.peers.owns(conn) => {
+                NetEvent::Ring(event) => self.handle_ring_event(event),
+                NetEvent::Hello(conn, hello) => self.handle_hello(conn, &hello),
+                NetEvent::Welcomed(conn) => {
+                    self.peers.on_handshake_done(&mut self.net, conn, self.now_ms)
+                }
+                NetEvent::Failed(conn, why) if self.peers.owns_conn(conn) => {
                     self.peers.handshake_failed(&mut self.net, conn, &why, self.now_ms);
                 }
                 NetEvent::Failed(conn, why) => self.handshake_failed(conn, &why),
@@ -348,22 +355,22 @@ impl Glue {
         }
     }
 
-    fn event(&mut self, event: Event) {
+    fn handle_ring_event(&mut self, event: Event) {
         match event {
             Event::Connected { conn, .. }
             | Event::Received { conn, .. }
             | Event::Sent { conn, .. }
             | Event::Closed { conn, .. }
-                if self.peers.owns(conn) =>
+                if self.peers.owns_conn(conn) =>
             {
-                self.peer_event(event);
+                self.handle_peer_event(event);
             }
             Event::Connected { .. } => debug_assert!(false, "only calls connect"),
             Event::Read { token, buf, range, result, .. } => {
                 let ok = match result {
                     Ok(n) => n == range.len(),
                     Err(e) => {
-                        tracing::warn!(core = self.index, error = %e, "device read failed");
+                        tracing::warn!(core = self.core_index, error = %e, "device read failed");
                         false
                     }
                 };
@@ -371,39 +378,39 @@ impl Glue {
                 self.core.handle(self.now_ms, CoreEvent::Read { token, buf, ok });
             }
             Event::Written { token, result, .. } => {
-                self.device_done(token.0, result.map_err(|e| e.to_string()));
+                self.on_device_write_done(token.0, result.map_err(|e| e.to_string()));
             }
             Event::Synced { token, result, .. } => {
-                self.device_done(token.0, result.map_err(|e| e.to_string()));
+                self.on_device_write_done(token.0, result.map_err(|e| e.to_string()));
             }
-            Event::Accepted { conn, peer, .. } => self.accepted(conn, peer),
+            Event::Accepted { conn, peer, .. } => self.on_conn_accepted(conn, peer),
             Event::AcceptFailed { errno, .. } => {
-                tracing::warn!(core = self.index, %errno, "accept failed");
+                tracing::warn!(core = self.core_index, %errno, "accept failed");
             }
             Event::Received { conn, buf, range, result, .. } => {
-                self.received(conn, buf, range, result);
+                self.on_bytes_received(conn, buf, range, result);
             }
             Event::Sent { conn, segments, .. } => {
                 // Dropping the sent segments returns their buffers to the pools.
                 drop(segments);
-                self.sent(conn);
+                self.on_reply_sent(conn);
             }
-            Event::Closed { conn, .. } => self.closed(conn),
+            Event::Closed { conn, .. } => self.on_conn_closed(conn),
             Event::Woken => self.take_mail(),
         }
     }
 
-    fn device_done(&mut self, token: u64, result: Result<(), String>) {
+    fn on_device_write_done(&mut self, token: u64, result: Result<(), String>) {
         if let Err(error) = &result {
-            tracing::error!(core = self.index, error, "device write failed");
+            tracing::error!(core = self.core_index, error, "device write failed");
         }
         let token = crate::core::Token(token);
         if self.timed_sync.take_if(|timed| *timed == token).is_some() {
-            self.syncs.end(self.now_ms);
+            self.sync_times.end(self.now_ms);
         }
         let ok = result.is_ok();
         if ok && self.core.batch_written(token) {
-            self.carry_out();
+            self.run_core_commands();
             self.net.ring.kick();
         }
         self.core.handle(self.now_ms, CoreEvent::Written { token, ok });
@@ -414,7 +421,7 @@ impl Glue {
             match mail {
                 Mail::Job(done) => self.core.handle(self.now_ms, CoreEvent::Job(done)),
                 Mail::Resolved { host, ip } => {
-                    self.peers.resolved(&mut self.net, &host, ip, self.now_ms);
+                    self.peers.on_host_resolved(&mut self.net, &host, ip, self.now_ms);
                 }
                 Mail::Placement { me, map, sessions, lease_until_ms } => {
                     if let Some(sessions) = sessions {
@@ -426,15 +433,15 @@ impl Glue {
                     self.core.handle(self.now_ms, event);
                     // Publish the core's report in this turn: the heartbeat takes the cluster map
                     // version that it acks from that report.
-                    self.tick_at_ms = 0;
+                    self.next_tick_at_ms = 0;
                 }
-                Mail::Drain => self.drain(),
-                Mail::Stop => self.stop = true,
+                Mail::Drain => self.begin_draining(),
+                Mail::Stop => self.must_stop = true,
             }
         }
     }
 
-    fn drain(&mut self) {
+    fn begin_draining(&mut self) {
         if self.draining_since_ms.is_none() {
             self.draining_since_ms = Some(self.now_ms);
             if let Some(listener) = self.listener.take() {
@@ -443,33 +450,33 @@ impl Glue {
         }
     }
 
-    fn done(&self) -> bool {
+    fn is_finished(&self) -> bool {
         let drained = self.draining_since_ms.is_some_and(|since| {
-            let quiet = self.core.is_idle() && self.conns.values().all(|c| c.unsent() == 0);
-            quiet || self.now_ms >= since + DRAIN_MS
+            let quiet = self.core.is_idle() && self.conns.values().all(|c| c.unsent_replies() == 0);
+            quiet || self.now_ms >= since + DRAIN_TIMEOUT_MS
         });
-        self.stop || drained
+        self.must_stop || drained
     }
 
     fn tick(&mut self) {
-        self.tick_at_ms = self.now_ms + TICK_MS;
-        self.close_late();
+        self.next_tick_at_ms = self.now_ms + TICK_INTERVAL_MS;
+        self.close_timed_out_conns();
         // A new cluster map causes an early tick. Measure the load only if a full interval has
         // passed.
-        if self.now_ms >= self.load.at_ms + TICK_MS {
+        if self.now_ms >= self.load.sampled_at_ms + TICK_INTERVAL_MS {
             let (turns, stats) = (self.net.ring.stats().turns, &mut self.core.stats);
             let load = load::Load::now(self.now_ms, turns, stats.reads + stats.writes);
-            stats.wait_ms += load.waited_ms(self.load);
+            stats.wait_ms += load.request_wait_ms_since(self.load);
             stats.device_ms = self.net.ring.stats().disk_full.as_millis() as u64;
-            (stats.syncs, stats.sync_ms) = (self.syncs.count, self.syncs.total_ms);
-            stats.recent_sync_ms = self.syncs.recent_ms(self.now_ms);
+            (stats.syncs, stats.sync_ms) = (self.sync_times.count, self.sync_times.total_ms);
+            stats.recent_sync_ms = self.sync_times.recent_ms(self.now_ms);
             self.load = load;
         }
-        self.publish();
+        self.publish_report();
     }
 
-    fn publish(&mut self) {
-        self.published_ms = self.now_ms;
+    fn publish_report(&mut self) {
+        self.report_published_at_ms = self.now_ms;
         self.core.stats.connections = self.conns.len() as u64;
         if let Ok(used) = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID) {
             self.core.stats.busy_ms = Duration::from(used).as_millis() as u64;

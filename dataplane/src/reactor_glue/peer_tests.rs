@@ -1,7 +1,7 @@
 //! Links to other cores over real sockets: a ring on this side, a scripted server on the other.
 //! The server keeps its connections encrypted.
 
-use super::link::Caller;
+use super::link::CoreIdentity;
 use super::net::{Net, NetEvent};
 use super::peers::Peers;
 use crate::clock::now_ms;
@@ -62,7 +62,7 @@ impl TestCore {
     fn new(host: &str, port: u16) -> Self {
         let cfg = ebb_ring::Config { arena_bytes: 128 << 20, conns_max: 8, ..Default::default() };
         let mut net = Net::new(Reactor::new(cfg).expect("a ring"));
-        let caller = Caller { key: key(), cluster: CLUSTER, me: ME, store: 1, boot: 2 };
+        let caller = CoreIdentity { key: key(), cluster: CLUSTER, me: ME, store: 1, boot: 2 };
         let (mut senders, names) = resolve::queue(1);
         let mut peers = Peers::new(caller, senders.pop().expect("one"));
         peers.set_map(&mut net, map(1, host, port), now_ms());
@@ -101,7 +101,7 @@ impl TestCore {
             let event = match event {
                 NetEvent::Ring(event) => event,
                 NetEvent::Welcomed(conn) => {
-                    peers.welcomed(net, conn, now);
+                    peers.on_handshake_done(net, conn, now);
                     continue;
                 }
                 NetEvent::Failed(conn, why) => {
@@ -112,21 +112,21 @@ impl TestCore {
             };
             match event {
                 Event::Connected { conn, result, .. } => {
-                    peers.connected(net, conn, result, now);
+                    peers.on_connected(net, conn, result, now);
                 }
                 Event::Received { conn, buf, range, result, .. } => {
-                    peers.received(net, conn, buf, range, result, now);
+                    peers.on_bytes_received(net, conn, buf, range, result, now);
                 }
-                Event::Sent { conn, result, .. } => peers.sent(net, conn, result, now),
+                Event::Sent { conn, result, .. } => peers.on_message_sent(net, conn, result, now),
                 Event::Closed { conn, .. } => {
-                    peers.closed(net, conn, now);
-                    assert!(!peers.owns(conn));
+                    peers.on_conn_closed(net, conn, now);
+                    assert!(!peers.owns_conn(conn));
                 }
                 Event::Woken => {}
                 other => panic!("{other:?}"),
             }
         }
-        peers.expire(net, now);
+        peers.end_timed_out_links(net, now);
         self.answers.extend(peers.take_answers());
     }
 
@@ -500,7 +500,7 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
     core.turn();
     assert!(core.answers.is_empty(), "it waits for the address");
     let here = Some("127.0.0.1".parse().expect("an address"));
-    core.peers.resolved(&mut core.net, &name, here, now_ms());
+    core.peers.on_host_resolved(&mut core.net, &name, here, now_ms());
     let link = core.answers(1).remove(0).link;
     core.call(b"y", |c| c.link = Some(link));
     assert!(core.answers(1)[0].outcome.is_ok());
@@ -520,7 +520,7 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
     while core.names.try_recv().is_err() {
         core.turn();
     }
-    core.peers.resolved(&mut core.net, "nowhere.example", None, now_ms());
+    core.peers.on_host_resolved(&mut core.net, "nowhere.example", None, now_ms());
     let a = core.answers(1).remove(0);
     assert!(matches!(a.outcome, Err(PeerError::Unreachable { .. })), "{a:?}");
 }

@@ -10,13 +10,13 @@ use ebb_ring::{Arena, Buf, Class, Pool};
 
 /// Allocates a core's buffers, from the arena and pool that suit each purpose.
 #[derive(Debug)]
-pub(crate) struct Slots {
+pub(crate) struct ArenaBuffers {
     arena: Arena,
     /// The separate arena for the `dram` tier's cached blocks, if that tier is enabled.
     dram: Option<Arena>,
 }
 
-impl Slots {
+impl ArenaBuffers {
     pub(crate) fn new(arena: Arena, dram: Option<Arena>) -> Self {
         Self { arena, dram }
     }
@@ -32,7 +32,7 @@ pub(crate) fn take(arena: &Arena, bytes: usize, pool: Pool) -> Option<Buf> {
     })
 }
 
-impl Buffers<Buf> for Slots {
+impl Buffers<Buf> for ArenaBuffers {
     fn take(&mut self, bytes: usize, purpose: Purpose) -> Option<Buf> {
         match purpose {
             Purpose::Reply => take(&self.arena, bytes, Pool::Clients),

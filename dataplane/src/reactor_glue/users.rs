@@ -12,10 +12,10 @@ use ebb_store::BLOCK;
 /// Counts of requests in progress. Index 0 counts the requests that need no data buffer; the other
 /// indexes count by the buffer's size class.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Requests([usize; 1 + Class::ALL.len()]);
+pub(super) struct RequestCounts([usize; 1 + Class::ALL.len()]);
 
 /// Returns the index in [`RequestCounts`] under which a request is counted.
-fn kind_of(header: &Header) -> usize {
+fn request_class_index(header: &Header) -> usize {
     let bytes = (header.offset as usize % BLOCK + header.length as usize).next_multiple_of(BLOCK);
     let class =
         Class::for_len(bytes).filter(|_| matches!(header.opcode, Opcode::Read | Opcode::Write));
@@ -24,23 +24,23 @@ fn kind_of(header: &Header) -> usize {
 
 /// The connections and requests in progress that one user has on a core.
 #[derive(Debug, Default)]
-pub(super) struct User {
-    conns: usize,
-    requests: Requests,
+pub(super) struct UserUsage {
+    open_conns: usize,
+    requests: RequestCounts,
     /// Connections whose next request waits because the user is at a limit.
-    waiting: Vec<ConnRef>,
+    paused_conns: Vec<ConnRef>,
 }
 
 impl Glue {
     /// Counts a new connection of a user, unless the user has too many.
     pub(super) fn admit_user(&mut self, key: ConnRef, id: UserId) -> Result<(), String> {
-        let (used, own) = (self.conns.len(), self.users.get(&id).map_or(0, |user| user.conns));
+        let (used, own) = (self.conns.len(), self.users.get(&id).map_or(0, |user| user.open_conns));
         if !has_room(used + self.net.ring.room_for_conns(), used, own) {
             return Err("this user has too many connections to this data node".into());
         }
         if let Some(conn) = self.conns.get_mut(&key) {
             conn.user = Some(id);
-            self.users.entry(id).or_default().conns += 1;
+            self.users.entry(id).or_default().open_conns += 1;
         }
         Ok(())
     }
@@ -50,7 +50,7 @@ impl Glue {
     pub(super) fn begin_request(&mut self, key: ConnRef, header: &Header) -> bool {
         let Some(conn) = self.conns.get_mut(&key) else { return false };
         let Some(user) = conn.user.and_then(|id| self.users.get_mut(&id)) else { return true };
-        let (kind, arena) = (kind_of(header), self.net.ring.arena());
+        let (kind, arena) = (request_class_index(header), self.net.ring.arena());
         let (own, all) = (user.requests.0[kind], user.requests.0.iter().sum());
         let has_slot = kind.checked_sub(1).is_none_or(|class| {
             let size = arena.capacity(Class::ALL[class], Pool::Clients);
@@ -60,8 +60,8 @@ impl Glue {
             has_room(size, used.max(own), own)
         });
         if !has_slot || !has_room(crate::core::REQUESTS_MAX, all, all) {
-            if !user.waiting.contains(&key) {
-                user.waiting.push(key);
+            if !user.paused_conns.contains(&key) {
+                user.paused_conns.push(key);
             }
             return false;
         }
@@ -75,36 +75,37 @@ impl Glue {
     pub(super) fn end_request(&mut self, key: ConnRef) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         let Some(id) = conn.user else { return };
-        let mut ended = Requests::default();
+        let mut ended = RequestCounts::default();
         if let Some(kind) = conn.requests.0.iter().position(|n| *n > 0) {
             conn.requests.0[kind] -= 1;
             ended.0[kind] = 1;
         }
-        self.give_back(id, 0, ended);
+        self.release_user_share(id, 0, ended);
     }
 
     /// Subtracts connections and requests from a user's counts.
-    pub(super) fn give_back(&mut self, id: UserId, conns: usize, requests: Requests) {
+    pub(super) fn release_user_share(&mut self, id: UserId, conns: usize, requests: RequestCounts) {
         let Some(user) = self.users.get_mut(&id) else { return };
-        user.conns -= conns;
+        user.open_conns -= conns;
         user.requests.0.iter_mut().zip(requests.0).for_each(|(own, ended)| *own -= ended);
-        if user.conns == 0 {
+        if user.open_conns == 0 {
             self.users.remove(&id);
-        } else if !user.waiting.is_empty() && !self.with_room.contains(&id) {
-            self.with_room.push(id);
+        } else if !user.paused_conns.is_empty() && !self.resumable_users.contains(&id) {
+            self.resumable_users.push(id);
         }
     }
 
     /// Resumes the paused connections of users who may be below their limits again.
     pub(super) fn resume_users(&mut self) {
-        for id in std::mem::take(&mut self.with_room) {
-            let waiting = self.users.get_mut(&id).map(|user| std::mem::take(&mut user.waiting));
-            waiting.into_iter().flatten().for_each(|key| self.parse(key));
+        for id in std::mem::take(&mut self.resumable_users) {
+            let waiting =
+                self.users.get_mut(&id).map(|user| std::mem::take(&mut user.paused_conns));
+            waiting.into_iter().flatten().for_each(|key| self.parse_frames(key));
         }
     }
 
     /// Whether a request of this user waits because the user is at a limit.
     pub(super) fn is_at_limit(&self, id: Option<UserId>) -> bool {
-        id.and_then(|id| self.users.get(&id)).is_some_and(|user| !user.waiting.is_empty())
+        id.and_then(|id| self.users.get(&id)).is_some_and(|user| !user.paused_conns.is_empty())
     }
 }

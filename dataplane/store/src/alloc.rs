@@ -4,55 +4,64 @@
 //! Large requests get contiguous blocks in unused 4 MiB regions; small ones fill partly used
 //! regions. The store decides when a block may be freed.
 
-use crate::extent::{BlockRun, total};
+use crate::extent::{BlockRun, total_blocks};
 use crate::types::CHUNK_BLOCKS;
 use crate::unwritten::Unwritten;
 use std::ops::Range;
 use std::sync::Arc;
 
-const REGION: u32 = CHUNK_BLOCKS;
+const REGION_BLOCKS: u32 = CHUNK_BLOCKS;
 /// An allocation of at least this many blocks (256 KiB) counts as large, and is placed in an unused
 /// region.
-const LARGE_BLOCKS: u32 = 64;
+const LARGE_REQUEST_BLOCKS_MIN: u32 = 64;
 
 #[derive(Debug)]
 pub(crate) struct Allocator {
     /// The device block number at which the data area begins.
-    base: u32,
-    blocks: u32,
+    first_data_block: u32,
+    total_blocks: u32,
     /// The bitmap with one bit per data block; a set bit means that the block is in use.
-    words: Vec<u64>,
-    region_free: Vec<u16>,
-    free: u32,
+    used_bitmap: Vec<u64>,
+    free_blocks_by_region: Vec<u16>,
+    free_block_count: u32,
     /// The 4 MiB regions that allocations currently come from: index 0 for small requests, 1 for
     /// large ones.
-    open: [usize; 2],
+    current_regions: [usize; 2],
     /// The free regions of a new device file that are left to the zero-filling thread, and the
     /// state shared with that thread.
-    unwritten: Option<(Range<usize>, Arc<Unwritten>)>,
+    unzeroed_regions: Option<(Range<usize>, Arc<Unwritten>)>,
 }
 
 impl Allocator {
     pub(crate) fn new(base: u32, blocks: u32) -> Self {
-        let regions = blocks.div_ceil(REGION);
-        let mut words = vec![0u64; (regions * (REGION / 64)) as usize];
+        let regions = blocks.div_ceil(REGION_BLOCKS);
+        let mut words = vec![0u64; (regions * (REGION_BLOCKS / 64)) as usize];
         // The last region may be short: its missing blocks count as used.
-        for b in blocks..regions * REGION {
+        for b in blocks..regions * REGION_BLOCKS {
             words[(b / 64) as usize] |= 1 << (b % 64);
         }
-        let region_free =
-            (0..regions).map(|r| (blocks - r * REGION).min(REGION) as u16).collect::<Vec<_>>();
-        Self { base, blocks, words, region_free, free: blocks, open: [0, 0], unwritten: None }
+        let region_free = (0..regions)
+            .map(|r| (blocks - r * REGION_BLOCKS).min(REGION_BLOCKS) as u16)
+            .collect::<Vec<_>>();
+        Self {
+            first_data_block: base,
+            total_blocks: blocks,
+            used_bitmap: words,
+            free_blocks_by_region: region_free,
+            free_block_count: blocks,
+            current_regions: [0, 0],
+            unzeroed_regions: None,
+        }
     }
 
     pub(crate) fn free_blocks(&self) -> u32 {
-        self.free
+        self.free_block_count
     }
     pub(crate) fn capacity(&self) -> u32 {
-        self.blocks
+        self.total_blocks
     }
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.words.len() * 8 + self.region_free.len() * 2
+        self.used_bitmap.len() * 8 + self.free_blocks_by_region.len() * 2
     }
     /// Reserves the free regions from block `first` of the data area on for the zero-filling
     /// thread. They are allocated only when that thread has written them, or when no other block is
@@ -62,86 +71,90 @@ impl Allocator {
         first: u32,
         with: impl FnOnce(Range<usize>) -> Unwritten,
     ) -> Option<Arc<Unwritten>> {
-        let size = |r: usize| (self.blocks - r as u32 * REGION).min(REGION) as u16;
-        let from = (first / REGION) as usize;
-        let free = (from..self.region_free.len()).take_while(|&r| self.region_free[r] == size(r));
+        let size =
+            |r: usize| (self.total_blocks - r as u32 * REGION_BLOCKS).min(REGION_BLOCKS) as u16;
+        let from = (first / REGION_BLOCKS) as usize;
+        let free = (from..self.free_blocks_by_region.len())
+            .take_while(|&r| self.free_blocks_by_region[r] == size(r));
         let regions = from..from + free.count();
         if regions.is_empty() {
             return None;
         }
         let shared = Arc::new(with(regions.clone()));
-        self.unwritten = Some((regions, Arc::clone(&shared)));
+        self.unzeroed_regions = Some((regions, Arc::clone(&shared)));
         Some(shared)
     }
 
     /// Tells the zero-filling thread that the store wrote a journal batch, so that the thread slows
     /// down.
-    pub(crate) fn batch(&self) {
-        if let Some((_, shared)) = &self.unwritten {
-            shared.batch();
+    pub(crate) fn record_batch_written(&self) {
+        if let Some((_, shared)) = &self.unzeroed_regions {
+            shared.record_batch_written();
         }
     }
 
     fn is_reserved(&self, r: usize) -> bool {
-        self.unwritten.as_ref().is_some_and(|(regions, _)| regions.contains(&r))
+        self.unzeroed_regions.as_ref().is_some_and(|(regions, _)| regions.contains(&r))
     }
 
     /// Returns the number of free blocks in the regions that are reserved for the zero-filling
     /// thread.
     fn reserved_blocks(&self) -> u32 {
-        let regions = self.unwritten.as_ref().map_or(0..0, |(regions, _)| regions.clone());
-        self.region_free[regions].iter().map(|&free| u32::from(free)).sum()
+        let regions = self.unzeroed_regions.as_ref().map_or(0..0, |(regions, _)| regions.clone());
+        self.free_blocks_by_region[regions].iter().map(|&free| u32::from(free)).sum()
     }
 
     /// Makes some of the regions that are reserved for the zero-filling thread available for
     /// allocation. Returns `false` if none is left, or if the last one is being zero-filled right
     /// now.
-    fn use_more(&mut self) -> bool {
-        let Some((regions, shared)) = &mut self.unwritten else { return false };
+    fn unreserve_regions(&mut self) -> bool {
+        let Some((regions, shared)) = &mut self.unzeroed_regions else { return false };
         let written = shared.first_unwritten().min(regions.end);
         if written > regions.start {
             regions.start = written;
-        } else if let Some(last) = shared.take_last() {
+        } else if let Some(last) = shared.take_last_region() {
             regions.end = last;
         } else {
             return false;
         }
         if regions.start >= regions.end {
-            self.unwritten = None;
+            self.unzeroed_regions = None;
         }
         true
     }
 
     pub(crate) fn contains(&self, run: BlockRun) -> bool {
-        run.start >= self.base && run.end() <= self.base + self.blocks && run.blocks > 0
+        run.start >= self.first_data_block
+            && run.end() <= self.first_data_block + self.total_blocks
+            && run.blocks > 0
     }
 
-    fn is_set(&self, b: u32) -> bool {
-        self.words[(b / 64) as usize] >> (b % 64) & 1 == 1
+    fn is_block_used(&self, b: u32) -> bool {
+        self.used_bitmap[(b / 64) as usize] >> (b % 64) & 1 == 1
     }
-    fn set(&mut self, b: u32, used: bool) {
+    fn set_block_used(&mut self, b: u32, used: bool) {
         let (w, bit) = ((b / 64) as usize, 1u64 << (b % 64));
-        let region = (b / REGION) as usize;
+        let region = (b / REGION_BLOCKS) as usize;
         if used {
-            self.words[w] |= bit;
-            self.region_free[region] -= 1;
-            self.free -= 1;
+            self.used_bitmap[w] |= bit;
+            self.free_blocks_by_region[region] -= 1;
+            self.free_block_count -= 1;
         } else {
-            self.words[w] &= !bit;
-            self.region_free[region] += 1;
-            self.free += 1;
+            self.used_bitmap[w] &= !bit;
+            self.free_blocks_by_region[region] += 1;
+            self.free_block_count += 1;
         }
     }
 
     /// Marks a range of blocks as used, during recovery. Returns `false` if a block was in use
     /// already: a block with two owners means corruption.
-    pub(crate) fn mark(&mut self, run: BlockRun) -> bool {
+    pub(crate) fn mark_used(&mut self, run: BlockRun) -> bool {
         assert!(self.contains(run), "only data blocks are allocated");
-        let at = run.start - self.base;
-        if (at..at + run.blocks).any(|b| self.is_set(b)) {
+        let at = run.start - self.first_data_block;
+        if (at..at + run.blocks).any(|b| self.is_block_used(b)) {
             return false;
         }
-        (at..at + run.blocks).for_each(|b| self.set(b, true));
+        (at..at + run.blocks).for_each(|b| self.set_block_used(b, true));
         true
     }
 
@@ -152,55 +165,55 @@ impl Allocator {
     /// If one of the blocks is free already: another extent may own it by now.
     pub(crate) fn release(&mut self, run: BlockRun) {
         assert!(self.contains(run), "only data blocks are freed");
-        let at = run.start - self.base;
+        let at = run.start - self.first_data_block;
         for b in at..at + run.blocks {
-            assert!(self.is_set(b), "block {} freed twice", self.base + b);
-            self.set(b, false);
+            assert!(self.is_block_used(b), "block {} freed twice", self.first_data_block + b);
+            self.set_block_used(b, false);
         }
     }
 
     /// Number of blocks in use (for the leak check).
     pub(crate) fn used_blocks(&self) -> u32 {
-        self.blocks - self.free
+        self.total_blocks - self.free_block_count
     }
 
     /// Allocates blocks, contiguous if possible, else in pieces. `None` if fewer than `n` are free.
     pub(crate) fn alloc(&mut self, n: u32) -> Option<Vec<BlockRun>> {
-        assert!(n > 0 && n <= REGION, "one chunk at most");
-        if self.free < n {
+        assert!(n > 0 && n <= REGION_BLOCKS, "one chunk at most");
+        if self.free_block_count < n {
             return None;
         }
-        let class = usize::from(n >= LARGE_BLOCKS);
-        let regions = self.region_free.len();
-        let open = self.open[class];
-        if let Some(run) = self.fit(open, n) {
+        let class = usize::from(n >= LARGE_REQUEST_BLOCKS_MIN);
+        let regions = self.free_blocks_by_region.len();
+        let open = self.current_regions[class];
+        if let Some(run) = self.alloc_in_region(open, n) {
             return Some(vec![run]);
         }
         // Large requests take an unused region. Small ones take the next partly used region, or
         // else an unused one.
         let pick = |a: &Self| {
-            let fresh = |r: &usize| u32::from(a.region_free[*r]) == REGION;
+            let fresh = |r: &usize| u32::from(a.free_blocks_by_region[*r]) == REGION_BLOCKS;
             let order =
                 || (1..=regions).map(|i| (open + i) % regions).filter(|r| !a.is_reserved(*r));
             if class == 1 {
                 return order().find(fresh);
             }
             order()
-                .find(|r| !fresh(r) && u32::from(a.region_free[*r]) >= n.max(32))
+                .find(|r| !fresh(r) && u32::from(a.free_blocks_by_region[*r]) >= n.max(32))
                 .or_else(|| order().find(fresh))
         };
         let mut picked = pick(self);
-        while picked.is_none() && self.use_more() {
+        while picked.is_none() && self.unreserve_regions() {
             picked = pick(self);
         }
         if let Some(r) = picked
-            && let Some(run) = self.fit(r, n)
+            && let Some(run) = self.alloc_in_region(r, n)
         {
-            self.open[class] = r;
+            self.current_regions[class] = r;
             return Some(vec![run]);
         }
-        while self.free - self.reserved_blocks() < n {
-            if !self.use_more() {
+        while self.free_block_count - self.reserved_blocks() < n {
+            if !self.unreserve_regions() {
                 // The allocation fails for now: the missing blocks are in the region that the
                 // zero-filling thread is writing.
                 return None;
@@ -214,42 +227,42 @@ impl Allocator {
             if self.is_reserved(r) {
                 continue;
             }
-            while left > 0 && self.region_free[r] > 0 {
-                let Some((at, len)) = self.longest(r) else { break };
+            while left > 0 && self.free_blocks_by_region[r] > 0 {
+                let Some((at, len)) = self.longest_free_run(r) else { break };
                 let take = len.min(left);
-                (at..at + take).for_each(|b| self.set(b, true));
-                out.push(BlockRun { start: self.base + at, blocks: take });
+                (at..at + take).for_each(|b| self.set_block_used(b, true));
+                out.push(BlockRun { start: self.first_data_block + at, blocks: take });
                 left -= take;
             }
             if left == 0 {
-                self.open[class] = r;
+                self.current_regions[class] = r;
                 break;
             }
         }
-        assert!(left == 0 && total(&out) == n, "the free count was right");
+        assert!(left == 0 && total_blocks(&out) == n, "the free count was right");
         Some(out)
     }
 
     /// Allocates `n` contiguous blocks from the first free range of region `r` that is long enough.
-    fn fit(&mut self, r: usize, n: u32) -> Option<BlockRun> {
-        if u32::from(*self.region_free.get(r)?) < n || self.is_reserved(r) {
+    fn alloc_in_region(&mut self, r: usize, n: u32) -> Option<BlockRun> {
+        if u32::from(*self.free_blocks_by_region.get(r)?) < n || self.is_reserved(r) {
             return None;
         }
         let (at, _) = self.free_runs(r).find(|(_, len)| *len >= n)?;
-        (at..at + n).for_each(|b| self.set(b, true));
-        Some(BlockRun { start: self.base + at, blocks: n })
+        (at..at + n).for_each(|b| self.set_block_used(b, true));
+        Some(BlockRun { start: self.first_data_block + at, blocks: n })
     }
-    fn longest(&self, r: usize) -> Option<(u32, u32)> {
+    fn longest_free_run(&self, r: usize) -> Option<(u32, u32)> {
         self.free_runs(r).max_by_key(|(_, len)| *len)
     }
     /// Iterates over the ranges of free blocks in region `r`, as (first block, number of blocks),
     /// counted from the start of the data area.
     fn free_runs(&self, r: usize) -> impl Iterator<Item = (u32, u32)> + '_ {
-        let end = (r as u32 + 1) * REGION;
-        let mut at = r as u32 * REGION;
+        let end = (r as u32 + 1) * REGION_BLOCKS;
+        let mut at = r as u32 * REGION_BLOCKS;
         std::iter::from_fn(move || {
-            at = self.next(at, end, false)?;
-            let stop = self.next(at, end, true).unwrap_or(end);
+            at = self.next_block_with_state(at, end, false)?;
+            let stop = self.next_block_with_state(at, end, true).unwrap_or(end);
             let run = (at, stop - at);
             at = stop;
             Some(run)
@@ -257,9 +270,9 @@ impl Allocator {
     }
     /// Returns the first block in `[at, end)` that is in use if `used` is true, or free otherwise.
     /// Scans the bitmap 64 bits at a time.
-    fn next(&self, mut at: u32, end: u32, used: bool) -> Option<u32> {
+    fn next_block_with_state(&self, mut at: u32, end: u32, used: bool) -> Option<u32> {
         while at < end {
-            let word = self.words[(at / 64) as usize];
+            let word = self.used_bitmap[(at / 64) as usize];
             let word = if used { word } else { !word } >> (at % 64);
             if word != 0 {
                 let found = at + word.trailing_zeros();
@@ -286,13 +299,13 @@ mod tests {
             if (x >> 20).is_multiple_of(2)
                 && let Some(runs) = a.alloc(n)
             {
-                assert_eq!(total(&runs), n);
+                assert_eq!(total_blocks(&runs), n);
                 held.extend(runs);
             } else if !held.is_empty() {
                 let i = (x >> 40) as usize % held.len();
                 a.release(held.swap_remove(i));
             }
-            assert_eq!(total(&held), a.used_blocks());
+            assert_eq!(total_blocks(&held), a.used_blocks());
         }
         held.sort();
         assert!(held.windows(2).all(|w| w[0].end() <= w[1].start));
@@ -312,16 +325,17 @@ mod tests {
                 x ^= x << 17;
                 x % n
             };
-            let blocks = 12 * REGION + 100;
+            let blocks = 12 * REGION_BLOCKS + 100;
             let mut a = Allocator::new(0, blocks);
             let bytes = 0..u64::from(blocks) * 4096;
             let new = |r: Range<usize>| Unwritten::new(bytes.clone(), r);
             let (mut given, mut first) = (0, 0);
             if random(2) == 0 {
-                assert!(a.mark(BlockRun { start: 3 * REGION + 7, blocks: 2 }));
-                (given, first) = (2, 5 * REGION + 9);
-                let up_to_the_first_in_use = a.leave_unwritten(REGION + 1, new).expect("two");
-                assert_eq!(up_to_the_first_in_use.left(), 2 * u64::from(REGION) * 4096);
+                assert!(a.mark_used(BlockRun { start: 3 * REGION_BLOCKS + 7, blocks: 2 }));
+                (given, first) = (2, 5 * REGION_BLOCKS + 9);
+                let up_to_the_first_in_use =
+                    a.leave_unwritten(REGION_BLOCKS + 1, new).expect("two");
+                assert_eq!(up_to_the_first_in_use.left(), 2 * u64::from(REGION_BLOCKS) * 4096);
             }
             let shared = a.leave_unwritten(first, new).expect("free regions");
             let (mut writing, mut refused): (Option<Range<u64>>, _) = (None, 0);
@@ -340,7 +354,7 @@ mod tests {
                     refused += 1;
                     continue;
                 };
-                given += total(&runs);
+                given += total_blocks(&runs);
                 for run in runs {
                     let run = u64::from(run.start) * 4096..u64::from(run.end()) * 4096;
                     let apart =
@@ -354,12 +368,13 @@ mod tests {
 
     #[test]
     fn a_fragmented_region_is_no_reason_to_take_all_that_is_being_written() {
-        let mut a = Allocator::new(0, 8 * REGION);
-        (0..REGION / 2).for_each(|i| assert!(a.mark(BlockRun { start: 2 * i, blocks: 1 })));
-        let bytes = 0..8 * u64::from(REGION) * 4096;
-        let shared = a.leave_unwritten(REGION, |r| Unwritten::new(bytes, r)).expect("free");
+        let mut a = Allocator::new(0, 8 * REGION_BLOCKS);
+        (0..REGION_BLOCKS / 2)
+            .for_each(|i| assert!(a.mark_used(BlockRun { start: 2 * i, blocks: 1 })));
+        let bytes = 0..8 * u64::from(REGION_BLOCKS) * 4096;
+        let shared = a.leave_unwritten(REGION_BLOCKS, |r| Unwritten::new(bytes, r)).expect("free");
         let left = shared.left();
-        assert_eq!(total(&a.alloc(3).expect("in pieces")), 3);
+        assert_eq!(total_blocks(&a.alloc(3).expect("in pieces")), 3);
         assert_eq!(shared.left(), left);
     }
 

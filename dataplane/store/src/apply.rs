@@ -3,9 +3,9 @@
 
 use crate::extent::{BlockRun, Extent, ExtentList, Origin};
 use crate::index::{Chunk, Index, Inode, Pin};
-use crate::record::{CopyList, FillRecord, Move, Record, WriteRecord};
+use crate::record::{BlockMove, CopyList, FillRecord, Record, WriteRecord};
 use crate::types::{BLOCK, SEALS_MAX, Scope};
-use crate::window::Applied;
+use crate::window::AppliedWrite;
 use ebb_dataplane_protocol::control::FlushDone;
 use ebb_dataplane_protocol::replica::CopiedScope;
 use ebb_dataplane_protocol::{
@@ -21,7 +21,7 @@ impl Index {
             Record::Fill(f) => self.apply_fill(f),
             Record::Seal { scope, generation } => self.apply_seal(*scope, *generation),
             Record::FlushDone { pg, done } => self.apply_flush_done(*pg, done),
-            Record::FlushAborted { scope, generation } => self.unpin(*scope, *generation),
+            Record::FlushAborted { scope, generation } => self.drop_pins_up_to(*scope, *generation),
             Record::Layout { scope, version, content, valid_bytes, truncates } => {
                 self.apply_layout(*scope, *version, *content, *valid_bytes, truncates);
             }
@@ -71,19 +71,19 @@ impl Index {
         if w.in_journal {
             for run in &w.runs {
                 for b in run.start..run.end() {
-                    self.in_journal.insert(b, key);
+                    self.live_journal_blocks.insert(b, key);
                 }
             }
         }
         let origin = Origin::Dirty(w.generation);
         let extents = Self::extents_of(range.start, &w.runs, &w.crcs, origin, BLOCK as u16);
-        self.mutate(key, |chunk, dropped| {
-            chunk.extents.carve(range, dropped);
+        self.change_chunk(key, |chunk, dropped| {
+            chunk.extents.remove_range(range, dropped);
             extents.into_iter().for_each(|e| chunk.extents.insert(e));
             chunk.extents.coalesce();
         });
         let end = w.chunk.start() + u64::from(w.offset) + u64::from(w.len);
-        self.with_extra(self.scope_of(key), |x| {
+        self.change_seals_and_marks(self.scope_of(key), |x| {
             match x.marks.binary_search_by_key(&w.generation, |m| m.0) {
                 Ok(i) => x.marks[i].1 = x.marks[i].1.max(end),
                 Err(i) => x.marks.insert(i, (w.generation, end)),
@@ -96,7 +96,7 @@ impl Index {
                 x.marks[0].1 = x.marks[0].1.max(low);
             }
         });
-        let applied = Applied {
+        let applied = AppliedWrite {
             sequence: w.sequence.0,
             generation: w.generation,
             pg: self.pg_of(key),
@@ -104,9 +104,9 @@ impl Index {
             chunk: w.chunk,
         };
         self.session_mut(w.session, |window| {
-            window.trim(w.answered_below);
+            window.drop_answered(w.answered_below);
             window.add(applied);
-            window.used = sequence;
+            window.last_used_in_batch = sequence;
         });
     }
 
@@ -117,7 +117,7 @@ impl Index {
         let stale = self.inodes.get(&scope).is_some_and(|i| i.content() > f.content);
         let origin = Origin::Clean(f.content);
         let extents = Self::extents_of(f.first_block, &f.runs, &f.crcs, origin, f.tail);
-        self.mutate((f.inode, f.chunk), |chunk, dropped| {
+        self.change_chunk((f.inode, f.chunk), |chunk, dropped| {
             // List all fetched blocks for freeing. The blocks that an extent uses in the end are
             // taken off the list again below.
             dropped.extend(f.runs.iter().copied());
@@ -136,14 +136,14 @@ impl Index {
                 .map(|e| e.first()..e.end())
                 .collect();
             let mut shadowed = Vec::new();
-            keep.into_iter().for_each(|r| fill.carve(r, &mut shadowed));
+            keep.into_iter().for_each(|r| fill.remove_range(r, &mut shadowed));
             for e in fill.0 {
-                chunk.extents.carve(e.first()..e.end(), dropped);
+                chunk.extents.remove_range(e.first()..e.end(), dropped);
                 chunk.extents.insert(e);
             }
             chunk.extents.coalesce();
-            crate::extent::normalise(dropped);
-            *dropped = crate::extent::subtract(dropped, &chunk.runs());
+            crate::extent::sort_and_merge_runs(dropped);
+            *dropped = crate::extent::subtract_runs(dropped, &chunk.runs());
         });
     }
 
@@ -165,11 +165,11 @@ impl Index {
                 .extents
                 .0
                 .iter()
-                .filter(|e| e.origin.dirty_up_to(g))
+                .filter(|e| e.origin.is_dirty_up_to(g))
                 .cloned()
                 .collect();
             if !pinned.is_empty() {
-                self.mutate(key, |chunk, dropped| {
+                self.change_chunk(key, |chunk, dropped| {
                     // Drop existing pinned extents of this write generation first: an interrupted
                     // copy from another core may have left them without their seal.
                     unpin_where(chunk, |p| p == g, dropped);
@@ -177,7 +177,7 @@ impl Index {
                 });
             }
         }
-        self.with_extra(scope, |x| {
+        self.change_seals_and_marks(scope, |x| {
             let high = x.marks.iter().filter(|m| m.0 <= g).map(|m| m.1).max().unwrap_or(0);
             let at = x.seals.partition_point(|s| s.0 < g);
             x.seals.insert(at, (g, high));
@@ -186,16 +186,16 @@ impl Index {
 
     /// Drops an inode's seals for write generations up to `g`, and the extents that they pinned for
     /// flushing.
-    fn unpin(&mut self, scope: Scope, g: Generation) {
+    fn drop_pins_up_to(&mut self, scope: Scope, g: Generation) {
         if self.inodes.get(&scope).is_none_or(|i| !i.seals().iter().any(|s| s.0 <= g)) {
             return;
         }
         for key in self.chunk_keys(scope) {
             if self.chunks[&key].pins.iter().any(|p| p.generation <= g) {
-                self.mutate(key, |chunk, dropped| unpin_chunk(chunk, g, dropped));
+                self.change_chunk(key, |chunk, dropped| unpin_chunk(chunk, g, dropped));
             }
         }
-        self.with_extra(scope, |x| x.seals.retain(|s| s.0 > g));
+        self.change_seals_and_marks(scope, |x| x.seals.retain(|s| s.0 > g));
     }
 
     fn apply_flush_done(&mut self, pg: PgId, d: &FlushDone) {
@@ -208,7 +208,7 @@ impl Index {
         let min_generation = inode.min_generation;
         for key in self.chunk_keys(scope) {
             let start = key.1.start();
-            self.mutate(key, |chunk, dropped| {
+            self.change_chunk(key, |chunk, dropped| {
                 unpin_chunk(chunk, d.generation, dropped);
                 // Clip the cached data of the old S3 object at `old_valid_bytes`, which may be
                 // inside a block. Only the bytes before that offset are part of the new object.
@@ -234,8 +234,8 @@ impl Index {
                 chunk.extents.coalesce();
             });
         }
-        self.newer_content(scope, d.content);
-        self.with_extra(scope, |x| {
+        self.raise_content_id(scope, d.content);
+        self.change_seals_and_marks(scope, |x| {
             x.seals.retain(|s| s.0 > d.generation);
             x.marks.retain(|m| !flushed(m.0, min_generation));
         });
@@ -257,8 +257,8 @@ impl Index {
         for truncate in truncates {
             inode.min_generation = inode.min_generation.max(truncate.generation.next());
         }
-        self.newer_content(scope, content);
-        self.with_extra(scope, |x| {
+        self.raise_content_id(scope, content);
+        self.change_seals_and_marks(scope, |x| {
             for m in &mut x.marks {
                 for truncate in truncates.iter().filter(|c| m.0 <= c.generation) {
                     m.1 = m.1.min(truncate.at);
@@ -267,10 +267,10 @@ impl Index {
         });
         for key in self.chunk_keys(scope) {
             let start = key.1.start();
-            self.mutate(key, |chunk, dropped| {
+            self.change_chunk(key, |chunk, dropped| {
                 for truncate in truncates {
                     chunk.extents.truncate(truncate.at.saturating_sub(start), dropped, |e| {
-                        e.origin.dirty_up_to(truncate.generation)
+                        e.origin.is_dirty_up_to(truncate.generation)
                     });
                 }
                 chunk.extents.retain(dropped, |e| match e.origin {
@@ -291,7 +291,7 @@ impl Index {
         if let Some(entries) = &c.windows {
             self.replace_windows_of((c.inode, c.chunk), entries, sequence);
         }
-        self.mutate((c.inode, c.chunk), |chunk, dropped| {
+        self.change_chunk((c.inode, c.chunk), |chunk, dropped| {
             match c.pin {
                 None => {
                     chunk.extents.retain(dropped, |_| false);
@@ -309,8 +309,8 @@ impl Index {
             if let Some(left) = &c.pins_left {
                 unpin_where(chunk, |p| !left.contains(&p), dropped);
             }
-            crate::extent::normalise(dropped);
-            *dropped = crate::extent::subtract(dropped, &chunk.runs());
+            crate::extent::sort_and_merge_runs(dropped);
+            *dropped = crate::extent::subtract_runs(dropped, &chunk.runs());
         });
     }
 
@@ -319,7 +319,7 @@ impl Index {
         let inode = self.inode_mut(scope);
         (inode.min_generation, inode.layout) = (state.min_generation, state.layout);
         self.set_content(scope, state.content);
-        self.with_extra(scope, |x| {
+        self.change_seals_and_marks(scope, |x| {
             x.seals.clone_from(&state.seals);
             x.marks.clone_from(&state.marks);
         });
@@ -327,7 +327,7 @@ impl Index {
         // A repeated `FlushDone` would mark that data as part of the new S3 object, although it
         // lacks the writes that only other members got.
         for key in self.chunk_keys(scope) {
-            self.mutate(key, |chunk, dropped| {
+            self.change_chunk(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| match e.origin {
                     Origin::Dirty(_) => true,
                     Origin::Clean(c) => c == state.content,
@@ -338,7 +338,7 @@ impl Index {
 
     fn apply_drop(&mut self, scope: Scope) {
         for key in self.chunk_keys(scope) {
-            self.mutate(key, |chunk, dropped| {
+            self.change_chunk(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |_| false);
                 unpin_chunk(chunk, Generation(u64::MAX), dropped);
             });
@@ -348,7 +348,7 @@ impl Index {
 
     fn drop_clean(&mut self, key: (InodeId, ChunkIndex)) {
         if self.chunks.get(&key).is_some_and(|c| c.extents.0.iter().any(|e| !e.origin.is_dirty())) {
-            self.mutate(key, |chunk, dropped| {
+            self.change_chunk(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| e.origin.is_dirty());
             });
             self.remove_if_unused(self.scope_of(key));
@@ -363,7 +363,7 @@ impl Index {
     fn drop_group(&mut self, pg: PgId) {
         let keys: Vec<_> = self.chunks.keys().filter(|k| self.pg_of(**k) == pg).copied().collect();
         for key in keys {
-            self.mutate(key, |chunk, dropped| {
+            self.change_chunk(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |_| false);
                 unpin_chunk(chunk, Generation(u64::MAX), dropped);
             });
@@ -373,7 +373,7 @@ impl Index {
         // file grow again.
         let known = self.inodes.iter().filter(|(scope, _)| scope.pg == pg);
         for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
-            self.with_extra(scope, |extra| {
+            self.change_seals_and_marks(scope, |extra| {
                 extra.seals.clear();
                 extra.marks.clear();
             });
@@ -392,23 +392,23 @@ impl Index {
 
     /// Points a chunk's extents at the data blocks to which their data was copied from the journal.
     /// Frees the target blocks whose data was overwritten or dropped meanwhile.
-    fn apply_relocate(&mut self, inode: InodeId, chunk: ChunkIndex, moves: &[Move]) {
+    fn apply_relocate(&mut self, inode: InodeId, chunk: ChunkIndex, moves: &[BlockMove]) {
         let key = (inode, chunk);
         let mut moves = moves.to_vec();
         moves.sort_unstable_by_key(|m| m.from);
         let targets = moves.iter().map(|m| BlockRun { start: m.to, blocks: m.blocks });
         if !self.chunks.contains_key(&key) {
-            targets.for_each(|r| self.released.push(r));
+            targets.for_each(|r| self.released_runs.push(r));
             return;
         }
-        self.mutate(key, |chunk, dropped| {
+        self.change_chunk(key, |chunk, dropped| {
             dropped.extend(targets);
             relocate_list(&mut chunk.extents, &moves, dropped);
             for pin in &mut chunk.pins {
                 relocate_list(&mut pin.extents, &moves, dropped);
             }
-            crate::extent::normalise(dropped);
-            *dropped = crate::extent::subtract(dropped, &chunk.runs());
+            crate::extent::sort_and_merge_runs(dropped);
+            *dropped = crate::extent::subtract_runs(dropped, &chunk.runs());
         });
     }
 
@@ -440,12 +440,12 @@ fn unpin_chunk(chunk: &mut Chunk, g: Generation, dropped: &mut Vec<BlockRun>) {
 
 /// Updates the extents of `list` to the new device blocks in `moves`, which must be sorted by
 /// `from`. Adds the old blocks to `dropped`.
-fn relocate_list(list: &mut ExtentList, moves: &[Move], dropped: &mut Vec<BlockRun>) {
+fn relocate_list(list: &mut ExtentList, moves: &[BlockMove], dropped: &mut Vec<BlockRun>) {
     // Split each extent that was relocated only in part, so that every extent either moves as a
     // whole or stays.
     let mut splits = Vec::new();
     for e in &list.0 {
-        let (start, end) = (e.location, e.run().end());
+        let (start, end) = (e.device_block, e.run().end());
         let first = moves.partition_point(|m| m.from + m.blocks <= start);
         for m in moves[first..].iter().take_while(|m| m.from < end) {
             for at in [m.from, m.from + m.blocks] {
@@ -457,11 +457,11 @@ fn relocate_list(list: &mut ExtentList, moves: &[Move], dropped: &mut Vec<BlockR
     }
     splits.into_iter().for_each(|c| list.split_at(c));
     for e in &mut list.0 {
-        let i = moves.partition_point(|m| m.from + m.blocks <= e.location);
-        let here = |m: &&Move| (m.from..m.from + m.blocks).contains(&e.location);
+        let i = moves.partition_point(|m| m.from + m.blocks <= e.device_block);
+        let here = |m: &&BlockMove| (m.from..m.from + m.blocks).contains(&e.device_block);
         if let Some(m) = moves.get(i).filter(here) {
             dropped.push(e.run());
-            e.location = m.to + (e.location - m.from);
+            e.device_block = m.to + (e.device_block - m.from);
         }
     }
     list.coalesce();

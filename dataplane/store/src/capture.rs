@@ -10,7 +10,7 @@ use crate::extent::{Extent, ExtentList};
 use crate::geometry::FORMAT_VERSION;
 use crate::index::{Chunk, ChunkKey, Index, Inode, InodeExtra, Pin};
 use crate::types::{BLOCK, Scope};
-use crate::window::{Applied, Window};
+use crate::window::{AppliedWrite, DedupWindow};
 use ebb_dataplane_protocol::{
     ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, NodeId, PgEpoch, PgId, Sequence,
     SessionId, crc32c,
@@ -22,25 +22,25 @@ const MAGIC: u32 = u32::from_le_bytes(*b"EBBC");
 pub(crate) const PAGE_BYTES: usize = BLOCK;
 /// Size in bytes of the header of a checkpoint page.
 pub(crate) const PAGE_HEADER_BYTES: usize = 64;
-const PAYLOAD: usize = PAGE_BYTES - PAGE_HEADER_BYTES;
+const PAGE_PAYLOAD_BYTES: usize = PAGE_BYTES - PAGE_HEADER_BYTES;
 /// The maximum, and default, number of checkpoint pages in one device write (1 MiB).
 pub(crate) const PAGES_PER_WRITE: usize = 256;
 
 /// Size in bytes of an inode's entry in a checkpoint, without its variable-length lists. The next
 /// constants give the sizes of the other entries.
-pub(crate) const INODE_BYTES: usize = 40;
-pub(crate) const SESSION_BYTES: usize = 32;
+pub(crate) const ENCODED_INODE_BYTES: usize = 40;
+pub(crate) const ENCODED_SESSION_BYTES: usize = 32;
 /// Size in bytes, in a checkpoint, of the entry of one applied write that a session keeps for
 /// detecting duplicates.
-pub(crate) const APPLIED_BYTES: usize = 30;
+pub(crate) const APPLIED_WRITE_BYTES: usize = 30;
 const CHUNK_BYTES: usize = 24;
 const PIN_BYTES: usize = 16;
-const GLOBAL_BYTES: usize = 32;
+const GLOBAL_STATE_BYTES: usize = 32;
 const PG_BYTES: usize = 24;
 
 /// Returns the bytes that a chunk takes in a checkpoint for its header and its pinned extents, that
 /// is, without its current extents.
-pub(crate) fn chunk_overhead(c: &Chunk) -> usize {
+pub(crate) fn chunk_overhead_bytes(c: &Chunk) -> usize {
     let list = |l: &ExtentList| l.0.iter().map(Extent::encoded_len).sum::<usize>();
     CHUNK_BYTES + c.pins.iter().map(|p| PIN_BYTES + list(&p.extents)).sum::<usize>()
 }
@@ -49,7 +49,8 @@ pub(crate) fn chunk_overhead(c: &Chunk) -> usize {
 /// for the state of `pgs` placement groups and one spare page.
 pub(crate) fn capacity(bytes: u64, pgs: usize) -> u64 {
     let pages = bytes / PAGE_BYTES as u64;
-    (pages * PAYLOAD as u64).saturating_sub((GLOBAL_BYTES + pgs * PG_BYTES) as u64 + PAYLOAD as u64)
+    (pages * PAGE_PAYLOAD_BYTES as u64)
+        .saturating_sub((GLOBAL_STATE_BYTES + pgs * PG_BYTES) as u64 + PAGE_PAYLOAD_BYTES as u64)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,22 +64,29 @@ enum Cursor {
 /// The state of serialising the index into a checkpoint.
 #[derive(Debug)]
 pub(crate) struct Capture {
-    pub(crate) number: u64,
+    pub(crate) checkpoint_number: u64,
     store: u128,
     cursor: Cursor,
-    pub(crate) out: Vec<u8>,
-    page: u32,
+    pub(crate) unwritten_bytes: Vec<u8>,
+    next_page: u32,
     pages_per_write: usize,
 }
 
 impl Capture {
     fn new(number: u64, store: u128, pages_per_write: usize) -> Self {
         let (cursor, out) = (Cursor::Inodes(None), Vec::new());
-        Self { number, store, cursor, out, page: 0, pages_per_write }
+        Self {
+            checkpoint_number: number,
+            store,
+            cursor,
+            unwritten_bytes: out,
+            next_page: 0,
+            pages_per_write,
+        }
     }
 
-    pub(crate) fn inode(&mut self, id: Scope, i: &Inode) {
-        let o = &mut self.out;
+    pub(crate) fn encode_inode(&mut self, id: Scope, i: &Inode) {
+        let o = &mut self.unwritten_bytes;
         o.u8(1);
         o.u8(i.seals().len() as u8);
         o.u8(i.marks().len() as u8);
@@ -94,8 +102,8 @@ impl Capture {
         }
     }
 
-    pub(crate) fn chunk(&mut self, key: ChunkKey, c: &Chunk) {
-        let o = &mut self.out;
+    pub(crate) fn encode_chunk(&mut self, key: ChunkKey, c: &Chunk) {
+        let o = &mut self.unwritten_bytes;
         let start = o.len();
         o.u8(2);
         o.u8(c.pins.len() as u8);
@@ -110,19 +118,19 @@ impl Capture {
             p.extents.0.iter().for_each(|e| e.encode(o));
         }
         let extents: usize = c.extents.0.iter().map(Extent::encoded_len).sum();
-        assert_eq!(o.len() - start, chunk_overhead(c) + extents, "the size counter is right");
+        assert_eq!(o.len() - start, chunk_overhead_bytes(c) + extents, "the size counter is right");
     }
 
-    pub(crate) fn session(&mut self, id: SessionId, w: &Window) {
-        let o = &mut self.out;
+    pub(crate) fn encode_session(&mut self, id: SessionId, w: &DedupWindow) {
+        let o = &mut self.unwritten_bytes;
         o.u8(3);
         o.u8(0);
         o.u16(0);
-        o.u32(w.applied.len() as u32);
+        o.u32(w.applied_writes.len() as u32);
         o.u64(id.0);
-        o.u64(w.below.0);
-        o.u64(w.used);
-        for a in &w.applied {
+        o.u64(w.answered_below.0);
+        o.u64(w.last_used_in_batch);
+        for a in &w.applied_writes {
             o.u64(a.sequence);
             o.u64(a.generation.0);
             o.u16(a.pg.0);
@@ -131,8 +139,8 @@ impl Capture {
         }
     }
 
-    fn global(&mut self, index: &Index) {
-        let o = &mut self.out;
+    fn encode_global_state(&mut self, index: &Index) {
+        let o = &mut self.unwritten_bytes;
         o.u8(4);
         o.u8(0);
         o.u16(index.pgs.len() as u16);
@@ -143,28 +151,32 @@ impl Capture {
         for pg in &index.pgs {
             o.u64(u64::from(pg.frozen.is_some()));
             o.u64(pg.frozen.map_or(0, |e| e.0));
-            o.u64(pg.taken.0);
+            o.u64(pg.windows_taken_in_epoch.0);
         }
     }
 
     /// Packs the serialised index bytes into the pages of the next device write. A partly full page
     /// is made only if `end` says that the whole index is serialised.
-    fn pages(&mut self, end: bool) -> Option<AlignedBuf> {
-        let full = (self.out.len() / PAYLOAD).min(self.pages_per_write);
-        let take = if full < self.pages_per_write && end { self.out.len() } else { full * PAYLOAD };
+    fn take_pages(&mut self, end: bool) -> Option<AlignedBuf> {
+        let full = (self.unwritten_bytes.len() / PAGE_PAYLOAD_BYTES).min(self.pages_per_write);
+        let take = if full < self.pages_per_write && end {
+            self.unwritten_bytes.len()
+        } else {
+            full * PAGE_PAYLOAD_BYTES
+        };
         if take == 0 {
             return None;
         }
-        let stream: Vec<u8> = self.out.drain(..take).collect();
-        let mut bytes = AlignedBuf::zeroed(take.div_ceil(PAYLOAD) * PAGE_BYTES);
-        for (i, payload) in stream.chunks(PAYLOAD).enumerate() {
+        let stream: Vec<u8> = self.unwritten_bytes.drain(..take).collect();
+        let mut bytes = AlignedBuf::zeroed(take.div_ceil(PAGE_PAYLOAD_BYTES) * PAGE_BYTES);
+        for (i, payload) in stream.chunks(PAGE_PAYLOAD_BYTES).enumerate() {
             let at = i * PAGE_BYTES;
             let mut h = Vec::with_capacity(PAGE_HEADER_BYTES);
             h.u32(MAGIC);
             h.u32(FORMAT_VERSION);
             h.u128(self.store);
-            h.u64(self.number);
-            h.u32(self.page);
+            h.u64(self.checkpoint_number);
+            h.u32(self.next_page);
             h.u32(payload.len() as u32);
             h.u32(crc32c(payload));
             h.resize(PAGE_HEADER_BYTES - 4, 0);
@@ -172,8 +184,11 @@ impl Capture {
             h.u32(crc);
             bytes[at..at + PAGE_HEADER_BYTES].copy_from_slice(&h);
             bytes[at + PAGE_HEADER_BYTES..][..payload.len()].copy_from_slice(payload);
-            assert!(page_payload(&bytes[at..], self.store, self.number, self.page).is_ok());
-            self.page += 1;
+            assert!(
+                page_payload(&bytes[at..], self.store, self.checkpoint_number, self.next_page)
+                    .is_ok()
+            );
+            self.next_page += 1;
         }
         Some(bytes)
     }
@@ -212,7 +227,7 @@ impl Index {
     /// Starts to serialise the current state of the index as checkpoint `number`.
     pub(crate) fn begin_capture(&mut self, number: u64, store: u128) {
         let mut capture = Capture::new(number, store, self.pages_per_write);
-        capture.global(self);
+        capture.encode_global_state(self);
         self.capture = Some(capture);
     }
 
@@ -220,19 +235,21 @@ impl Index {
     pub(crate) fn capture_next(&mut self) -> Option<AlignedBuf> {
         let mut capture = self.capture.take()?;
         let mut budget = 65_536;
-        while capture.out.len() < capture.pages_per_write * PAYLOAD && budget > 0 {
+        while capture.unwritten_bytes.len() < capture.pages_per_write * PAGE_PAYLOAD_BYTES
+            && budget > 0
+        {
             budget -= 1;
             if !self.capture_entry(&mut capture) {
                 break;
             }
         }
         let end = matches!(capture.cursor, Cursor::End);
-        let mut bytes = capture.pages(end);
+        let mut bytes = capture.take_pages(end);
         while bytes.is_none() && !matches!(capture.cursor, Cursor::End) {
             // There is no full page yet, because the entries visited were already saved when they
             // changed. Go on, since returning `None` would end the checkpoint.
             self.capture_entry(&mut capture);
-            bytes = capture.pages(matches!(capture.cursor, Cursor::End));
+            bytes = capture.take_pages(matches!(capture.cursor, Cursor::End));
         }
         self.capture = Some(capture);
         bytes
@@ -247,9 +264,9 @@ impl Index {
         match c.cursor {
             Cursor::Inodes(last) => match self.inodes.range_mut(after(last)).next() {
                 Some((k, v)) => {
-                    if v.captured != c.number {
-                        c.inode(*k, v);
-                        v.captured = c.number;
+                    if v.saved_in_checkpoint != c.checkpoint_number {
+                        c.encode_inode(*k, v);
+                        v.saved_in_checkpoint = c.checkpoint_number;
                     }
                     c.cursor = Cursor::Inodes(Some(*k));
                 }
@@ -257,9 +274,9 @@ impl Index {
             },
             Cursor::Chunks(last) => match self.chunks.range_mut(after(last)).next() {
                 Some((k, v)) => {
-                    if v.captured != c.number {
-                        c.chunk(*k, v);
-                        v.captured = c.number;
+                    if v.saved_in_checkpoint != c.checkpoint_number {
+                        c.encode_chunk(*k, v);
+                        v.saved_in_checkpoint = c.checkpoint_number;
                     }
                     c.cursor = Cursor::Chunks(Some(*k));
                 }
@@ -267,9 +284,9 @@ impl Index {
             },
             Cursor::Sessions(last) => match self.sessions.range_mut(after(last)).next() {
                 Some((k, v)) => {
-                    if v.captured != c.number {
-                        c.session(*k, v);
-                        v.captured = c.number;
+                    if v.saved_in_checkpoint != c.checkpoint_number {
+                        c.encode_session(*k, v);
+                        v.saved_in_checkpoint = c.checkpoint_number;
                     }
                     c.cursor = Cursor::Sessions(Some(*k));
                 }
@@ -296,10 +313,10 @@ impl Index {
                     (0..n).map(|_| Some((Generation(r.u64()?), r.u64()?))).collect()
                 };
                 let extra = InodeExtra { seals: list(seals)?, marks: list(marks)? };
-                self.with_extra(id, |x| *x = extra);
+                self.change_seals_and_marks(id, |x| *x = extra);
                 let inode = self.inode_mut(id);
                 (inode.min_generation, inode.layout) = (min_generation, layout);
-                self.newer_content(id, content);
+                self.raise_content_id(id, content);
             }
             2 => {
                 let (pins, extents, chunk) = (r.u8()?, r.u16()?, ChunkIndex(r.u32()?));
@@ -308,7 +325,7 @@ impl Index {
                 let list = |r: &mut Reader<'_>, n: u64| -> Option<ExtentList> {
                     let l = (0..n).map(|_| Extent::decode(r)).collect::<Option<Vec<_>>>()?;
                     let l = ExtentList(l);
-                    l.is_sound().then_some(l)
+                    l.is_well_formed().then_some(l)
                 };
                 let mut c = Chunk { extents: list(r, u64::from(extents))?, ..Chunk::default() };
                 for _ in 0..pins {
@@ -328,12 +345,15 @@ impl Index {
                     let pg = PgId(r.u16()?);
                     let (inode, chunk) = (InodeId(r.u64()?), ChunkIndex(r.u32()?));
                     let known = usize::from(pg.0) < groups;
-                    known.then_some(Applied { sequence, generation, pg, inode, chunk })
+                    known.then_some(AppliedWrite { sequence, generation, pg, inode, chunk })
                 };
                 let applied = (0..n).map(|_| entry()).collect::<Option<Vec<_>>>()?;
                 let ascending = applied.windows(2).all(|w| w[0].sequence < w[1].sequence);
                 ascending.then_some(())?;
-                self.session_mut(id, |w| (w.below, w.used, w.applied) = (below, used, applied));
+                self.session_mut(id, |w| {
+                    (w.answered_below, w.last_used_in_batch, w.applied_writes) =
+                        (below, used, applied)
+                });
             }
             4 => {
                 (r.u8()? == 0).then_some(())?;
@@ -344,7 +364,7 @@ impl Index {
                 for pg in &mut self.pgs {
                     let (frozen, epoch) = (r.u64()?, PgEpoch(r.u64()?));
                     pg.frozen = (frozen == 1).then_some(epoch);
-                    pg.taken = PgEpoch(r.u64()?);
+                    pg.windows_taken_in_epoch = PgEpoch(r.u64()?);
                 }
             }
             _ => return None,
@@ -354,8 +374,8 @@ impl Index {
 }
 
 /// Returns the pages of the checkpoint of an empty store.
-pub(crate) fn empty(number: u64, store: u128, index: &Index) -> AlignedBuf {
+pub(crate) fn empty_checkpoint(number: u64, store: u128, index: &Index) -> AlignedBuf {
     let mut c = Capture::new(number, store, PAGES_PER_WRITE);
-    c.global(index);
-    c.pages(true).unwrap_or_else(|| AlignedBuf::zeroed(BLOCK))
+    c.encode_global_state(index);
+    c.take_pages(true).unwrap_or_else(|| AlignedBuf::zeroed(BLOCK))
 }

@@ -1,20 +1,20 @@
-//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data blocks, save
-//! the index to the inactive area, sync, rewrite the four superblocks one after another, and only
-//! then free the journal space. The store continues to work between the steps.
+//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data
+//! blocks, save the index to the inactive area, sync, rewrite the four superblocks one after
+//! another, and only then free the journal space. The store continues to work between the steps.
 
 use crate::error::CompletionError;
-use crate::extent::{BlockRun, normalise, subtract};
+use crate::extent::{BlockRun, sort_and_merge_runs, subtract_runs};
 use crate::index::ChunkKey;
-use crate::journal::{Position, Share};
-use crate::record::{MOVES_MAX, Move, Record};
-use crate::store::{Deferred, Store};
+use crate::journal::{JournalPosition, JournalQuota};
+use crate::record::{BlockMove, MOVES_PER_RECORD_MAX, Record};
+use crate::store::{DeferredFree, Store};
 use crate::superblock::Superblock;
 use crate::types::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of blocks that one checkpoint step copies from the journal to the data area (1
 /// MiB).
-const RELOCATE_BLOCKS: u32 = 256;
+const RELOCATION_STEP_BLOCKS: u32 = 256;
 
 /// The progress of a checkpoint.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(crate) enum Relocation {
     Next,
     Copying {
         token: CheckpointToken,
-        moves: BTreeMap<ChunkKey, Vec<Move>>,
+        moves: BTreeMap<ChunkKey, Vec<BlockMove>>,
     },
     /// The data is copied; the relocation waits until the journal record of the new block addresses
     /// is durable.
@@ -57,10 +57,10 @@ pub(crate) enum Relocation {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Saving {
-    until: u64,
-    replay: Position,
-    number: u64,
-    written: u64,
+    relocated_up_to: u64,
+    replay_start: JournalPosition,
+    checkpoint_number: u64,
+    written_bytes: u64,
     in_flight: Option<CheckpointToken>,
 }
 
@@ -75,7 +75,7 @@ impl Store {
     /// Starts a checkpoint, unless one runs.
     pub fn begin_checkpoint(&mut self) {
         if matches!(self.checkpoint, Checkpoint::Idle) && !self.failed {
-            let until = self.journal.applied.at;
+            let until = self.journal.applied_position.at;
             self.checkpoint =
                 Checkpoint::Relocating { until, step: Relocation::Next, then_save: true };
         }
@@ -86,7 +86,7 @@ impl Store {
     /// `checkpoint_step`. Does nothing while a checkpoint or another relocation runs.
     pub fn begin_relocation(&mut self) {
         if matches!(self.checkpoint, Checkpoint::Idle) && !self.failed {
-            let until = self.journal.applied.at;
+            let until = self.journal.applied_position.at;
             self.checkpoint =
                 Checkpoint::Relocating { until, step: Relocation::Next, then_save: false };
         }
@@ -103,7 +103,7 @@ impl Store {
         self.index.pages_per_write = (bytes / BLOCK).clamp(1, crate::capture::PAGES_PER_WRITE);
     }
 
-    fn token(&mut self) -> CheckpointToken {
+    fn next_checkpoint_token(&mut self) -> CheckpointToken {
         self.next_id += 1;
         CheckpointToken(self.next_id - 1)
     }
@@ -119,14 +119,14 @@ impl Store {
             Checkpoint::Relocating { until, step, then_save } => {
                 self.relocate(until, step, then_save)
             }
-            Checkpoint::Saving(saving) => self.save(saving),
+            Checkpoint::Saving(saving) => self.write_next_index_pages(saving),
             Checkpoint::Syncing { saving, in_flight: None } => {
-                let token = self.token();
+                let token = self.next_checkpoint_token();
                 self.checkpoint = Checkpoint::Syncing { saving, in_flight: Some(token) };
                 CheckpointStep::Sync { token }
             }
             Checkpoint::Superblocks { saving, copy, in_flight: None } => {
-                let token = self.token();
+                let token = self.next_checkpoint_token();
                 let bytes = self.next_superblock(&saving).encode();
                 let offset = self.geometry.superblock_offsets()[copy];
                 self.checkpoint = Checkpoint::Superblocks { saving, copy, in_flight: Some(token) };
@@ -145,24 +145,24 @@ impl Store {
             CheckpointStep::Wait
         };
         match step {
-            Relocation::Recorded(t) if t > self.durable => {
+            Relocation::Recorded(t) if t > self.durable_ticket => {
                 return wait(self, Relocation::Recorded(t));
             }
             Relocation::Copying { .. } => return wait(self, step),
             Relocation::Next | Relocation::Recorded(_) => {}
         }
-        if !self.journal.has_room(Share::Internal, 2) {
+        if !self.journal.has_room(JournalQuota::Internal, 2) {
             return wait(self, Relocation::Next);
         }
-        let Some(moves) = self.plan_moves(until) else {
+        let Some(moves) = self.plan_relocation_moves(until) else {
             // No file data is left to move out of the journal. `checkpoint_step` has already reset
             // the state to `Idle`, so a mere relocation ends here.
-            return if then_save { self.begin_saving(until) } else { CheckpointStep::Idle };
+            return if then_save { self.begin_saving_index(until) } else { CheckpointStep::Idle };
         };
         if moves.is_empty() {
             return wait(self, Relocation::Next);
         }
-        let token = self.token();
+        let token = self.next_checkpoint_token();
         let list = moves
             .values()
             .flatten()
@@ -179,11 +179,11 @@ impl Store {
 
     /// Chooses the next journal blocks to move to the data area, and allocates their targets.
     /// `None`: the journal has no live file data before position `until`.
-    fn plan_moves(&mut self, until: u64) -> Option<BTreeMap<ChunkKey, Vec<Move>>> {
+    fn plan_relocation_moves(&mut self, until: u64) -> Option<BTreeMap<ChunkKey, Vec<BlockMove>>> {
         let ranges = self.journal.blocks_between(self.journal.tail, until);
-        let live = ranges.iter().flat_map(|r| self.index.in_journal.range(r.clone()));
+        let live = ranges.iter().flat_map(|r| self.index.live_journal_blocks.range(r.clone()));
         let keys: BTreeSet<ChunkKey> =
-            live.take(RELOCATE_BLOCKS as usize).map(|(_, key)| *key).collect();
+            live.take(RELOCATION_STEP_BLOCKS as usize).map(|(_, key)| *key).collect();
         if keys.is_empty() {
             return None;
         }
@@ -192,11 +192,11 @@ impl Store {
                 .iter()
                 .map(|r| BlockRun { start: r.start, blocks: r.end - r.start })
                 .collect();
-            normalise(&mut w);
+            sort_and_merge_runs(&mut w);
             w
         };
         let mut out = BTreeMap::new();
-        let mut left = RELOCATE_BLOCKS;
+        let mut left = RELOCATION_STEP_BLOCKS;
         for key in keys {
             if left == 0 {
                 break;
@@ -208,21 +208,21 @@ impl Store {
             let chunk = self.index.chunks.get(&key)?;
             let current = chunk.extents.0.len();
             for (i, e) in chunk.all_extents().enumerate() {
-                if crate::extent::total(&sources) >= left {
+                if crate::extent::total_blocks(&sources) >= left {
                     break;
                 }
                 if i >= current {
                     // Pinned extents may share blocks with the current extents and with each other.
                     // Leave out the blocks that are already listed, so that none is copied twice.
                     known.clone_from(&sources);
-                    normalise(&mut known);
+                    sort_and_merge_runs(&mut known);
                 }
-                let outside = subtract(&[e.run()], &window);
-                for r in subtract(&[e.run()], &outside) {
-                    sources.extend(subtract(&[r], &known));
+                let outside = subtract_runs(&[e.run()], &window);
+                for r in subtract_runs(&[e.run()], &outside) {
+                    sources.extend(subtract_runs(&[r], &known));
                 }
             }
-            let n = crate::extent::total(&sources).min(left);
+            let n = crate::extent::total_blocks(&sources).min(left);
             if n == 0 {
                 continue;
             }
@@ -233,26 +233,32 @@ impl Store {
                 break;
             };
             left -= n;
-            out.insert(key, pair_up(&sources, &targets));
+            out.insert(key, pair_into_moves(&sources, &targets));
         }
         Some(out)
     }
 
-    fn begin_saving(&mut self, until: u64) -> CheckpointStep {
-        if self.index.counters.encoded > self.index_bytes_max() {
+    fn begin_saving_index(&mut self, until: u64) -> CheckpointStep {
+        if self.index.counters.encoded_bytes > self.index_bytes_max() {
             // The index doesn't fit into the checkpoint area, because too many extents are pinned
             // for flushes. Wait until flushes finish; writers meanwhile wait for journal space.
             let step = Relocation::Next;
             self.checkpoint = Checkpoint::Relocating { until, step, then_save: true };
             return CheckpointStep::Wait;
         }
-        let number = self.number + 1;
+        let number = self.checkpoint_number + 1;
         self.index.begin_capture(number, self.identity.store);
-        let replay = self.journal.applied;
-        self.save(Saving { until, replay, number, written: 0, in_flight: None })
+        let replay = self.journal.applied_position;
+        self.write_next_index_pages(Saving {
+            relocated_up_to: until,
+            replay_start: replay,
+            checkpoint_number: number,
+            written_bytes: 0,
+            in_flight: None,
+        })
     }
 
-    fn save(&mut self, mut saving: Saving) -> CheckpointStep {
+    fn write_next_index_pages(&mut self, mut saving: Saving) -> CheckpointStep {
         if saving.in_flight.is_some() {
             self.checkpoint = Checkpoint::Saving(saving);
             return CheckpointStep::Wait;
@@ -262,12 +268,12 @@ impl Store {
             self.checkpoint = Checkpoint::Syncing { saving, in_flight: None };
             return self.checkpoint_step();
         };
-        let token = self.token();
-        let start = self.geometry.checkpoint_start((saving.number % 2) as usize);
-        let offset = start + saving.written;
-        saving.written += bytes.len() as u64;
+        let token = self.next_checkpoint_token();
+        let start = self.geometry.checkpoint_start((saving.checkpoint_number % 2) as usize);
+        let offset = start + saving.written_bytes;
+        saving.written_bytes += bytes.len() as u64;
         assert!(
-            saving.written <= self.geometry.checkpoint_bytes,
+            saving.written_bytes <= self.geometry.checkpoint_bytes,
             "the index is bounded by its area"
         );
         saving.in_flight = Some(token);
@@ -279,12 +285,12 @@ impl Store {
         Superblock {
             geometry: self.geometry,
             identity: self.identity(),
-            number: saving.number,
-            checkpoint_bytes: saving.written,
-            replay_page: (saving.replay.at % u64::from(self.journal.pages)) as u32,
-            live_pages: (saving.replay.at - saving.until) as u32,
-            replay_sequence: saving.replay.sequence,
-            replay_previous: saving.replay.previous,
+            number: saving.checkpoint_number,
+            checkpoint_bytes: saving.written_bytes,
+            replay_page: (saving.replay_start.at % u64::from(self.journal.pages)) as u32,
+            live_pages: (saving.replay_start.at - saving.relocated_up_to) as u32,
+            replay_sequence: saving.replay_start.sequence,
+            replay_previous_crc: saving.replay_start.previous_header_crc,
         }
     }
 
@@ -297,9 +303,9 @@ impl Store {
                 step: Relocation::Copying { token: t, moves },
                 then_save,
             } if t == token => {
-                let mut last = self.durable;
+                let mut last = self.durable_ticket;
                 for ((inode, chunk), moves) in moves {
-                    for moves in moves.chunks(MOVES_MAX) {
+                    for moves in moves.chunks(MOVES_PER_RECORD_MAX) {
                         let record = Record::Relocate { inode, chunk, moves: moves.to_vec() };
                         last = self.journal.append(record, Vec::new(), true, false);
                     }
@@ -319,12 +325,13 @@ impl Store {
                     self.checkpoint =
                         Checkpoint::Superblocks { saving, copy: copy + 1, in_flight: None };
                 } else {
-                    self.number = saving.number;
-                    self.checkpoints += 1;
+                    self.checkpoint_number = saving.checkpoint_number;
+                    self.completed_checkpoints += 1;
                     // Free the old part of the journal only after the running reads have ended,
                     // because they may still read file data from it.
-                    self.deferred.push_back((self.next_id, Deferred::JournalTo(saving.until)));
-                    self.drain_deferred();
+                    self.deferred_frees
+                        .push_back((self.next_id, DeferredFree::JournalTo(saving.relocated_up_to)));
+                    self.run_deferred_frees();
                 }
             }
             other => {
@@ -338,7 +345,7 @@ impl Store {
 
 /// Pairs the source blocks with the target blocks in order, and returns one move for each range
 /// that is contiguous on both sides.
-fn pair_up(sources: &[BlockRun], targets: &[BlockRun]) -> Vec<Move> {
+fn pair_into_moves(sources: &[BlockRun], targets: &[BlockRun]) -> Vec<BlockMove> {
     let mut out = Vec::new();
     let mut sources = sources.iter().copied();
     let mut source = sources.next();
@@ -347,7 +354,7 @@ fn pair_up(sources: &[BlockRun], targets: &[BlockRun]) -> Vec<Move> {
         while need > 0 {
             let Some(s) = source.as_mut() else { return out };
             let n = need.min(s.blocks);
-            out.push(Move { from: s.start, to, blocks: n });
+            out.push(BlockMove { from: s.start, to, blocks: n });
             (to, need) = (to + n, need - n);
             (s.start, s.blocks) = (s.start + n, s.blocks - n);
             if s.blocks == 0 {

@@ -16,7 +16,7 @@ use ebb_dataplane_protocol::*;
 
 /// Index entries of inodes without data may take at most the index space for writes divided by this
 /// number.
-const EMPTY_SCOPES_SHARE: u64 = 4;
+const EMPTY_SCOPES_INDEX_DIVISOR: u64 = 4;
 
 impl Store {
     /// Persists the node id that the metadata plane assigned.
@@ -24,7 +24,7 @@ impl Store {
         if self.index.node == node {
             return Ok(None);
         }
-        self.control(Record::Node { node }, true, |_| {}).map(Some)
+        self.append_control_record(Record::Node { node }, true, |_| {}).map(Some)
     }
 
     /// Returns the lowest write generation that the store accepts for the inode, counting all
@@ -33,12 +33,13 @@ impl Store {
     pub fn min_generation(&self, scope: Scope) -> Generation {
         let durable =
             self.index.inodes.get(&scope).map_or(Generation(0), Inode::highest_generation);
-        let appended = self.pending_writes.get(&scope).map_or(Generation(0), |t| t.highest);
-        self.fenced_below(scope).max(durable).max(appended)
+        let appended =
+            self.pending_writes.get(&scope).map_or(Generation(0), |t| t.highest_generation);
+        self.fenced_min_generation(scope).max(durable).max(appended)
     }
     /// Returns the minimum write generation as raised by seals, truncates and fences alone, not by
     /// writes. Dirty data of lower generations was sealed.
-    fn fenced_below(&self, scope: Scope) -> Generation {
+    fn fenced_min_generation(&self, scope: Scope) -> Generation {
         let durable = self.index.inodes.get(&scope).map_or(Generation(0), |i| i.min_generation);
         self.pending_controls.get(&scope).map_or(durable, |h| h.min_generation)
     }
@@ -84,10 +85,10 @@ impl Store {
     /// A truncate after the seal shortens the current data but not the pins, and `flush_done` would
     /// then treat both as equal.
     pub fn seal(&mut self, scope: Scope, g: Generation) -> Result<Option<Ticket>, ControlError> {
-        self.check_pg(scope.pg)?;
+        self.check_pg_exists(scope.pg)?;
         let seals = self.index.inodes.get(&scope).map_or(&[][..], |i| i.seals());
         let known = seals.iter().any(|s| s.0 == g);
-        let pending = self.pending_controls.get(&scope).map(|h| (h.pending, h.last));
+        let pending = self.pending_controls.get(&scope).map(|h| (h.pending_records, h.last_ticket));
         match (known, pending) {
             (true, None) => return Ok(None),
             (false, _) if seals.len() + pending.map_or(0, |p| p.0 as usize) >= SEALS_MAX => {
@@ -99,7 +100,7 @@ impl Store {
             }
             _ => {}
         }
-        self.control(Record::Seal { scope, generation: g }, true, |h| {
+        self.append_control_record(Record::Seal { scope, generation: g }, true, |h| {
             h.min_generation = h.min_generation.max(g.next());
         })
         .map(Some)
@@ -136,17 +137,18 @@ impl Store {
         if !self.index.inodes.contains_key(&scope) && !self.pending_controls.contains_key(&scope) {
             return Ok(None);
         }
-        if self.fenced_below(scope) <= done.generation
+        if self.fenced_min_generation(scope) <= done.generation
             && self.has_dirty_up_to(scope, done.generation)
         {
             let (inode, generation) = (done.inode, done.generation);
             return Err(ControlError::NotSealed { inode, generation });
         }
-        self.control(Record::FlushDone { pg, done: *done }, true, |_| {}).map(Some)
+        self.append_control_record(Record::FlushDone { pg, done: *done }, true, |_| {}).map(Some)
     }
 
     fn has_dirty_up_to(&self, scope: Scope, g: Generation) -> bool {
-        let dirty = |key| self.index.chunks[key].extents.0.iter().any(|e| e.origin.dirty_up_to(g));
+        let dirty =
+            |key| self.index.chunks[key].extents.0.iter().any(|e| e.origin.is_dirty_up_to(g));
         self.index.chunk_keys(scope).iter().any(dirty)
             || self.writes.values().any(|w| w.scope == scope && w.op.generation <= g)
     }
@@ -164,7 +166,8 @@ impl Store {
         if !sealed && !self.pending_controls.contains_key(&scope) {
             return Ok(None);
         }
-        self.control(Record::FlushAborted { scope, generation: g }, true, |_| {}).map(Some)
+        self.append_control_record(Record::FlushAborted { scope, generation: g }, true, |_| {})
+            .map(Some)
     }
 
     /// Journals a newer file layout. Applies its pending truncates, each of which also makes the
@@ -176,14 +179,14 @@ impl Store {
             return Err(ControlError::Malformed("more truncates than a layout has"));
         }
         let scope = layout.scope;
-        self.check_pg(scope.pg)?;
+        self.check_pg_exists(scope.pg)?;
         let known = self.index.inodes.contains_key(&scope);
         if let Some(head) = self.pending_controls.get(&scope) {
             if layout.version <= head.layout {
-                return Ok(Some(head.last));
+                return Ok(Some(head.last_ticket));
             }
         } else if layout.version <= self.layout_version(scope).0
-            || (!known && layout.truncates.is_empty() && !self.writes_of(scope))
+            || (!known && layout.truncates.is_empty() && !self.has_writes_in_flight(scope))
         {
             return Ok(None);
         }
@@ -196,14 +199,14 @@ impl Store {
             valid_bytes: layout.base.valid_bytes,
             truncates: layout.truncates.clone(),
         };
-        self.control(record, true, |h| {
+        self.append_control_record(record, true, |h| {
             h.layout = layout.version;
             h.min_generation = h.min_generation.max(min_generation);
         })
         .map(Some)
     }
 
-    fn writes_of(&self, scope: Scope) -> bool {
+    fn has_writes_in_flight(&self, scope: Scope) -> bool {
         self.writes.values().any(|w| w.scope == scope)
     }
 
@@ -214,11 +217,11 @@ impl Store {
         scope: Scope,
         min_generation: Generation,
     ) -> Result<Option<Ticket>, ControlError> {
-        self.check_pg(scope.pg)?;
-        if self.fenced_below(scope) >= min_generation {
-            return Ok(self.pending_controls.get(&scope).map(|h| h.last));
+        self.check_pg_exists(scope.pg)?;
+        if self.fenced_min_generation(scope) >= min_generation {
+            return Ok(self.pending_controls.get(&scope).map(|h| h.last_ticket));
         }
-        self.control(Record::MinGeneration { scope, min_generation }, true, |h| {
+        self.append_control_record(Record::MinGeneration { scope, min_generation }, true, |h| {
             h.min_generation = h.min_generation.max(min_generation)
         })
         .map(Some)
@@ -227,16 +230,17 @@ impl Store {
     /// Drops all data and state of a deleted inode in one placement group. The inode's writes and
     /// cache fills in flight are refused when they are committed.
     pub fn drop_inode(&mut self, scope: Scope) -> Result<Option<Ticket>, ControlError> {
-        let busy = self.writes_of(scope) || self.fills.values().any(|f| f.scope == scope);
+        let busy =
+            self.has_writes_in_flight(scope) || self.fills.values().any(|f| f.scope == scope);
         if !busy
             && !self.index.inodes.contains_key(&scope)
             && !self.pending_controls.contains_key(&scope)
         {
             return Ok(None);
         }
-        let ticket = self.control(Record::DropInode { scope }, true, |_| {})?;
-        self.writes.values_mut().filter(|w| w.scope == scope).for_each(|w| w.dropped = true);
-        self.fills.values_mut().filter(|f| f.scope == scope).for_each(|f| f.dropped = true);
+        let ticket = self.append_control_record(Record::DropInode { scope }, true, |_| {})?;
+        self.writes.values_mut().filter(|w| w.scope == scope).for_each(|w| w.is_dropped = true);
+        self.fills.values_mut().filter(|f| f.scope == scope).for_each(|f| f.is_dropped = true);
         Ok(Some(ticket))
     }
 
@@ -247,7 +251,7 @@ impl Store {
         if self.index.counters.empty_scopes == 0 {
             return Ok(None);
         }
-        self.control(Record::ForgetEmptyScopes, true, |_| {}).map(Some)
+        self.append_control_record(Record::ForgetEmptyScopes, true, |_| {}).map(Some)
     }
     /// Whether the store has no durable data, seal or record of unflushed writes for this inode in
     /// this placement group.
@@ -257,16 +261,16 @@ impl Store {
     /// Whether the entries of inodes without data take too much of the index, on the device or in
     /// RAM.
     pub fn has_many_empty_scopes(&self) -> bool {
-        let empty_scopes = self.index.counters.empty_scopes * EMPTY_SCOPES_SHARE;
+        let empty_scopes = self.index.counters.empty_scopes * EMPTY_SCOPES_INDEX_DIVISOR;
         // Compare with half of the index space on the device, because the other half is reserved
         // for extents that are pinned for flushes.
-        empty_scopes * crate::capture::INODE_BYTES as u64 > self.index_bytes_max() / 2
-            || empty_scopes * crate::memory::INODE > self.memory_bytes_max
+        empty_scopes * crate::capture::ENCODED_INODE_BYTES as u64 > self.index_bytes_max() / 2
+            || empty_scopes * crate::memory::INODE_ENTRY_BYTES > self.memory_bytes_max
     }
 
     // --- placement groups ------------------------------------------------------------------------
 
-    fn check_pg(&self, pg: PgId) -> Result<(), ControlError> {
+    fn check_pg_exists(&self, pg: PgId) -> Result<(), ControlError> {
         if usize::from(pg.0) < self.index.pgs.len() {
             Ok(())
         } else {
@@ -277,34 +281,34 @@ impl Store {
     /// Freezes a placement group before it moves to other nodes: refuses its writes from now on,
     /// including writes that are already planned.
     pub fn freeze(&mut self, pg: PgId, epoch: PgEpoch) -> Result<Option<Ticket>, ControlError> {
-        self.check_pg(pg)?;
+        self.check_pg_exists(pg)?;
         if self.index.frozen(pg) == Some(epoch) && self.frozen(pg) == Some(epoch) {
             return Ok(None);
         }
-        let ticket = self.control(Record::Freeze { pg, epoch }, true, |_| {})?;
-        self.frozen[usize::from(pg.0)] = Some(epoch);
-        self.pg_pending[usize::from(pg.0)] += 1;
+        let ticket = self.append_control_record(Record::Freeze { pg, epoch }, true, |_| {})?;
+        self.freeze_epochs[usize::from(pg.0)] = Some(epoch);
+        self.pending_group_records[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
     }
     /// Allows writes to a placement group again, if the group was frozen in `epoch`. A freeze of
     /// another epoch stays.
     pub fn thaw(&mut self, pg: PgId, epoch: PgEpoch) -> Result<Option<Ticket>, ControlError> {
-        self.check_pg(pg)?;
+        self.check_pg_exists(pg)?;
         if self.frozen(pg) != Some(epoch) {
             return Ok(None);
         }
-        let ticket = self.control(Record::Thaw { pg, epoch }, true, |_| {})?;
-        self.frozen[usize::from(pg.0)] = None;
-        self.pg_pending[usize::from(pg.0)] += 1;
+        let ticket = self.append_control_record(Record::Thaw { pg, epoch }, true, |_| {})?;
+        self.freeze_epochs[usize::from(pg.0)] = None;
+        self.pending_group_records[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
     }
     /// Drops the clean data and the freeze of a placement group that other nodes hold from `epoch`
     /// on. Refused while the group has dirty data, pinned extents or writes in flight. The group
     /// stays frozen until the release is durable.
     pub fn release_pg(&mut self, pg: PgId, epoch: PgEpoch) -> Result<Option<Ticket>, ControlError> {
-        self.check_pg(pg)?;
+        self.check_pg_exists(pg)?;
         let state = &self.index.pgs[usize::from(pg.0)];
-        let pins = state.pinned.len() as u64;
+        let pins = state.pinned_chunks_by_inode.len() as u64;
         let dirty_bytes = state.dirty_blocks * BLOCK as u64;
         if dirty_bytes > 0 || pins > 0 {
             return Err(ControlError::StillDirty { pg, dirty_bytes, pins });
@@ -324,10 +328,10 @@ impl Store {
         epoch: PgEpoch,
         was_in_sync: bool,
     ) -> Result<Option<Ticket>, ControlError> {
-        self.check_pg(pg)?;
+        self.check_pg_exists(pg)?;
         let ticket = self.append_group_removal(pg, epoch, Record::Discard { pg, epoch })?;
         if was_in_sync {
-            self.handover_cache.expect(pg);
+            self.handover_cache.keep_on_discard(pg);
         }
         Ok(ticket)
     }
@@ -341,16 +345,16 @@ impl Store {
         if pins > 0 {
             return Err(ControlError::StillDirty { pg, dirty_bytes: 0, pins });
         }
-        let ticket = self.control(record, true, |_| {})?;
-        self.frozen[usize::from(pg.0)] = Some(epoch);
-        self.pg_pending[usize::from(pg.0)] += 1;
-        self.fills.values_mut().filter(|f| f.scope.pg == pg).for_each(|f| f.dropped = true);
+        let ticket = self.append_control_record(record, true, |_| {})?;
+        self.freeze_epochs[usize::from(pg.0)] = Some(epoch);
+        self.pending_group_records[usize::from(pg.0)] += 1;
+        self.fills.values_mut().filter(|f| f.scope.pg == pg).for_each(|f| f.is_dropped = true);
         Ok(Some(ticket))
     }
     /// Returns the epoch in which the placement group was frozen, whether or not the freeze is
     /// durable yet. `None`: the group is not frozen.
     pub fn frozen(&self, pg: PgId) -> Option<PgEpoch> {
-        self.frozen.get(usize::from(pg.0)).copied().flatten()
+        self.freeze_epochs.get(usize::from(pg.0)).copied().flatten()
     }
     /// Returns how much dirty and pinned data the store has of a placement group, and whether the
     /// group is frozen.
@@ -360,8 +364,8 @@ impl Store {
         };
         PgHolding {
             dirty_bytes: state.dirty_blocks * BLOCK as u64,
-            pins: state.pinned.len() as u64,
-            dirty_inodes: state.dirty.keys().take(BATCH_MAX).copied().collect(),
+            pins: state.pinned_chunks_by_inode.len() as u64,
+            dirty_inodes: state.dirty_chunks_by_inode.keys().take(BATCH_MAX).copied().collect(),
             frozen: self.frozen(pg).is_some(),
         }
     }
@@ -380,11 +384,13 @@ impl Store {
                 break;
             }
             let (clean, chunks) = (self.index.counters.clean_blocks, &mut self.index.chunks);
-            let Some((key, blocks, place)) = self.index.cache.next(clean, chunks) else { break };
+            let Some((key, blocks, place)) = self.index.cache.pop_victim(clean, chunks) else {
+                break;
+            };
             let record = Record::EvictChunk { inode: key.0, chunk: key.1 };
-            match self.control(record, true, |_| {}) {
+            match self.append_control_record(record, true, |_| {}) {
                 Ok(ticket) => {
-                    self.evicting.insert(ticket, blocks.into());
+                    self.evicting_blocks.insert(ticket, blocks.into());
                     last = Some(ticket);
                 }
                 Err(e) => {
@@ -412,7 +418,7 @@ impl Store {
         bytes: u64,
         more_bytes: u64,
     ) -> u64 {
-        bytes * self.index.cache.missed(&(inode, chunk), more_bytes / BLOCK as u64)
+        bytes * self.index.cache.record_miss(&(inode, chunk), more_bytes / BLOCK as u64)
     }
 
     /// Drops the clean data of one chunk.
@@ -424,13 +430,13 @@ impl Store {
         if !self.index.chunks.contains_key(&(inode, chunk)) {
             return Ok(None);
         }
-        self.control(Record::EvictChunk { inode, chunk }, true, |_| {}).map(Some)
+        self.append_control_record(Record::EvictChunk { inode, chunk }, true, |_| {}).map(Some)
     }
 
     /// Drops the clean data of these inodes, or of all inodes if the list is empty.
     pub fn evict_clean(&mut self, inodes: &[InodeId]) -> Result<Option<Ticket>, ControlError> {
         if inodes.is_empty() {
-            return self.control(Record::EvictAll, true, |_| {}).map(Some);
+            return self.append_control_record(Record::EvictAll, true, |_| {}).map(Some);
         }
         let mut last = None;
         for inode in inodes
@@ -439,7 +445,7 @@ impl Store {
             .copied()
             .collect::<Vec<_>>()
         {
-            last = Some(self.control(Record::EvictInode { inode }, true, |_| {})?);
+            last = Some(self.append_control_record(Record::EvictInode { inode }, true, |_| {})?);
         }
         Ok(last)
     }

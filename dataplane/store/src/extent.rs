@@ -36,7 +36,7 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    pub(crate) fn dirty_up_to(self, g: Generation) -> bool {
+    pub(crate) fn is_dirty_up_to(self, g: Generation) -> bool {
         matches!(self, Origin::Dirty(d) if d <= g)
     }
     pub(crate) fn is_dirty(self) -> bool {
@@ -51,14 +51,14 @@ pub(crate) struct Extent {
     pub(crate) first: u16,
     /// Valid bytes of the last block (1..=4096); the rest reads as zeros.
     pub(crate) tail: u16,
-    pub(crate) location: u32,
+    pub(crate) device_block: u32,
     pub(crate) origin: Origin,
     pub(crate) crcs: Box<[u32]>,
 }
 
 /// Size in bytes of an extent's on-disk encoding, without its checksums.
-pub(crate) const EXTENT_BYTES: usize = 20;
-const FULL: u16 = BLOCK as u16;
+pub(crate) const ENCODED_EXTENT_BYTES: usize = 20;
+const FULL_BLOCK_BYTES: u16 = BLOCK as u16;
 const _: () = assert!(std::mem::size_of::<Extent>() <= 48, "the index must stay small");
 const _: () = assert!(BLOCK <= u16::MAX as usize && CHUNK_BLOCKS <= u16::MAX as u32);
 
@@ -73,10 +73,10 @@ impl Extent {
         self.first() + self.blocks()
     }
     pub(crate) fn run(&self) -> BlockRun {
-        BlockRun { start: self.location, blocks: self.blocks() }
+        BlockRun { start: self.device_block, blocks: self.blocks() }
     }
     pub(crate) fn encoded_len(&self) -> usize {
-        EXTENT_BYTES + 4 * self.crcs.len()
+        ENCODED_EXTENT_BYTES + 4 * self.crcs.len()
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -90,7 +90,7 @@ impl Extent {
         out.u16(self.crcs.len() as u16);
         out.u16(self.tail | (kind << 15));
         out.u16(0);
-        out.u32(self.location);
+        out.u32(self.device_block);
         out.u64(id);
         for crc in &self.crcs {
             out.u32(*crc);
@@ -111,8 +111,8 @@ impl Extent {
             && blocks > 0
             && location.checked_add(u32::from(blocks)).is_some()
             && u32::from(first) + u32::from(blocks) <= CHUNK_BLOCKS
-            && (1..=FULL).contains(&tail);
-        sound.then_some(Self { first, tail, location, origin, crcs })
+            && (1..=FULL_BLOCK_BYTES).contains(&tail);
+        sound.then_some(Self { first, tail, device_block: location, origin, crcs })
     }
 
     /// Splits the extent in two at block `at` of the chunk, which must lie strictly inside the
@@ -121,21 +121,21 @@ impl Extent {
         let k = (at - self.first()) as usize;
         assert!(k > 0 && k < self.crcs.len(), "split inside the extent");
         let (a, b) = self.crcs.split_at(k);
-        let left = Self { tail: FULL, crcs: a.into(), ..self };
+        let left = Self { tail: FULL_BLOCK_BYTES, crcs: a.into(), ..self };
         let right = Self {
             first: at as u16,
             tail: self.tail,
-            location: self.location + k as u32,
+            device_block: self.device_block + k as u32,
             origin: self.origin,
             crcs: b.into(),
         };
         (left, right)
     }
 
-    fn continues(&self, next: &Self) -> bool {
-        self.tail == FULL
+    fn is_continued_by(&self, next: &Self) -> bool {
+        self.tail == FULL_BLOCK_BYTES
             && self.end() == next.first()
-            && self.run().end() == next.location
+            && self.run().end() == next.device_block
             && self.origin == next.origin
     }
 }
@@ -158,13 +158,13 @@ impl ExtentList {
         if self.0.get(i).is_some_and(|e| e.first() < block) {
             let (left, right) = self.0[i].clone().split(block);
             self.0[i] = left;
-            self.make_room();
+            self.reserve_one_extent();
             self.0.insert(i + 1, right);
         }
     }
     /// Removes a range of the chunk's blocks from the list, and adds the device blocks that held
     /// them to `released`.
-    pub(crate) fn carve(&mut self, range: Range<u32>, released: &mut Vec<BlockRun>) {
+    pub(crate) fn remove_range(&mut self, range: Range<u32>, released: &mut Vec<BlockRun>) {
         self.split_at(range.start);
         self.split_at(range.end);
         let (a, b) = (self.position(range.start), self.position(range.end.max(1) - 1));
@@ -178,7 +178,7 @@ impl ExtentList {
     pub(crate) fn insert(&mut self, e: Extent) {
         let i = self.position(e.first());
         assert!(self.0.get(i).is_none_or(|n| n.first() >= e.end()), "extents never overlap");
-        self.make_room();
+        self.reserve_one_extent();
         self.0.insert(i, e);
     }
     /// Keeps the extents for which `f` returns true, and adds the device blocks of the others to
@@ -228,13 +228,13 @@ impl ExtentList {
     }
     /// Reserves memory for one more extent, growing the list only by a quarter. Most chunks are
     /// small files with one extent, and `Vec`'s own growth would reserve four for each.
-    fn make_room(&mut self) {
+    fn reserve_one_extent(&mut self) {
         if self.0.len() == self.0.capacity() {
             self.0.reserve_exact((self.0.len() / 4).max(1));
         }
     }
     /// Frees the list's spare capacity if it is more than half of the list's length.
-    pub(crate) fn tighten(&mut self) {
+    pub(crate) fn shrink_capacity(&mut self) {
         if self.0.capacity() > self.0.len() + self.0.len() / 2 {
             self.0.shrink_to_fit();
         }
@@ -242,7 +242,7 @@ impl ExtentList {
     /// Merges neighbouring extents that are contiguous both in the chunk and on the device, and
     /// have the same origin.
     pub(crate) fn coalesce(&mut self) {
-        if !self.0.windows(2).any(|w| w[0].continues(&w[1])) {
+        if !self.0.windows(2).any(|w| w[0].is_continued_by(&w[1])) {
             return;
         }
         let mut out: Vec<Extent> = Vec::with_capacity(self.0.len());
@@ -268,10 +268,12 @@ impl ExtentList {
     }
     /// Whether the extents are sorted, don't overlap, lie inside the chunk, and have valid
     /// last-block lengths. Checked when a store is opened, and after every change in debug builds.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_well_formed(&self) -> bool {
         self.0.windows(2).all(|w| w[0].end() <= w[1].first())
             && self.0.iter().all(|e| {
-                !e.crcs.is_empty() && e.end() <= CHUNK_BLOCKS && (1..=FULL).contains(&e.tail)
+                !e.crcs.is_empty()
+                    && e.end() <= CHUNK_BLOCKS
+                    && (1..=FULL_BLOCK_BYTES).contains(&e.tail)
             })
     }
 }
@@ -280,9 +282,9 @@ fn joined_continues(last: &Extent, joined: usize, next: &Extent) -> bool {
     // While extents are being merged into `last`, their checksums are collected separately, so
     // `joined` gives the length, not `last.crcs`.
     let blocks = if joined == 0 { last.crcs.len() } else { joined } as u32;
-    last.tail == FULL
+    last.tail == FULL_BLOCK_BYTES
         && last.first() + blocks == next.first()
-        && last.location + blocks == next.location
+        && last.device_block + blocks == next.device_block
         && last.origin == next.origin
 }
 
@@ -296,7 +298,7 @@ fn flush_joined(out: &mut [Extent], joined: &mut Vec<u32>) {
 }
 
 /// Sorts ranges of device blocks, and merges those that touch or overlap.
-pub(crate) fn normalise(runs: &mut Vec<BlockRun>) {
+pub(crate) fn sort_and_merge_runs(runs: &mut Vec<BlockRun>) {
     runs.sort_unstable();
     let mut out: Vec<BlockRun> = Vec::with_capacity(runs.len());
     for r in runs.drain(..) {
@@ -310,7 +312,7 @@ pub(crate) fn normalise(runs: &mut Vec<BlockRun>) {
 
 /// Returns the block ranges of `from` without the blocks in `holes`. Both lists must be sorted and
 /// merged.
-pub(crate) fn subtract(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockRun> {
+pub(crate) fn subtract_runs(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockRun> {
     let mut out = Vec::with_capacity(from.len());
     for r in from {
         let mut at = r.start;
@@ -329,7 +331,7 @@ pub(crate) fn subtract(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockRun> {
 }
 
 /// Returns the total number of blocks in these ranges.
-pub(crate) fn total(runs: &[BlockRun]) -> u32 {
+pub(crate) fn total_blocks(runs: &[BlockRun]) -> u32 {
     runs.iter().map(|r| r.blocks).sum()
 }
 
@@ -340,8 +342,8 @@ mod tests {
     fn ext(first: u16, blocks: u16, location: u32, g: u64) -> Extent {
         Extent {
             first,
-            tail: FULL,
-            location,
+            tail: FULL_BLOCK_BYTES,
+            device_block: location,
             origin: Origin::Dirty(Generation(g)),
             crcs: (0..blocks).map(|i| u32::from(first + i)).collect(),
         }
@@ -361,16 +363,16 @@ mod tests {
     fn carving_releases_exactly_the_blocks_of_its_range() {
         let mut list = ExtentList(vec![ext(0, 10, 100, 1), ext(20, 10, 200, 1)]);
         let mut released = Vec::new();
-        list.carve(5..25, &mut released);
+        list.remove_range(5..25, &mut released);
         assert_eq!(
             released,
             vec![BlockRun { start: 105, blocks: 5 }, BlockRun { start: 200, blocks: 5 }]
         );
         assert_eq!(list.0.len(), 2);
-        assert_eq!((list.0[1].first, list.0[1].location, list.0[1].crcs[0]), (25, 205, 25));
+        assert_eq!((list.0[1].first, list.0[1].device_block, list.0[1].crcs[0]), (25, 205, 25));
         released.clear();
-        list.carve(10..20, &mut released);
-        assert!(released.is_empty() && list.is_sound());
+        list.remove_range(10..20, &mut released);
+        assert!(released.is_empty() && list.is_well_formed());
     }
 
     #[test]
@@ -391,9 +393,9 @@ mod tests {
     fn a_truncate_inside_a_block_shortens_it_and_drops_the_rest() {
         let mut list = ExtentList(vec![ext(0, 8, 10, 1)]);
         let mut released = Vec::new();
-        list.truncate(4096 * 3 + 7, &mut released, |e| e.origin.dirty_up_to(Generation(1)));
+        list.truncate(4096 * 3 + 7, &mut released, |e| e.origin.is_dirty_up_to(Generation(1)));
         assert_eq!((list.0[0].blocks(), list.0[0].tail), (4, 7));
-        assert_eq!(total(&released), 4);
+        assert_eq!(total_blocks(&released), 4);
     }
 
     #[test]
@@ -410,7 +412,7 @@ mod tests {
         let from = [BlockRun { start: 0, blocks: 10 }, BlockRun { start: 20, blocks: 5 }];
         let holes = [BlockRun { start: 2, blocks: 3 }, BlockRun { start: 8, blocks: 13 }];
         assert_eq!(
-            subtract(&from, &holes),
+            subtract_runs(&from, &holes),
             vec![
                 BlockRun { start: 0, blocks: 2 },
                 BlockRun { start: 5, blocks: 3 },

@@ -24,7 +24,7 @@ pub const SMALL_FILES_INDEX_BYTES: u64 = 512 << 20;
 pub const DEVICE_BYTES_MAX: u64 = (u32::MAX as u64) * BLOCK as u64;
 
 const B: u64 = BLOCK as u64;
-const REGION: u64 = CHUNK_BYTES as u64;
+const REGION_BYTES: u64 = CHUNK_BYTES as u64;
 
 /// Sizes chosen at format time, stored in the superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,8 +81,8 @@ impl Geometry {
         let least = HEAD_BYTES
             .saturating_add(self.journal_bytes)
             .saturating_add(self.checkpoint_bytes.saturating_mul(2))
-            .next_multiple_of(REGION)
-            .saturating_add(REGION + TAIL_BYTES);
+            .next_multiple_of(REGION_BYTES)
+            .saturating_add(REGION_BYTES + TAIL_BYTES);
         if self.device_bytes < least {
             return Err(GeometryError::TooSmall { least, found: self.device_bytes });
         }
@@ -99,7 +99,7 @@ impl Geometry {
     }
     /// First byte of the data area, aligned to 4 MiB.
     pub const fn data_start(&self) -> u64 {
-        self.checkpoint_start(2).next_multiple_of(REGION)
+        self.checkpoint_start(2).next_multiple_of(REGION_BYTES)
     }
     /// Returns the number of blocks in the data area.
     pub const fn data_blocks(&self) -> u32 {
@@ -145,7 +145,7 @@ mod tests {
         for bytes in [16u64 << 20, 100 << 20, 1 << 30, 100 << 30, 4 << 40] {
             let g = Geometry::for_device(bytes).expect("large enough");
             assert!(g.checkpoint_start(1) + g.checkpoint_bytes <= g.data_start());
-            assert_eq!(g.data_start() % REGION, 0);
+            assert_eq!(g.data_start() % REGION_BYTES, 0);
             let end = g.data_start() + u64::from(g.data_blocks()) * B;
             assert!(end <= g.superblock_offsets()[2]);
             assert!(g.superblock_offsets()[3] + B <= g.device_bytes);

@@ -1,22 +1,22 @@
 //! Remembers when evicted chunks were last used, in 12 bytes for each.
 //!
-//! A chunk has one set of [`WAYS`] slots, by its hash. In a full set it replaces the chunk that was
-//! used longest ago. A chunk is rarely mistaken for another; that affects only the order of
-//! evictions.
+//! A chunk has one set of [`SLOTS_PER_SET`] slots, by its hash. In a full set it replaces the chunk
+//! that was used longest ago. A chunk is rarely mistaken for another; that affects only the order
+//! of evictions.
 
 use crate::cache::Tick;
 
 /// Number of slots in each set of the set-associative table of evicted chunks.
-const WAYS: usize = 8;
+const SLOTS_PER_SET: usize = 8;
 /// Number of slots in the table of evicted chunks for each chunk in the cache. If a cyclic load
 /// reads more chunks than there are slots, it looks like a one-time scan.
 const SLOTS_PER_CHUNK: usize = 4;
 /// Maximum number of evicted chunks whose last uses are remembered.
-pub(crate) const GHOST_MAX: usize = 524_288;
+pub(crate) const GHOST_ENTRIES_MAX: usize = 524_288;
 
 /// The last two uses of a chunk that was evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Uses {
+pub(crate) struct LastTwoUses {
     pub(crate) last: Tick,
     /// When the chunk was used before `last`. Equal to `last` if no earlier use is known.
     pub(crate) before: Tick,
@@ -25,29 +25,32 @@ pub(crate) struct Uses {
 /// A set-associative table of recently evicted chunks and their last uses. Each slot is tagged with
 /// 32 bits of the chunk's hash; tag 0 means that the slot is free.
 #[derive(Debug, Default)]
-pub(crate) struct Ghost(Vec<[(u32, Uses); WAYS]>);
+pub(crate) struct Ghost(Vec<[(u32, LastTwoUses); SLOTS_PER_SET]>);
 
-fn tag(hash: u64) -> u32 {
+fn hash_tag(hash: u64) -> u32 {
     (hash as u32).max(1)
 }
 
 impl Ghost {
     /// Remembers an evicted chunk and its last uses. The table grows with `chunks`, the number of
     /// chunks in the cache.
-    pub(crate) fn add(&mut self, hash: u64, uses: Uses, now: Tick, chunks: usize) {
-        let sets = (chunks * SLOTS_PER_CHUNK).clamp(WAYS, GHOST_MAX).next_power_of_two() / WAYS;
+    pub(crate) fn add(&mut self, hash: u64, uses: LastTwoUses, now: Tick, chunks: usize) {
+        let sets =
+            (chunks * SLOTS_PER_CHUNK).clamp(SLOTS_PER_SET, GHOST_ENTRIES_MAX).next_power_of_two()
+                / SLOTS_PER_SET;
         if sets > self.0.len() {
             let old = std::mem::replace(&mut self.0, vec![Default::default(); sets]);
             for (tag, uses) in old.into_iter().flatten().filter(|slot| slot.0 != 0) {
                 self.put(tag, uses, now);
             }
         }
-        self.put(tag(hash), uses, now);
+        self.put(hash_tag(hash), uses, now);
     }
 
-    fn put(&mut self, tag: u32, uses: Uses, now: Tick) {
+    fn put(&mut self, tag: u32, uses: LastTwoUses, now: Tick) {
         let at = tag as usize % self.0.len();
-        let worth_least = |slot: &&mut (u32, Uses)| (slot.0 == tag, slot.0 == 0, now - slot.1.last);
+        let worth_least =
+            |slot: &&mut (u32, LastTwoUses)| (slot.0 == tag, slot.0 == 0, now - slot.1.last);
         if let Some(slot) = self.0[at].iter_mut().max_by_key(worth_least) {
             *slot = (tag, uses);
         }
@@ -55,14 +58,14 @@ impl Ghost {
 
     /// Removes a chunk that is being cached again from the table of evicted chunks, and returns its
     /// last uses before the eviction.
-    pub(crate) fn take(&mut self, hash: u64) -> Option<Uses> {
-        let at = (tag(hash) as usize).checked_rem(self.0.len())?;
-        let slot = self.0[at].iter_mut().find(|slot| slot.0 == tag(hash))?;
+    pub(crate) fn take(&mut self, hash: u64) -> Option<LastTwoUses> {
+        let at = (hash_tag(hash) as usize).checked_rem(self.0.len())?;
+        let slot = self.0[at].iter_mut().find(|slot| slot.0 == hash_tag(hash))?;
         Some(std::mem::take(slot).1)
     }
 
     /// Returns the heap memory that the table uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        crate::memory::block(size_of_val(self.0.as_slice()))
+        crate::memory::allocation_bytes(size_of_val(self.0.as_slice()))
     }
 }

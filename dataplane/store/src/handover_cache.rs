@@ -10,7 +10,7 @@
 //!
 //! Chunks and blocks are limited (I9); the oldest entries are dropped first.
 
-use crate::extent::{BlockRun, Extent, ExtentList, normalise, subtract};
+use crate::extent::{BlockRun, Extent, ExtentList, sort_and_merge_runs, subtract_runs};
 use crate::index::ChunkKey;
 use crate::record::Record;
 use crate::store::Store;
@@ -20,27 +20,27 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 /// Maximum number of chunks that are kept of placement groups that moved to other nodes.
-const CHUNKS_MAX: usize = 16_384;
+const CACHED_CHUNKS_MAX: usize = 16_384;
 /// Maximum number of extents that are kept of placement groups that moved to other nodes. With
 /// their checksums they take less than 16 MiB of memory.
-const EXTENTS_MAX: usize = 65_536;
+const CACHED_EXTENTS_MAX: usize = 65_536;
 /// Maximum number of blocks (4 GiB) that are kept of placement groups that moved to other nodes.
 /// This limits the memory for their checksums.
-const BLOCKS_MAX: u64 = 1 << 20;
+const CACHED_BLOCKS_MAX: u64 = 1 << 20;
 /// The data of placement groups that moved to other nodes may take at most the device's capacity
 /// divided by this number.
-const SHARE: u64 = 4;
+const DEVICE_SHARE_DIVISOR: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct HandoverCache {
     chunks: BTreeMap<ChunkKey, (u64, ExtentList)>,
     /// The cached chunks with their entry numbers, oldest first. An entry is outdated if `chunks`
     /// has another number for its chunk.
-    order: VecDeque<(u64, ChunkKey)>,
+    insertion_order: VecDeque<(u64, ChunkKey)>,
     /// Placement groups whose discard is not applied yet, and whose clean data should then be kept,
     /// because this core was an in-sync member.
-    expected: BTreeSet<PgId>,
-    last: u64,
+    groups_to_keep: BTreeSet<PgId>,
+    last_entry_number: u64,
     blocks: u64,
     extents: usize,
 }
@@ -50,11 +50,11 @@ impl HandoverCache {
         self.blocks
     }
 
-    pub(crate) fn expect(&mut self, pg: PgId) {
-        self.expected.insert(pg);
+    pub(crate) fn keep_on_discard(&mut self, pg: PgId) {
+        self.groups_to_keep.insert(pg);
     }
 
-    fn take(&mut self, key: &ChunkKey) -> Vec<BlockRun> {
+    fn remove_chunk(&mut self, key: &ChunkKey) -> Vec<BlockRun> {
         let Some((_, list)) = self.chunks.remove(key) else { return Vec::new() };
         let runs: Vec<BlockRun> = list.0.iter().map(Extent::run).collect();
         self.extents -= runs.len();
@@ -63,23 +63,23 @@ impl HandoverCache {
     }
 
     fn take_oldest(&mut self) -> Option<Vec<BlockRun>> {
-        while let Some((number, key)) = self.order.pop_front() {
+        while let Some((number, key)) = self.insertion_order.pop_front() {
             if self.chunks.get(&key).is_some_and(|c| c.0 == number) {
-                return Some(self.take(&key));
+                return Some(self.remove_chunk(&key));
             }
         }
         None
     }
 
-    fn keep(&mut self, key: ChunkKey, list: ExtentList) {
-        self.last += 1;
+    fn insert_chunk(&mut self, key: ChunkKey, list: ExtentList) {
+        self.last_entry_number += 1;
         self.extents += list.0.len();
         self.blocks += list.0.iter().map(|e| u64::from(e.blocks())).sum::<u64>();
-        self.chunks.insert(key, (self.last, list));
-        self.order.push_back((self.last, key));
-        if self.order.len() > 2 * CHUNKS_MAX {
+        self.chunks.insert(key, (self.last_entry_number, list));
+        self.insertion_order.push_back((self.last_entry_number, key));
+        if self.insertion_order.len() > 2 * CACHED_CHUNKS_MAX {
             let chunks = &self.chunks;
-            self.order.retain(|(n, key)| chunks.get(key).is_some_and(|c| c.0 == *n));
+            self.insertion_order.retain(|(n, key)| chunks.get(key).is_some_and(|c| c.0 == *n));
         }
     }
 }
@@ -91,16 +91,16 @@ impl Store {
     pub(crate) fn extents_for_handover(&mut self, record: &Record) -> Vec<(ChunkKey, ExtentList)> {
         let pg = match record {
             Record::Release { pg, .. } => pg,
-            Record::Discard { pg, .. } if self.handover_cache.expected.remove(pg) => pg,
+            Record::Discard { pg, .. } if self.handover_cache.groups_to_keep.remove(pg) => pg,
             _ => return Vec::new(),
         };
-        let ring = &self.index.ring;
+        let ring = &self.index.journal_blocks;
         self.index
             .chunks
             .iter()
             .filter(|(key, _)| self.index.pg_of(**key) == *pg)
             .filter_map(|(key, c)| {
-                let clean = |e: &&Extent| !e.origin.is_dirty() && !ring.contains(&e.location);
+                let clean = |e: &&Extent| !e.origin.is_dirty() && !ring.contains(&e.device_block);
                 let list: Vec<Extent> = c.extents.0.iter().filter(clean).cloned().collect();
                 (!list.is_empty()).then_some((*key, ExtentList(list)))
             })
@@ -126,39 +126,42 @@ impl Store {
         if left.is_empty() {
             return;
         }
-        let blocks_max = BLOCKS_MAX.min(u64::from(self.alloc.capacity()) / SHARE);
+        let blocks_max =
+            CACHED_BLOCKS_MAX.min(u64::from(self.alloc.capacity()) / DEVICE_SHARE_DIVISOR);
         let mut kept = Vec::new();
         for (key, list) in left {
-            let old = self.handover_cache.take(&key);
-            self.index.released.extend(old);
+            let old = self.handover_cache.remove_chunk(&key);
+            self.index.released_runs.extend(old);
             let runs = list.0.iter().map(Extent::run);
             if runs.clone().map(|r| u64::from(r.blocks)).sum::<u64>() > blocks_max {
                 continue;
             }
             kept.extend(runs);
-            self.handover_cache.keep(key, list);
+            self.handover_cache.insert_chunk(key, list);
         }
         // Applying the record listed all of the placement group's blocks for freeing. Take those
         // that this cache keeps off that list.
-        normalise(&mut kept);
-        normalise(&mut self.index.released);
-        self.index.released = subtract(&self.index.released, &kept);
+        sort_and_merge_runs(&mut kept);
+        sort_and_merge_runs(&mut self.index.released_runs);
+        self.index.released_runs = subtract_runs(&self.index.released_runs, &kept);
         let over = |r: &HandoverCache| {
-            r.blocks > blocks_max || r.chunks.len() > CHUNKS_MAX || r.extents > EXTENTS_MAX
+            r.blocks > blocks_max
+                || r.chunks.len() > CACHED_CHUNKS_MAX
+                || r.extents > CACHED_EXTENTS_MAX
         };
         while over(&self.handover_cache) {
             let Some(oldest) = self.handover_cache.take_oldest() else { break };
-            self.index.released.extend(oldest);
+            self.index.released_runs.extend(oldest);
         }
     }
 
     /// Drops cached data of placement groups that moved to other nodes, oldest first, until
     /// `blocks` blocks are free or about to be, or no such data is left.
-    pub(crate) fn make_room(&mut self, blocks: u32) {
-        while u64::from(self.available()) + self.deferred_blocks < u64::from(blocks) {
+    pub(crate) fn evict_from_handover_cache(&mut self, blocks: u32) {
+        while u64::from(self.available_blocks()) + self.deferred_blocks < u64::from(blocks) {
             let Some(oldest) = self.handover_cache.take_oldest() else { return };
-            self.index.released.extend(oldest);
-            self.collect();
+            self.index.released_runs.extend(oldest);
+            self.free_released_blocks();
         }
     }
 
@@ -166,8 +169,8 @@ impl Store {
         let keys: Vec<ChunkKey> =
             self.handover_cache.chunks.keys().filter(|k| which(k)).copied().collect();
         for key in keys {
-            let runs = self.handover_cache.take(&key);
-            self.index.released.extend(runs);
+            let runs = self.handover_cache.remove_chunk(&key);
+            self.index.released_runs.extend(runs);
         }
     }
 
@@ -176,14 +179,14 @@ impl Store {
     pub fn drop_handover_group(&mut self, pg: PgId) {
         let count = self.index.pg_count;
         self.drop_handover_where(|key| PgId::of_chunk(key.0, key.1, count) == pg);
-        self.collect();
+        self.free_released_blocks();
     }
 
     /// Drops a damaged chunk from the handover cache.
     pub fn drop_handover_chunk(&mut self, inode: InodeId, chunk: ChunkIndex) {
-        let runs = self.handover_cache.take(&(inode, chunk));
-        self.index.released.extend(runs);
-        self.collect();
+        let runs = self.handover_cache.remove_chunk(&(inode, chunk));
+        self.index.released_runs.extend(runs);
+        self.free_released_blocks();
     }
 
     /// Plans a read of clean data of the S3 object in `base`, for the new primary of a placement
@@ -216,6 +219,6 @@ impl Store {
                 u64::from(*tail_valid) == counts
             }
         });
-        whole.then(|| self.guarded(pieces))
+        whole.then(|| self.plan_with_guard(pieces))
     }
 }

@@ -121,7 +121,7 @@ pub fn record(bytes: &[u8]) {
         record.encode(&mut again);
         assert_eq!(Record::decode(&mut Reader::new(&again)).as_ref(), Some(&record));
         // Recovery refuses such a journal, too.
-        if record.runs().into_iter().any(|run| index.straddles(run)) {
+        if record.runs().into_iter().any(|run| index.crosses_journal_boundary(run)) {
             break;
         }
         index.apply(&record, sequence);
@@ -170,7 +170,7 @@ pub fn open(bytes: &[u8]) {
     }
     let mut previous = 0;
     if let Some(Copy::Valid(sb)) = disk.pages.get(&0).map(|p| Superblock::decode(p)) {
-        previous = sb.replay_previous;
+        previous = sb.replay_previous_crc;
     }
     for number in &numbers {
         let Some(page) = disk.pages.get_mut(number) else { return };

@@ -1,16 +1,18 @@
 //! The index, all in RAM: chunks, inodes, session deduplication windows and placement groups. A
 //! checkpoint saves it.
 //!
-//! Every change goes through [`Index::mutate`], [`Index::inode_mut`] or [`Index::session_mut`].
-//! They keep the counters and hand freed blocks to `released`. They also save the old state of an
-//! entry that the running checkpoint hasn't written yet, so that a checkpoint is the exact state at
-//! one point of the journal.
+//! Every change goes through [`Index::change_chunk`], [`Index::inode_mut`] or
+//! [`Index::session_mut`]. They keep the counters and hand freed blocks to `released_runs`. They
+//! also save the old state of an entry that the running checkpoint hasn't written yet, so that a
+//! checkpoint is the exact state at one point of the journal.
 
 use crate::cache::{Cache, Chunks, Queue, Residency};
 use crate::capture::Capture;
-use crate::extent::{BlockRun, Extent, ExtentList, Origin, normalise, subtract, total};
+use crate::extent::{
+    BlockRun, Extent, ExtentList, Origin, sort_and_merge_runs, subtract_runs, total_blocks,
+};
 use crate::types::{BLOCK, Scope};
-use crate::window::Window;
+use crate::window::DedupWindow;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
     ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, NodeId, PgCount, PgEpoch, PgId,
@@ -41,7 +43,7 @@ pub(crate) struct Chunk {
     pub(crate) extents: ExtentList,
     pub(crate) pins: Vec<Pin>,
     /// Number of the last checkpoint that includes the chunk.
-    pub(crate) captured: u64,
+    pub(crate) saved_in_checkpoint: u64,
     /// The eviction policy's state for this chunk.
     pub(crate) residency: Residency,
 }
@@ -55,14 +57,14 @@ impl Chunk {
     }
     pub(crate) fn runs(&self) -> Vec<BlockRun> {
         let mut runs: Vec<BlockRun> = self.all_extents().map(Extent::run).collect();
-        normalise(&mut runs);
+        sort_and_merge_runs(&mut runs);
         runs
     }
     pub(crate) fn pin(&self, g: Generation) -> Option<&ExtentList> {
         self.pins.iter().find(|p| p.generation == g).map(|p| &p.extents)
     }
-    fn summary(&self) -> Summary {
-        let mut s = Summary::default();
+    fn summary(&self) -> ChunkSummary {
+        let mut s = ChunkSummary::default();
         if self.is_empty() {
             return s;
         }
@@ -70,16 +72,16 @@ impl Chunk {
         // a thousand extents.
         for e in &self.extents.0 {
             if e.origin.is_dirty() {
-                s.dirty += e.blocks();
+                s.dirty_blocks += e.blocks();
             } else {
-                s.clean += e.blocks();
+                s.clean_blocks += e.blocks();
             }
-            s.encoded += e.encoded_len();
-            s.heap += crate::memory::extent_heap(e);
+            s.encoded_bytes += e.encoded_len();
+            s.heap_bytes += crate::memory::extent_heap_bytes(e);
         }
-        s.has_dirty = s.dirty > 0;
-        s.pinned = !self.pins.is_empty();
-        if s.pinned {
+        s.has_dirty = s.dirty_blocks > 0;
+        s.has_pins = !self.pins.is_empty();
+        if s.has_pins {
             let mut runs: Vec<BlockRun> = self
                 .extents
                 .0
@@ -88,12 +90,12 @@ impl Chunk {
                 .chain(self.pins.iter().flat_map(|p| p.extents.0.iter()))
                 .map(Extent::run)
                 .collect();
-            normalise(&mut runs);
-            s.dirty = total(&runs);
+            sort_and_merge_runs(&mut runs);
+            s.dirty_blocks = total_blocks(&runs);
         }
         s.extents = self.all_extents().count() as u32;
-        s.encoded += crate::capture::chunk_overhead(self);
-        s.heap += crate::memory::chunk_heap(self);
+        s.encoded_bytes += crate::capture::chunk_overhead_bytes(self);
+        s.heap_bytes += crate::memory::chunk_heap_bytes(self);
         s
     }
 }
@@ -109,44 +111,45 @@ impl Chunks for BTreeMap<ChunkKey, Chunk> {
 
 /// What one chunk contributes to the index's counters of blocks, extents and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub(crate) struct ChunkSummary {
     /// Number of the chunk's blocks that are not in S3 yet, including blocks pinned for a flush.
-    dirty: u32,
-    clean: u32,
+    dirty_blocks: u32,
+    clean_blocks: u32,
     has_dirty: bool,
-    pinned: bool,
+    has_pins: bool,
     extents: u32,
-    encoded: usize,
-    heap: u64,
+    encoded_bytes: usize,
+    heap_bytes: u64,
 }
 
 /// Caches the block and memory counts of chunks with many extents. Small writes change such a chunk
 /// again and again, and the cache saves a pass over a thousand extents before each change.
 #[derive(Debug, Default)]
-pub(crate) struct Summaries(HashMap<ChunkKey, Summary>);
+pub(crate) struct ChunkSummaryCache(HashMap<ChunkKey, ChunkSummary>);
 
 /// Minimum number of extents for which a chunk's summary is cached. For fewer, computing it each
 /// time is fast enough.
-const SUMMED_EXTENTS_MIN: usize = 32;
+const CACHED_SUMMARY_EXTENTS_MIN: usize = 32;
 /// Maximum number of cached chunk summaries; they take 128 KiB.
-const SUMMARIES_MAX: usize = 2048;
+const CACHED_SUMMARIES_MAX: usize = 2048;
 
-impl Summaries {
+impl ChunkSummaryCache {
     /// The chunk's current summary.
-    fn of(&self, key: ChunkKey, chunk: &Chunk) -> Summary {
-        let known = self.0.get(&key).filter(|_| chunk.extents.0.len() >= SUMMED_EXTENTS_MIN);
+    fn of(&self, key: ChunkKey, chunk: &Chunk) -> ChunkSummary {
+        let known =
+            self.0.get(&key).filter(|_| chunk.extents.0.len() >= CACHED_SUMMARY_EXTENTS_MIN);
         let Some(known) = known else { return chunk.summary() };
         debug_assert_eq!(*known, chunk.summary(), "every change of a chunk updates its summary");
         *known
     }
 
     /// Stores the summary of a changed chunk.
-    fn note(&mut self, key: ChunkKey, chunk: &Chunk, summary: Summary) {
-        if chunk.extents.0.len() < SUMMED_EXTENTS_MIN {
+    fn update_summary(&mut self, key: ChunkKey, chunk: &Chunk, summary: ChunkSummary) {
+        if chunk.extents.0.len() < CACHED_SUMMARY_EXTENTS_MIN {
             self.0.remove(&key);
             return;
         }
-        if self.0.len() >= SUMMARIES_MAX && !self.0.contains_key(&key) {
+        if self.0.len() >= CACHED_SUMMARIES_MAX && !self.0.contains_key(&key) {
             self.0.clear();
         }
         self.0.insert(key, summary);
@@ -158,10 +161,10 @@ impl Summaries {
 #[derive(Debug)]
 struct ContentCache {
     /// Counts the changes of any inode's content id. A change invalidates all cached entries.
-    changes: u64,
+    content_changes: u64,
     /// A direct-mapped table, indexed by the low bits of the inode number. An entry has the inode,
     /// the value of `content_changes` when it was cached, and the content id.
-    known: [Cell<(InodeId, u64, ContentId)>; CONTENT_CACHE_ENTRIES],
+    entries: [Cell<(InodeId, u64, ContentId)>; CONTENT_CACHE_ENTRIES],
 }
 
 /// Number of entries in the cache of inodes' content ids, which then takes 2 KiB.
@@ -169,7 +172,7 @@ const CONTENT_CACHE_ENTRIES: usize = 64;
 
 impl Default for ContentCache {
     fn default() -> Self {
-        Self { changes: 1, known: std::array::from_fn(|_| Cell::default()) }
+        Self { content_changes: 1, entries: std::array::from_fn(|_| Cell::default()) }
     }
 }
 
@@ -192,7 +195,7 @@ pub(crate) struct Inode {
     pub(crate) layout: LayoutVersion,
     content: ContentId,
     pub(crate) chunks: u32,
-    pub(crate) captured: u64,
+    pub(crate) saved_in_checkpoint: u64,
     pub(crate) extra: Option<Box<InodeExtra>>,
 }
 
@@ -222,7 +225,7 @@ impl Inode {
     pub(crate) fn extra_mut(&mut self) -> &mut InodeExtra {
         self.extra.get_or_insert_default()
     }
-    pub(crate) fn trim(&mut self) {
+    pub(crate) fn drop_empty_extra(&mut self) {
         if self.extra.as_ref().is_some_and(|e| e.seals.is_empty() && e.marks.is_empty()) {
             self.extra = None;
         }
@@ -235,13 +238,13 @@ pub(crate) struct Pg {
     pub(crate) frozen: Option<PgEpoch>,
     /// The epoch in which the placement group last moved to this core together with its entries for
     /// detecting duplicate writes.
-    pub(crate) taken: PgEpoch,
+    pub(crate) windows_taken_in_epoch: PgEpoch,
     pub(crate) dirty_blocks: u64,
     /// For each inode, the number of its chunks in this placement group that have dirty data.
-    pub(crate) dirty: BTreeMap<InodeId, u32>,
+    pub(crate) dirty_chunks_by_inode: BTreeMap<InodeId, u32>,
     /// For each inode, the number of its chunks in this placement group that have data pinned for a
     /// flush.
-    pub(crate) pinned: BTreeMap<InodeId, u32>,
+    pub(crate) pinned_chunks_by_inode: BTreeMap<InodeId, u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -250,13 +253,13 @@ pub(crate) struct Counters {
     pub(crate) clean_blocks: u64,
     pub(crate) extents: u64,
     /// Number of applied writes that are remembered for detecting duplicates, over all sessions.
-    pub(crate) applied: u64,
+    pub(crate) window_entries: u64,
     /// Number of bytes that all index entries take in a checkpoint.
-    pub(crate) encoded: u64,
+    pub(crate) encoded_bytes: u64,
     /// Bytes of heap memory that the entries of all chunks, inodes and sessions own.
-    pub(crate) heap: u64,
+    pub(crate) heap_bytes: u64,
     /// Total number of entries in the placement groups' tables of dirty and of pinned inodes.
-    pub(crate) tallies: u64,
+    pub(crate) group_table_entries: u64,
     /// Number of inode entries that have no data, no seal and no unflushed write.
     pub(crate) empty_scopes: u64,
 }
@@ -264,23 +267,23 @@ pub(crate) struct Counters {
 #[derive(Debug)]
 pub(crate) struct Index {
     /// The device blocks that the circular journal occupies.
-    pub(crate) ring: Range<u32>,
+    pub(crate) journal_blocks: Range<u32>,
     pub(crate) node: NodeId,
     pub(crate) chunks: BTreeMap<ChunkKey, Chunk>,
     pub(crate) inodes: BTreeMap<Scope, Inode>,
-    pub(crate) sessions: BTreeMap<SessionId, Window>,
+    pub(crate) sessions: BTreeMap<SessionId, DedupWindow>,
     pub(crate) pg_count: PgCount,
     pub(crate) pgs: Vec<Pg>,
     /// For each journal block that holds live file data, the chunk that the data belongs to.
-    pub(crate) in_journal: BTreeMap<u32, ChunkKey>,
+    pub(crate) live_journal_blocks: BTreeMap<u32, ChunkKey>,
     /// Decides which clean data is evicted first.
     pub(crate) cache: Cache,
     pub(crate) counters: Counters,
-    summaries: Summaries,
-    contents: ContentCache,
+    summaries: ChunkSummaryCache,
+    content_cache: ContentCache,
     /// Data blocks that no extent refers to any more. The store frees them once no running read can
     /// use them.
-    pub(crate) released: Vec<BlockRun>,
+    pub(crate) released_runs: Vec<BlockRun>,
     pub(crate) capture: Option<Capture>,
     pub(crate) pages_per_write: usize,
 }
@@ -288,19 +291,19 @@ pub(crate) struct Index {
 impl Index {
     pub(crate) fn new(ring: Range<u32>, node: NodeId, pg_count: PgCount) -> Self {
         Self {
-            ring,
+            journal_blocks: ring,
             node,
             chunks: BTreeMap::new(),
             inodes: BTreeMap::new(),
             sessions: BTreeMap::new(),
             pg_count,
             pgs: vec![Pg::default(); usize::from(pg_count.total())],
-            in_journal: BTreeMap::new(),
+            live_journal_blocks: BTreeMap::new(),
             cache: Cache::default(),
             counters: Counters::default(),
-            summaries: Summaries::default(),
-            contents: ContentCache::default(),
-            released: Vec::new(),
+            summaries: ChunkSummaryCache::default(),
+            content_cache: ContentCache::default(),
+            released_runs: Vec::new(),
             capture: None,
             pages_per_write: crate::capture::PAGES_PER_WRITE,
         }
@@ -312,8 +315,8 @@ impl Index {
     pub(crate) fn scope_of(&self, key: ChunkKey) -> Scope {
         Scope { inode: key.0, pg: self.pg_of(key) }
     }
-    fn captured(&self) -> u64 {
-        self.capture.as_ref().map_or(0, |c| c.number)
+    fn running_checkpoint_number(&self) -> u64 {
+        self.capture.as_ref().map_or(0, |c| c.checkpoint_number)
     }
     pub(crate) fn chunk_keys_of_inode(&self, inode: InodeId) -> Vec<ChunkKey> {
         self.chunks
@@ -349,20 +352,20 @@ impl Index {
             let all = self.scopes(inode).filter_map(|scope| self.inodes.get(&scope));
             all.map(|i| i.content).max().unwrap_or_default()
         };
-        let known = &self.contents.known[inode.0 as usize % CONTENT_CACHE_ENTRIES];
+        let known = &self.content_cache.entries[inode.0 as usize % CONTENT_CACHE_ENTRIES];
         let (whose, change, content) = known.get();
-        if (whose, change) == (inode, self.contents.changes) {
+        if (whose, change) == (inode, self.content_cache.content_changes) {
             debug_assert_eq!(content, newest(), "each change of a content raises `changes`");
             return content;
         }
         let content = newest();
-        known.set((inode, self.contents.changes, content));
+        known.set((inode, self.content_cache.content_changes, content));
         content
     }
 
     /// Raises the content id (the version of the file's S3 object) of an inode's entry to
     /// `content`, unless the entry has a newer one.
-    pub(crate) fn newer_content(&mut self, id: Scope, content: ContentId) {
+    pub(crate) fn raise_content_id(&mut self, id: Scope, content: ContentId) {
         let newest = self.inode_mut(id).content.max(content);
         self.set_content(id, newest);
     }
@@ -371,31 +374,33 @@ impl Index {
     /// older one.
     pub(crate) fn set_content(&mut self, id: Scope, content: ContentId) {
         let before = std::mem::replace(&mut self.inode_mut(id).content, content);
-        self.contents.changes += u64::from(before != content);
+        self.content_cache.content_changes += u64::from(before != content);
     }
 
     /// Returns the entry of an inode in a placement group for changing, and creates it if it is
     /// missing. A running checkpoint gets the entry's old state first.
     pub(crate) fn inode_mut(&mut self, id: Scope) -> &mut Inode {
-        let number = self.captured();
+        let number = self.running_checkpoint_number();
         if let Some(inode) = self.inodes.get_mut(&id) {
             if let Some(capture) = &mut self.capture
-                && inode.captured != number
+                && inode.saved_in_checkpoint != number
             {
-                capture.inode(id, inode);
-                inode.captured = number;
+                capture.encode_inode(id, inode);
+                inode.saved_in_checkpoint = number;
             }
         } else {
-            self.counters.encoded += crate::capture::INODE_BYTES as u64;
+            self.counters.encoded_bytes += crate::capture::ENCODED_INODE_BYTES as u64;
             self.counters.empty_scopes += 1;
         }
-        self.inodes.entry(id).or_insert_with(|| Inode { captured: number, ..Inode::default() })
+        self.inodes
+            .entry(id)
+            .or_insert_with(|| Inode { saved_in_checkpoint: number, ..Inode::default() })
     }
     /// Changes the lists of an inode's sealed and unflushed write generations with `f`.
-    pub(crate) fn with_extra(&mut self, id: Scope, f: impl FnOnce(&mut InodeExtra)) {
+    pub(crate) fn change_seals_and_marks(&mut self, id: Scope, f: impl FnOnce(&mut InodeExtra)) {
         self.change_inode(id, |inode| {
             f(inode.extra_mut());
-            inode.trim();
+            inode.drop_empty_extra();
         });
     }
     /// Changes the entry of an inode in a placement group with `f`, and updates the index's
@@ -403,111 +408,124 @@ impl Index {
     fn change_inode(&mut self, id: Scope, f: impl FnOnce(&mut Inode)) {
         let measure = |i: &Inode| {
             let encoded = 16 * (i.seals().len() + i.marks().len()) as u64;
-            (encoded, crate::memory::inode_heap(i), u64::from(i.is_empty_scope()))
+            (encoded, crate::memory::inode_heap_bytes(i), u64::from(i.is_empty_scope()))
         };
         let inode = self.inode_mut(id);
         let before = measure(inode);
         f(inode);
         let (after, c) = (measure(inode), &mut self.counters);
-        c.encoded = c.encoded + after.0 - before.0;
-        c.heap = c.heap + after.1 - before.1;
+        c.encoded_bytes = c.encoded_bytes + after.0 - before.0;
+        c.heap_bytes = c.heap_bytes + after.1 - before.1;
         c.empty_scopes = c.empty_scopes + after.2 - before.2;
     }
     pub(crate) fn remove_inode(&mut self, id: Scope) {
         if self.inodes.contains_key(&id) {
-            self.with_extra(id, |e| *e = InodeExtra::default());
+            self.change_seals_and_marks(id, |e| *e = InodeExtra::default());
             let inode = self.inodes.remove(&id);
             assert!(inode.is_some_and(|i| i.chunks == 0), "chunks go before their inode");
-            self.contents.changes += 1;
-            self.counters.encoded -= crate::capture::INODE_BYTES as u64;
+            self.content_cache.content_changes += 1;
+            self.counters.encoded_bytes -= crate::capture::ENCODED_INODE_BYTES as u64;
             self.counters.empty_scopes -= 1;
         }
     }
 
     /// Changes a session's entry of applied writes (its deduplication window) with `f`. Creates the
     /// entry if it is missing.
-    pub(crate) fn session_mut(&mut self, id: SessionId, f: impl FnOnce(&mut Window)) {
-        let number = self.captured();
+    pub(crate) fn session_mut(&mut self, id: SessionId, f: impl FnOnce(&mut DedupWindow)) {
+        let number = self.running_checkpoint_number();
         if let Some(w) = self.sessions.get_mut(&id) {
             if let Some(capture) = &mut self.capture
-                && w.captured != number
+                && w.saved_in_checkpoint != number
             {
-                capture.session(id, w);
-                w.captured = number;
+                capture.encode_session(id, w);
+                w.saved_in_checkpoint = number;
             }
         } else {
             if self.sessions.len() >= SESSIONS_MAX
                 && let Some(idle) =
-                    self.sessions.iter().min_by_key(|(_, w)| w.used).map(|(k, _)| *k)
+                    self.sessions.iter().min_by_key(|(_, w)| w.last_used_in_batch).map(|(k, _)| *k)
             {
                 self.remove_session(idle);
             }
-            self.counters.encoded += crate::capture::SESSION_BYTES as u64;
+            self.counters.encoded_bytes += crate::capture::ENCODED_SESSION_BYTES as u64;
         }
-        let w = self
-            .sessions
-            .entry(id)
-            .or_insert_with(|| Window { captured: number, ..Window::default() });
-        let (before, heap_before) = (w.applied.len() as u64, crate::memory::window_heap(w));
+        let w = self.sessions.entry(id).or_insert_with(|| DedupWindow {
+            saved_in_checkpoint: number,
+            ..DedupWindow::default()
+        });
+        let (before, heap_before) =
+            (w.applied_writes.len() as u64, crate::memory::window_heap_bytes(w));
         f(w);
         // Free unused capacity. Otherwise each session would keep the RAM of its longest list of
         // applied writes, and one access token can have thousands of sessions (R122).
-        if w.applied.capacity() > 4 * w.applied.len().max(8) {
-            w.applied.shrink_to(2 * w.applied.len());
+        if w.applied_writes.capacity() > 4 * w.applied_writes.len().max(8) {
+            w.applied_writes.shrink_to(2 * w.applied_writes.len());
         }
-        let (after, heap_after) = (w.applied.len() as u64, crate::memory::window_heap(w));
-        self.counters.heap = self.counters.heap + heap_after - heap_before;
-        const EACH: u64 = crate::capture::APPLIED_BYTES as u64;
-        self.counters.encoded = self.counters.encoded + EACH * after - EACH * before;
-        self.counters.applied = self.counters.applied + after - before;
+        let (after, heap_after) =
+            (w.applied_writes.len() as u64, crate::memory::window_heap_bytes(w));
+        self.counters.heap_bytes = self.counters.heap_bytes + heap_after - heap_before;
+        const EACH: u64 = crate::capture::APPLIED_WRITE_BYTES as u64;
+        self.counters.encoded_bytes = self.counters.encoded_bytes + EACH * after - EACH * before;
+        self.counters.window_entries = self.counters.window_entries + after - before;
     }
     pub(crate) fn remove_session(&mut self, id: SessionId) {
         if self.sessions.contains_key(&id) {
-            self.session_mut(id, |w| w.applied = Vec::new());
+            self.session_mut(id, |w| w.applied_writes = Vec::new());
             self.sessions.remove(&id);
-            self.counters.encoded -= crate::capture::SESSION_BYTES as u64;
+            self.counters.encoded_bytes -= crate::capture::ENCODED_SESSION_BYTES as u64;
         }
     }
 
     /// Changes a chunk's entry with `f`. Creates the entry if it is missing, and removes it if it
     /// ends up empty. `f` must push the block ranges that it drops; those that no current or pinned
     /// extent uses any more are freed.
-    pub(crate) fn mutate(&mut self, key: ChunkKey, f: impl FnOnce(&mut Chunk, &mut Vec<BlockRun>)) {
-        let number = self.captured();
+    pub(crate) fn change_chunk(
+        &mut self,
+        key: ChunkKey,
+        f: impl FnOnce(&mut Chunk, &mut Vec<BlockRun>),
+    ) {
+        let number = self.running_checkpoint_number();
         let fresh = !self.chunks.contains_key(&key);
         let chunk = self.chunks.entry(key).or_default();
         if fresh {
-            chunk.captured = number;
+            chunk.saved_in_checkpoint = number;
         } else if let Some(capture) = &mut self.capture
-            && chunk.captured != number
+            && chunk.saved_in_checkpoint != number
         {
-            capture.chunk(key, chunk);
-            chunk.captured = number;
+            capture.encode_chunk(key, chunk);
+            chunk.saved_in_checkpoint = number;
         }
         let before = self.summaries.of(key, chunk);
         let mut dropped = Vec::new();
         f(chunk, &mut dropped);
-        chunk.extents.tighten();
-        debug_assert!(chunk.extents.is_sound() && chunk.pins.iter().all(|p| p.extents.is_sound()));
-        if !dropped.is_empty() && (before.pinned || !chunk.pins.is_empty()) {
-            normalise(&mut dropped);
-            dropped = subtract(&dropped, &chunk.runs());
+        chunk.extents.shrink_capacity();
+        debug_assert!(
+            chunk.extents.is_well_formed() && chunk.pins.iter().all(|p| p.extents.is_well_formed())
+        );
+        if !dropped.is_empty() && (before.has_pins || !chunk.pins.is_empty()) {
+            sort_and_merge_runs(&mut dropped);
+            dropped = subtract_runs(&dropped, &chunk.runs());
         }
         let after = chunk.summary();
-        self.summaries.note(key, chunk, after);
-        self.cache.changed(key, &mut chunk.residency, before.clean, after.clean);
-        if self.cache.is_stale(self.chunks.len()) {
+        self.summaries.update_summary(key, chunk, after);
+        self.cache.record_size_change(
+            key,
+            &mut chunk.residency,
+            before.clean_blocks,
+            after.clean_blocks,
+        );
+        if self.cache.needs_sweep(self.chunks.len()) {
             let chunks = &self.chunks;
-            self.cache.sweep(|k| chunks.get(k).map_or(Queue::Out, |c| c.residency.place));
+            self.cache.sweep(|k| chunks.get(k).map_or(Queue::NotQueued, |c| c.residency.queue));
         }
         let gone = self.chunks.get(&key).is_none_or(Chunk::is_empty);
         if gone {
             self.chunks.remove(&key);
         }
         for run in dropped {
-            self.forget(run);
+            self.free_run(run);
         }
-        self.count(key, before, after);
+        self.update_counters(key, before, after);
         if fresh != gone {
             self.change_inode(self.scope_of(key), |inode| {
                 inode.chunks = if fresh { inode.chunks + 1 } else { inode.chunks - 1 };
@@ -517,33 +535,35 @@ impl Index {
 
     /// Whether a range of device blocks lies partly inside the journal and partly outside. A
     /// correct store never writes such a range.
-    pub(crate) fn straddles(&self, run: BlockRun) -> bool {
-        let inside = self.ring.contains(&run.start);
-        inside != self.ring.contains(&run.end().saturating_sub(1))
-            || (!inside && run.start < self.ring.start && run.end() > self.ring.start)
+    pub(crate) fn crosses_journal_boundary(&self, run: BlockRun) -> bool {
+        let inside = self.journal_blocks.contains(&run.start);
+        inside != self.journal_blocks.contains(&run.end().saturating_sub(1))
+            || (!inside
+                && run.start < self.journal_blocks.start
+                && run.end() > self.journal_blocks.start)
     }
 
     /// Adds a chunk that was read from a checkpoint to the index and its counters. Returns `false`
     /// if the chunk is invalid.
     pub(crate) fn load_chunk(&mut self, key: ChunkKey, mut chunk: Chunk) -> bool {
-        let torn = chunk.all_extents().any(|e| self.straddles(e.run()));
+        let torn = chunk.all_extents().any(|e| self.crosses_journal_boundary(e.run()));
         if torn || chunk.is_empty() || self.chunks.contains_key(&key) {
             return false;
         }
-        chunk.extents.tighten();
+        chunk.extents.shrink_capacity();
         let after = chunk.summary();
-        if after.clean > 0 {
-            self.cache.found(key, &mut chunk.residency);
+        if after.clean_blocks > 0 {
+            self.cache.add_recovered_chunk(key, &mut chunk.residency);
         }
         for run in chunk.runs() {
             for b in run.start..run.end() {
-                if self.ring.contains(&b) {
-                    self.in_journal.insert(b, key);
+                if self.journal_blocks.contains(&b) {
+                    self.live_journal_blocks.insert(b, key);
                 }
             }
         }
         self.chunks.insert(key, chunk);
-        self.count(key, Summary::default(), after);
+        self.update_counters(key, ChunkSummary::default(), after);
         self.change_inode(self.scope_of(key), |inode| inode.chunks += 1);
         true
     }
@@ -557,33 +577,37 @@ impl Index {
         }
     }
 
-    fn count(&mut self, key: ChunkKey, before: Summary, after: Summary) {
+    fn update_counters(&mut self, key: ChunkKey, before: ChunkSummary, after: ChunkSummary) {
         let c = &mut self.counters;
-        c.dirty_blocks = c.dirty_blocks + u64::from(after.dirty) - u64::from(before.dirty);
-        c.clean_blocks = c.clean_blocks + u64::from(after.clean) - u64::from(before.clean);
+        c.dirty_blocks =
+            c.dirty_blocks + u64::from(after.dirty_blocks) - u64::from(before.dirty_blocks);
+        c.clean_blocks =
+            c.clean_blocks + u64::from(after.clean_blocks) - u64::from(before.clean_blocks);
         c.extents = c.extents + u64::from(after.extents) - u64::from(before.extents);
-        c.encoded = c.encoded + after.encoded as u64 - before.encoded as u64;
-        c.heap = c.heap + after.heap - before.heap;
+        c.encoded_bytes =
+            c.encoded_bytes + after.encoded_bytes as u64 - before.encoded_bytes as u64;
+        c.heap_bytes = c.heap_bytes + after.heap_bytes - before.heap_bytes;
         let pg = self.pg_of(key);
         let pg = &mut self.pgs[usize::from(pg.0)];
-        pg.dirty_blocks = pg.dirty_blocks + u64::from(after.dirty) - u64::from(before.dirty);
-        let tallies = (pg.dirty.len() + pg.pinned.len()) as u64;
-        tally(&mut pg.dirty, key.0, before.has_dirty, after.has_dirty);
-        tally(&mut pg.pinned, key.0, before.pinned, after.pinned);
-        let now = (pg.dirty.len() + pg.pinned.len()) as u64;
-        self.counters.tallies = self.counters.tallies + now - tallies;
+        pg.dirty_blocks =
+            pg.dirty_blocks + u64::from(after.dirty_blocks) - u64::from(before.dirty_blocks);
+        let tallies = (pg.dirty_chunks_by_inode.len() + pg.pinned_chunks_by_inode.len()) as u64;
+        update_chunk_count(&mut pg.dirty_chunks_by_inode, key.0, before.has_dirty, after.has_dirty);
+        update_chunk_count(&mut pg.pinned_chunks_by_inode, key.0, before.has_pins, after.has_pins);
+        let now = (pg.dirty_chunks_by_inode.len() + pg.pinned_chunks_by_inode.len()) as u64;
+        self.counters.group_table_entries = self.counters.group_table_entries + now - tallies;
     }
 
     /// Frees a range of device blocks that no extent refers to. Data blocks are queued in
     /// `released_runs`; blocks inside the journal just stop being live.
-    pub(crate) fn forget(&mut self, run: BlockRun) {
-        if self.ring.contains(&run.start) {
-            assert!(run.end() <= self.ring.end, "a run is in the journal or not");
+    pub(crate) fn free_run(&mut self, run: BlockRun) {
+        if self.journal_blocks.contains(&run.start) {
+            assert!(run.end() <= self.journal_blocks.end, "a run is in the journal or not");
             for b in run.start..run.end() {
-                self.in_journal.remove(&b);
+                self.live_journal_blocks.remove(&b);
             }
         } else {
-            self.released.push(run);
+            self.released_runs.push(run);
         }
     }
 
@@ -603,7 +627,7 @@ impl Index {
             out.push(Extent {
                 first: (first as usize + at) as u16,
                 tail: BLOCK as u16,
-                location: run.start,
+                device_block: run.start,
                 origin,
                 crcs: crcs[at..at + n].into(),
             });
@@ -617,7 +641,7 @@ impl Index {
     }
 }
 
-fn tally(map: &mut BTreeMap<InodeId, u32>, inode: InodeId, before: bool, after: bool) {
+fn update_chunk_count(map: &mut BTreeMap<InodeId, u32>, inode: InodeId, before: bool, after: bool) {
     match (before, after) {
         (false, true) => *map.entry(inode).or_default() += 1,
         (true, false) => {
@@ -640,13 +664,13 @@ mod tests {
     #[test]
     fn a_run_partly_in_the_journal_is_noticed_wherever_it_lies() {
         let index = Index::new(256..512, NodeId(0), 8.into());
-        let run = |start, blocks| index.straddles(BlockRun { start, blocks });
+        let run = |start, blocks| index.crosses_journal_boundary(BlockRun { start, blocks });
         assert!(run(511, 2) && run(250, 10) && run(250, 300) && run(400, 200));
         assert!(!run(256, 256) && !run(300, 1) && !run(512, 9) && !run(0, 256) && !run(0, 0));
         let extent = Extent {
             first: 0,
             tail: BLOCK as u16,
-            location: 511,
+            device_block: 511,
             origin: Origin::Dirty(Generation(1)),
             crcs: [1, 2].into(),
         };

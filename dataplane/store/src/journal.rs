@@ -1,4 +1,5 @@
-//! The journal ring: batches of records, chained by checksum, one write each (docs/change/FORMAT.md §4).
+//! The journal ring: batches of records, chained by checksum, one write each (docs/change/FORMAT.md
+//! §4).
 //!
 //! Positions are virtual page numbers that only grow. The ring page is the position modulo the
 //! ring's size. A journal batch never wraps: if it doesn't fit before the ring's end, it starts at
@@ -25,10 +26,10 @@ const _: () = assert!(BATCH_PAGES_MAX as usize * BLOCK == 1 << 20);
 pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
     /// The header checksum of the previous journal batch, which chains the batches together.
-    pub(crate) previous: u32,
+    pub(crate) previous_header_crc: u32,
     /// The page of the circular journal that the batch was written for. It lets recovery detect a
     /// misdirected write.
-    pub(crate) page: u32,
+    pub(crate) ring_page: u32,
     pub(crate) record_bytes: u32,
     pub(crate) records: u32,
     pub(crate) data_pages: u32,
@@ -48,8 +49,8 @@ impl BatchHeader {
         b.u32(FORMAT_VERSION);
         b.u128(store);
         b.u64(self.sequence);
-        b.u32(self.previous);
-        b.u32(self.page);
+        b.u32(self.previous_header_crc);
+        b.u32(self.ring_page);
         b.u32(self.record_bytes);
         b.u32(self.records);
         b.u32(self.data_pages);
@@ -68,8 +69,8 @@ impl BatchHeader {
         }
         let h = Self {
             sequence: r.u64()?,
-            previous: r.u32()?,
-            page: r.u32()?,
+            previous_header_crc: r.u32()?,
+            ring_page: r.u32()?,
             record_bytes: r.u32()?,
             records: r.u32()?,
             data_pages: r.u32()?,
@@ -88,18 +89,18 @@ impl BatchHeader {
 
 /// A record that is appended to the journal but not yet part of a batch.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct WaitingRecord {
     pub(crate) ticket: Ticket,
     pub(crate) record: Record,
-    pub(crate) in_journal: Vec<u8>,
-    pub(crate) encoded: usize,
-    pub(crate) urgent: bool,
+    pub(crate) in_journal_data: Vec<u8>,
+    pub(crate) encoded_bytes: usize,
+    pub(crate) is_urgent: bool,
     pub(crate) needs_sync: bool,
 }
 
 /// The journal batch that is being written to the device.
 #[derive(Debug)]
-pub(crate) struct InFlight {
+pub(crate) struct InFlightBatch {
     pub(crate) sequence: u64,
     pub(crate) entries: Vec<(Ticket, Record)>,
     end: u64,
@@ -109,16 +110,16 @@ pub(crate) struct InFlight {
 /// A position in the journal, with the sequence number and the chained checksum that the next batch
 /// must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Position {
+pub(crate) struct JournalPosition {
     pub(crate) at: u64,
     pub(crate) sequence: u64,
-    pub(crate) previous: u32,
+    pub(crate) previous_header_crc: u32,
 }
 
 /// The kind of a journal record, which decides how full the journal may be when the record is
 /// appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Share {
+pub(crate) enum JournalQuota {
     /// Client writes and cache fills may use three quarters of the journal.
     Data,
     /// Control records may use seven eighths of the journal, so that flushes continue while writers
@@ -131,7 +132,7 @@ pub(crate) enum Share {
 
 #[derive(Debug)]
 pub(crate) struct Journal {
-    store: u128,
+    store_id: u128,
     /// The device block at which the journal begins.
     first_block: u32,
     /// The size of the circular journal, in pages of 4 KiB.
@@ -142,12 +143,12 @@ pub(crate) struct Journal {
     /// The position of the next free journal page.
     head: u64,
     /// The journal position after the last durable batch.
-    pub(crate) applied: Position,
-    pub(crate) waiting: VecDeque<Entry>,
+    pub(crate) applied_position: JournalPosition,
+    pub(crate) waiting_records: VecDeque<WaitingRecord>,
     waiting_record_bytes: usize,
     waiting_data_pages: u32,
-    pub(crate) in_flight: Option<InFlight>,
-    urgent: usize,
+    pub(crate) in_flight: Option<InFlightBatch>,
+    urgent_records: usize,
     next_ticket: u64,
     pub(crate) batches: u64,
     /// Number of records in all batches that were completed since the store was opened.
@@ -157,22 +158,27 @@ pub(crate) struct Journal {
 impl Journal {
     /// Creates the state of a recovered journal, which has live data from position `tail` on and
     /// whose replay ended at `applied`.
-    pub(crate) fn new(geometry: &Geometry, store: u128, tail: u64, applied: Position) -> Self {
+    pub(crate) fn new(
+        geometry: &Geometry,
+        store: u128,
+        tail: u64,
+        applied: JournalPosition,
+    ) -> Self {
         let pages = (geometry.journal_bytes / BLOCK as u64) as u32;
         assert!(applied.at >= tail && applied.at - tail <= u64::from(pages), "the ring's bounds");
         Self {
-            store,
+            store_id: store,
             first_block: (geometry.journal_start() / BLOCK as u64) as u32,
             pages,
             batch_pages_max: (pages / 16).min(BATCH_PAGES_MAX),
             tail,
             head: applied.at,
-            applied,
-            waiting: VecDeque::new(),
+            applied_position: applied,
+            waiting_records: VecDeque::new(),
             waiting_record_bytes: 0,
             waiting_data_pages: 0,
             in_flight: None,
-            urgent: 0,
+            urgent_records: 0,
             next_ticket: 1,
             batches: 0,
             records: 0,
@@ -210,28 +216,28 @@ impl Journal {
     }
     /// Returns the journal position at which a batch of `pages` pages starts, if the next free
     /// position is `at`.
-    pub(crate) fn place(&self, at: u64, pages: u32) -> u64 {
-        place(at, pages, self.pages)
+    pub(crate) fn batch_start(&self, at: u64, pages: u32) -> u64 {
+        batch_start_position(at, pages, self.pages)
     }
 
     /// Whether a record with `data_pages` pages of file data fits into the part of the journal that
     /// its kind may use.
-    pub(crate) fn has_room(&self, share: Share, data_pages: u32) -> bool {
+    pub(crate) fn has_room(&self, share: JournalQuota, data_pages: u32) -> bool {
         let limit = match share {
-            Share::Data => self.pages / 4 * 3,
-            Share::Control => self.pages / 8 * 7,
-            Share::Internal => self.pages,
+            JournalQuota::Data => self.pages / 4 * 3,
+            JournalQuota::Control => self.pages / 8 * 7,
+            JournalQuota::Internal => self.pages,
         };
         self.projected_pages() + data_pages < limit
     }
     /// Returns the number of records that are not in a batch yet, and how many of them a caller
     /// waits for.
     pub(crate) fn waiting_counts(&self) -> (usize, usize) {
-        (self.waiting.len(), self.urgent)
+        (self.waiting_records.len(), self.urgent_records)
     }
     /// Whether too many records wait for a batch.
-    pub(crate) fn backlogged(&self) -> bool {
-        self.waiting_pages() > 4 * self.batch_pages_max || self.waiting.len() > 16_384
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.waiting_pages() > 4 * self.batch_pages_max || self.waiting_records.len() > 16_384
     }
     fn waiting_pages(&self) -> u32 {
         self.waiting_data_pages + self.waiting_record_bytes.div_ceil(BLOCK) as u32
@@ -253,7 +259,7 @@ impl Journal {
     }
 
     /// Returns the ticket of the record that was appended last.
-    pub(crate) fn newest(&self) -> Ticket {
+    pub(crate) fn newest_ticket(&self) -> Ticket {
         Ticket(self.next_ticket - 1)
     }
 
@@ -276,22 +282,29 @@ impl Journal {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         self.waiting_record_bytes += encoded;
-        self.urgent += usize::from(urgent);
+        self.urgent_records += usize::from(urgent);
         self.waiting_data_pages += (in_journal.len() / BLOCK) as u32;
-        self.waiting.push_back(Entry { ticket, record, in_journal, encoded, urgent, needs_sync });
+        self.waiting_records.push_back(WaitingRecord {
+            ticket,
+            record,
+            in_journal_data: in_journal,
+            encoded_bytes: encoded,
+            is_urgent: urgent,
+            needs_sync,
+        });
         ticket
     }
 
     /// Builds the next journal batch from as many queued records as fit. `None` if a batch is in
     /// flight, no record is queued, or the journal has no room.
-    pub(crate) fn take(&mut self) -> Option<JournalBatch> {
-        if self.in_flight.is_some() || self.waiting.is_empty() {
+    pub(crate) fn take_batch(&mut self) -> Option<JournalBatch> {
+        if self.in_flight.is_some() || self.waiting_records.is_empty() {
             return None;
         }
         let (mut count, mut record_bytes, mut data_pages) = (0usize, 0usize, 0u32);
-        for e in &self.waiting {
-            let bytes = record_bytes + e.encoded;
-            let data = data_pages + (e.in_journal.len() / BLOCK) as u32;
+        for e in &self.waiting_records {
+            let bytes = record_bytes + e.encoded_bytes;
+            let data = data_pages + (e.in_journal_data.len() / BLOCK) as u32;
             let pages = (BATCH_HEADER_BYTES + bytes).div_ceil(BLOCK) as u32 + data;
             if pages > self.batch_pages_max {
                 break;
@@ -300,7 +313,7 @@ impl Journal {
         }
         let record_pages = (BATCH_HEADER_BYTES + record_bytes).div_ceil(BLOCK) as u32;
         let pages = record_pages + data_pages;
-        let start = self.place(self.head, pages);
+        let start = self.batch_start(self.head, pages);
         if start + u64::from(pages) - self.tail > u64::from(self.pages) {
             return None;
         }
@@ -309,21 +322,21 @@ impl Journal {
         let mut data_at = record_pages;
         let mut sync = false;
         let mut entries = Vec::with_capacity(count);
-        for mut e in self.waiting.drain(..count) {
+        for mut e in self.waiting_records.drain(..count) {
             if let Record::Write(w) = &mut e.record
                 && w.in_journal
             {
-                let blocks = (e.in_journal.len() / BLOCK) as u32;
+                let blocks = (e.in_journal_data.len() / BLOCK) as u32;
                 w.runs = vec![BlockRun {
                     start: self.first_block + (start % u64::from(self.pages)) as u32 + data_at,
                     blocks,
                 }];
-                bytes[data_at as usize * BLOCK..][..e.in_journal.len()]
-                    .copy_from_slice(&e.in_journal);
+                bytes[data_at as usize * BLOCK..][..e.in_journal_data.len()]
+                    .copy_from_slice(&e.in_journal_data);
                 data_at += blocks;
             }
             sync |= e.needs_sync;
-            self.urgent -= usize::from(e.urgent);
+            self.urgent_records -= usize::from(e.is_urgent);
             e.record.encode(&mut records);
             entries.push((e.ticket, e.record));
         }
@@ -331,24 +344,24 @@ impl Journal {
         assert_eq!(data_at, pages);
         self.waiting_record_bytes -= record_bytes;
         self.waiting_data_pages -= data_pages;
-        let sequence = self.applied.sequence;
+        let sequence = self.applied_position.sequence;
         let header = BatchHeader {
             sequence,
-            previous: self.applied.previous,
-            page: self.ring_page(start),
+            previous_header_crc: self.applied_position.previous_header_crc,
+            ring_page: self.ring_page(start),
             record_bytes: record_bytes as u32,
             records: count as u32,
             data_pages,
             records_crc: crc32c(&records),
         }
-        .encode(self.store);
+        .encode(self.store_id);
         bytes[..BATCH_HEADER_BYTES].copy_from_slice(&header);
         bytes[BATCH_HEADER_BYTES..][..record_bytes].copy_from_slice(&records);
         let crc = u32::from_le_bytes(header[60..].try_into().expect("four bytes"));
-        assert!(BatchHeader::decode(&bytes, self.store).is_some(), "a written header is valid");
+        assert!(BatchHeader::decode(&bytes, self.store_id).is_some(), "a written header is valid");
         let end = start + u64::from(pages);
         self.head = end;
-        self.in_flight = Some(InFlight { sequence, entries, end, crc });
+        self.in_flight = Some(InFlightBatch { sequence, entries, end, crc });
         Some(JournalBatch {
             id: BatchId(sequence),
             offset: u64::from(self.block_of(start)) * BLOCK as u64,
@@ -359,9 +372,13 @@ impl Journal {
     }
 
     /// Records that the journal batch in flight is durable, and returns that batch.
-    pub(crate) fn complete(&mut self) -> Option<InFlight> {
+    pub(crate) fn complete_batch(&mut self) -> Option<InFlightBatch> {
         let done = self.in_flight.take()?;
-        self.applied = Position { at: done.end, sequence: done.sequence + 1, previous: done.crc };
+        self.applied_position = JournalPosition {
+            at: done.end,
+            sequence: done.sequence + 1,
+            previous_header_crc: done.crc,
+        };
         self.batches += 1;
         self.records += done.entries.len() as u64;
         Some(done)
@@ -369,14 +386,17 @@ impl Journal {
 
     /// Frees the journal pages before position `tail` for reuse.
     pub(crate) fn release_to(&mut self, tail: u64) {
-        assert!(tail >= self.tail && tail <= self.applied.at, "the tail only moves forward");
+        assert!(
+            tail >= self.tail && tail <= self.applied_position.at,
+            "the tail only moves forward"
+        );
         self.tail = tail;
     }
 }
 
 /// Returns the position at which a journal batch of `pages` pages starts: `at`, or the next
 /// wrap-around if the batch would cross the end of the circular journal.
-pub(crate) fn place(at: u64, pages: u32, ring: u32) -> u64 {
+pub(crate) fn batch_start_position(at: u64, pages: u32, ring: u32) -> u64 {
     let page = at % u64::from(ring);
     if page + u64::from(pages) <= u64::from(ring) { at } else { at + u64::from(ring) - page }
 }
@@ -421,19 +441,19 @@ mod tests {
 
     #[test]
     fn a_batch_never_crosses_the_rings_end() {
-        assert_eq!(place(0, 10, 10), 0);
-        assert_eq!(place(3, 7, 10), 3);
-        assert_eq!(place(4, 7, 10), 10);
-        assert_eq!(place(19, 2, 10), 20);
-        assert_eq!(place(20, 10, 10), 20);
+        assert_eq!(batch_start_position(0, 10, 10), 0);
+        assert_eq!(batch_start_position(3, 7, 10), 3);
+        assert_eq!(batch_start_position(4, 7, 10), 10);
+        assert_eq!(batch_start_position(19, 2, 10), 20);
+        assert_eq!(batch_start_position(20, 10, 10), 20);
     }
 
     #[test]
     fn headers_of_other_stores_or_with_flipped_bits_are_not_ours() {
         let h = BatchHeader {
             sequence: 1,
-            previous: 2,
-            page: 3,
+            previous_header_crc: 2,
+            ring_page: 3,
             record_bytes: 4,
             records: 5,
             data_pages: 6,

@@ -8,13 +8,13 @@
 use crate::extent::{Extent, ExtentList};
 use crate::index::{Chunk, ChunkKey, Index, Inode, Pin};
 use crate::types::Scope;
-use crate::window::{Applied, Window};
+use crate::window::{AppliedWrite, DedupWindow};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::mem::size_of;
 
 /// Returns the heap memory that glibc uses for an allocation of `bytes`: it adds a header of 8
 /// bytes, rounds up to a multiple of 16, and takes at least 32.
-pub(crate) const fn block(bytes: usize) -> u64 {
+pub(crate) const fn allocation_bytes(bytes: usize) -> u64 {
     if bytes == 0 {
         return 0;
     }
@@ -26,63 +26,67 @@ pub(crate) const fn block(bytes: usize) -> u64 {
 /// for eleven entries. With growing keys, such as inode numbers, a node has seven entries, one of
 /// which is in its parent. With random keys it has more than eight. The estimate assumes seven and
 /// a half.
-const fn tree(entry: usize) -> u64 {
-    let leaf = block(11 * entry + 16);
-    let inner = block(11 * entry + 16 + 12 * 8);
+const fn btree_entry_bytes(entry: usize) -> u64 {
+    let leaf = allocation_bytes(11 * entry + 16);
+    let inner = allocation_bytes(11 * entry + 16 + 12 * 8);
     (leaf + inner / 7) * 2 / 15
 }
 
-const CHUNK: u64 = tree(size_of::<(ChunkKey, Chunk)>());
-pub(crate) const INODE: u64 = tree(size_of::<(Scope, Inode)>());
-const SESSION: u64 = tree(size_of::<(SessionId, Window)>());
-const TALLY: u64 = tree(size_of::<InodeId>() + size_of::<u32>());
+const CHUNK_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<(ChunkKey, Chunk)>());
+pub(crate) const INODE_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<(Scope, Inode)>());
+const SESSION_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<(SessionId, DedupWindow)>());
+const GROUP_TABLE_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<InodeId>() + size_of::<u32>());
 // Add a quarter for the tree of live journal blocks: its entries are added and removed in ranges,
 // which leaves its nodes emptier than in a growing tree.
-const IN_JOURNAL: u64 = tree(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
+const JOURNAL_BLOCK_ENTRY_BYTES: u64 =
+    btree_entry_bytes(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
 
 /// Returns the heap bytes that an extent's checksums take.
-pub(crate) fn extent_heap(e: &Extent) -> u64 {
-    block(e.crcs.len() * 4)
+pub(crate) fn extent_heap_bytes(e: &Extent) -> u64 {
+    allocation_bytes(e.crcs.len() * 4)
 }
 
-fn list(l: &ExtentList) -> u64 {
-    block(l.0.capacity() * size_of::<Extent>())
+fn extent_list_heap_bytes(l: &ExtentList) -> u64 {
+    allocation_bytes(l.0.capacity() * size_of::<Extent>())
 }
 
 /// Returns the heap bytes that a chunk's entry owns, without the checksums of its current extents.
-pub(crate) fn chunk_heap(c: &Chunk) -> u64 {
-    list(&c.extents)
-        + block(c.pins.capacity() * size_of::<Pin>())
+pub(crate) fn chunk_heap_bytes(c: &Chunk) -> u64 {
+    extent_list_heap_bytes(&c.extents)
+        + allocation_bytes(c.pins.capacity() * size_of::<Pin>())
         + c.pins
             .iter()
-            .map(|p| list(&p.extents) + p.extents.0.iter().map(extent_heap).sum::<u64>())
+            .map(|p| {
+                extent_list_heap_bytes(&p.extents)
+                    + p.extents.0.iter().map(extent_heap_bytes).sum::<u64>()
+            })
             .sum::<u64>()
 }
 
 /// Returns the heap bytes that an inode's entry owns.
-pub(crate) fn inode_heap(i: &Inode) -> u64 {
+pub(crate) fn inode_heap_bytes(i: &Inode) -> u64 {
     let each = size_of::<(ebb_dataplane_protocol::Generation, u64)>();
     i.extra.as_ref().map_or(0, |x| {
-        block(size_of_val(&**x))
-            + block(x.seals.capacity() * each)
-            + block(x.marks.capacity() * each)
+        allocation_bytes(size_of_val(&**x))
+            + allocation_bytes(x.seals.capacity() * each)
+            + allocation_bytes(x.marks.capacity() * each)
     })
 }
 
 /// Returns the heap bytes that a session's list of applied writes takes.
-pub(crate) fn window_heap(w: &Window) -> u64 {
-    block(w.applied.capacity() * size_of::<Applied>())
+pub(crate) fn window_heap_bytes(w: &DedupWindow) -> u64 {
+    allocation_bytes(w.applied_writes.capacity() * size_of::<AppliedWrite>())
 }
 
 impl Index {
     /// Returns an estimate of the RAM that the index uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.counters.heap
-            + self.chunks.len() as u64 * CHUNK
-            + self.inodes.len() as u64 * INODE
-            + self.sessions.len() as u64 * SESSION
-            + self.counters.tallies * TALLY
-            + self.in_journal.len() as u64 * IN_JOURNAL
+        self.counters.heap_bytes
+            + self.chunks.len() as u64 * CHUNK_ENTRY_BYTES
+            + self.inodes.len() as u64 * INODE_ENTRY_BYTES
+            + self.sessions.len() as u64 * SESSION_ENTRY_BYTES
+            + self.counters.group_table_entries * GROUP_TABLE_ENTRY_BYTES
+            + self.live_journal_blocks.len() as u64 * JOURNAL_BLOCK_ENTRY_BYTES
             + self.cache.memory_bytes()
     }
 }

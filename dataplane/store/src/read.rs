@@ -52,13 +52,13 @@ impl Store {
                 let found = |p: &&ReadPiece| matches!(p.source, PieceSource::Device { .. });
                 if let (Some(a), Some(b)) = (pieces.iter().find(found), pieces.iter().rfind(found))
                 {
-                    self.index.cache.read(&mut c.residency, a.blocks.start, b.blocks.end);
+                    self.index.cache.record_read(&mut c.residency, a.blocks.start, b.blocks.end);
                 }
                 pieces
             }
             None => list_pieces(&ExtentList::default(), None, chunk, blocks, base),
         };
-        self.guarded(pieces)
+        self.plan_with_guard(pieces)
     }
 
     /// Plans a read of a chunk as it was when a write generation was sealed: its pinned dirty
@@ -84,7 +84,7 @@ impl Store {
             }
             None => list_pieces(&empty, None, chunk, blocks, base),
         };
-        Some(self.guarded(pieces))
+        Some(self.plan_with_guard(pieces))
     }
 
     /// Returns the next blocks, at most `blocks`, that the scrub should read and compare with their
@@ -99,7 +99,7 @@ impl Store {
                     let end = e.blocks().min(first.saturating_add(blocks));
                     (first < end).then(|| {
                         let crcs = e.crcs[first as usize..end as usize].to_vec();
-                        let offset = u64::from(e.location + first) * BLOCK as u64;
+                        let offset = u64::from(e.device_block + first) * BLOCK as u64;
                         (n, (offset, crcs, e.origin.is_dirty(), end))
                     })
                 })?;
@@ -107,12 +107,12 @@ impl Store {
             })?;
         let (offset, crcs, dirty, block) = piece;
         let next = ScrubAt { key: (inode, chunk), extent, block };
-        Some(ScrubPiece { inode, chunk, offset, crcs, dirty, next, guard: self.guard() })
+        Some(ScrubPiece { inode, chunk, offset, crcs, dirty, next, guard: self.new_read_guard() })
     }
 
-    pub(crate) fn guarded(&mut self, pieces: Vec<ReadPiece>) -> ReadPlan {
+    pub(crate) fn plan_with_guard(&mut self, pieces: Vec<ReadPiece>) -> ReadPlan {
         let on_device = pieces.iter().any(|p| matches!(p.source, PieceSource::Device { .. }));
-        let guard = on_device.then(|| self.guard());
+        let guard = on_device.then(|| self.new_read_guard());
         ReadPlan { pieces, guard }
     }
 }
@@ -167,7 +167,7 @@ pub(crate) fn list_pieces(
                     tail = tail.min(valid_tail(stop - 1));
                 }
                 PieceSource::Device {
-                    offset: u64::from(e.location + a as u32) * BLOCK as u64,
+                    offset: u64::from(e.device_block + a as u32) * BLOCK as u64,
                     crcs: e.crcs[a..b].to_vec(),
                     tail_valid: tail,
                     dirty: !clean,

@@ -1,7 +1,8 @@
 //! Journal records. Each describes a mutation independently of the index's current state. The same
 //! records applied in the same order to the same state give the same state: recovery is a replay.
 //!
-//! Layout in docs/change/FORMAT.md §4.3: `u8 type, u8 0, u16 0, u32 body bytes, body`, padded to 8 bytes.
+//! Layout in docs/change/FORMAT.md §4.3: `u8 type, u8 0, u16 0, u32 body bytes, body`, padded to 8
+//! bytes.
 
 use crate::codec::{Put, Reader};
 use crate::extent::{BlockRun, Extent, ExtentList};
@@ -18,10 +19,10 @@ use ebb_dataplane_protocol::{
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
 /// Maximum number of deduplication entries that the journal record of one copied chunk may carry,
 /// so that it fits into a batch.
-pub(crate) const ENTRIES_MAX: usize = 20_000;
+pub(crate) const COPY_WINDOW_ENTRIES_MAX: usize = 20_000;
 /// Maximum number of block ranges that one `Relocate` record moves from the journal to the data
 /// area.
-pub(crate) const MOVES_MAX: usize = 256;
+pub(crate) const MOVES_PER_RECORD_MAX: usize = 256;
 
 /// The journal record of a client's write to a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +58,7 @@ pub(crate) struct FillRecord {
 /// The relocation of `blocks` contiguous device blocks from block number `from` to block number
 /// `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Move {
+pub(crate) struct BlockMove {
     pub(crate) from: u32,
     pub(crate) to: u32,
     pub(crate) blocks: u32,
@@ -122,7 +123,7 @@ pub(crate) enum Record {
     Relocate {
         inode: InodeId,
         chunk: ChunkIndex,
-        moves: Vec<Move>,
+        moves: Vec<BlockMove>,
     },
     Node {
         node: NodeId,
@@ -183,7 +184,7 @@ fn get_scope(r: &mut Reader<'_>) -> Option<Scope> {
     Some(Scope { inode, pg: PgId(u16::try_from(r.u64()?).ok()?) })
 }
 
-fn put_entry(out: &mut Vec<u8>, e: &WindowEntry) {
+fn put_window_entry(out: &mut Vec<u8>, e: &WindowEntry) {
     [e.session.0, e.below.0, e.sequence.0, e.generation.0, e.inode.0]
         .iter()
         .for_each(|v| out.u64(*v));
@@ -191,7 +192,7 @@ fn put_entry(out: &mut Vec<u8>, e: &WindowEntry) {
     out.u32(0);
 }
 
-fn get_entry(r: &mut Reader<'_>) -> Option<WindowEntry> {
+fn get_window_entry(r: &mut Reader<'_>) -> Option<WindowEntry> {
     let (session, below) = (SessionId(r.u64()?), Sequence(r.u64()?));
     let (sequence, generation) = (Sequence(r.u64()?), Generation(r.u64()?));
     let (inode, chunk) = (InodeId(r.u64()?), ChunkIndex(r.u32()?));
@@ -213,7 +214,7 @@ fn get_runs(r: &mut Reader<'_>) -> Option<(Vec<BlockRun>, Box<[u32]>)> {
         runs.push(run);
     }
     let crcs = r.u32s(usize::from(blocks))?;
-    (crate::extent::total(&runs) == u32::from(blocks)).then_some((runs, crcs))
+    (crate::extent::total_blocks(&runs) == u32::from(blocks)).then_some((runs, crcs))
 }
 
 impl Record {
@@ -264,13 +265,13 @@ impl Record {
         out.u8(0);
         out.u16(0);
         out.u32(0);
-        self.body(out);
+        self.encode_body(out);
         let body = out.len() - start - RECORD_HEADER_BYTES;
         out[start + 4..start + 8].copy_from_slice(&(body as u32).to_le_bytes());
         out.resize(start + (out.len() - start).next_multiple_of(8), 0);
     }
 
-    fn body(&self, out: &mut Vec<u8>) {
+    fn encode_body(&self, out: &mut Vec<u8>) {
         match self {
             Record::Write(w) => {
                 out.u64(w.inode.0);
@@ -352,7 +353,7 @@ impl Record {
                 out.u64(epoch.0);
                 out.u32(u32::from(pg.0));
                 out.u32(entries.len() as u32);
-                entries.iter().for_each(|e| put_entry(out, e));
+                entries.iter().for_each(|e| put_window_entry(out, e));
             }
             Record::CopyList(c) => {
                 out.u64(c.inode.0);
@@ -365,7 +366,7 @@ impl Record {
                 out.u64(c.pin.map_or(0, |g| g.0));
                 c.pins_left.iter().flatten().for_each(|g| out.u64(g.0));
                 out.u32(c.windows.as_ref().map_or(u32::MAX, |w| w.len() as u32));
-                c.windows.iter().flatten().for_each(|e| put_entry(out, e));
+                c.windows.iter().flatten().for_each(|e| put_window_entry(out, e));
                 c.extents.iter().for_each(|e| e.encode(out));
             }
             Record::CopyScope { pg, state } => {
@@ -485,12 +486,12 @@ impl Record {
             }
             15 => {
                 let (inode, chunk, n) = (inode(r)?, ChunkIndex(r.u32()?), r.u32()? as usize);
-                if n > MOVES_MAX {
+                if n > MOVES_PER_RECORD_MAX {
                     return None;
                 }
                 let mut moves = Vec::with_capacity(n);
                 for _ in 0..n {
-                    let m = Move { from: r.u32()?, to: r.u32()?, blocks: r.u32()? };
+                    let m = BlockMove { from: r.u32()?, to: r.u32()?, blocks: r.u32()? };
                     m.from.checked_add(m.blocks)?;
                     m.to.checked_add(m.blocks)?;
                     moves.push(m);
@@ -507,7 +508,7 @@ impl Record {
                 }
                 let mut entries = Vec::with_capacity(n);
                 for _ in 0..n {
-                    entries.push(get_entry(r)?);
+                    entries.push(get_window_entry(r)?);
                 }
                 Record::Windows { pg, epoch, entries }
             }
@@ -526,11 +527,11 @@ impl Record {
                 };
                 let windows = match r.u32()? {
                     u32::MAX => None,
-                    n if n as usize > ENTRIES_MAX => return None,
-                    n => Some((0..n).map(|_| get_entry(r)).collect::<Option<Vec<_>>>()?),
+                    n if n as usize > COPY_WINDOW_ENTRIES_MAX => return None,
+                    n => Some((0..n).map(|_| get_window_entry(r)).collect::<Option<Vec<_>>>()?),
                 };
                 let extents = (0..n).map(|_| Extent::decode(r)).collect::<Option<Vec<Extent>>>()?;
-                ExtentList(extents.clone()).is_sound().then_some(())?;
+                ExtentList(extents.clone()).is_well_formed().then_some(())?;
                 Record::CopyList(CopyList { inode, chunk, pin, extents, pins_left, windows })
             }
             23 => {
@@ -560,7 +561,7 @@ mod tests {
     #[test]
     fn a_move_past_the_last_block_number_is_no_record() {
         for (from, to) in [(u32::MAX, 1), (1, u32::MAX)] {
-            let moves = vec![Move { from, to, blocks: 2 }];
+            let moves = vec![BlockMove { from, to, blocks: 2 }];
             let record = Record::Relocate { inode: InodeId(1), chunk: ChunkIndex(0), moves };
             let mut bytes = Vec::new();
             record.encode(&mut bytes);
@@ -625,7 +626,7 @@ mod tests {
             Record::Freeze { pg: PgId(1), epoch: PgEpoch(2) },
             Record::Thaw { pg: PgId(1), epoch: PgEpoch(2) },
             Record::Release { pg: PgId(1), epoch: PgEpoch(2) },
-            Record::Relocate { inode, chunk, moves: vec![Move { from: 1, to: 2, blocks: 3 }] },
+            Record::Relocate { inode, chunk, moves: vec![BlockMove { from: 1, to: 2, blocks: 3 }] },
             Record::Node { node: NodeId(3) },
             Record::ForgetEmptyScopes,
             Record::Windows {
@@ -648,7 +649,7 @@ mod tests {
                 extents: vec![Extent {
                     first: 3,
                     tail: 4096,
-                    location: 77,
+                    device_block: 77,
                     origin: crate::extent::Origin::Dirty(generation),
                     crcs: [4, 5].into(),
                 }],

@@ -10,9 +10,10 @@ use crate::error::{FormatError, GeometryError, OpenError};
 use crate::geometry::{Geometry, HEAD_BYTES, Identity};
 use crate::index::Index;
 use crate::journal::{
-    BATCH_HEADER_BYTES, BATCH_PAGES_MAX, BatchHeader, Journal, Position, decode_batch, place,
+    BATCH_HEADER_BYTES, BATCH_PAGES_MAX, BatchHeader, Journal, JournalPosition,
+    batch_start_position, decode_batch,
 };
-use crate::superblock::{Copy, Superblock, choose};
+use crate::superblock::{Copy, Superblock, choose_superblock};
 use crate::types::BLOCK;
 use ebb_dataplane_protocol::ClusterId;
 use std::ops::Range;
@@ -25,9 +26,9 @@ pub fn format(geometry: Geometry, identity: Identity) -> Result<Vec<DeviceWrite>
         let (what, found, rule) = ("pg_count", 0, "at least 1");
         return Err(GeometryError::Bad { what, found, rule });
     }
-    let index = Index::new(ring_of(&geometry), identity.node, identity.pg_count);
+    let index = Index::new(journal_blocks_of(&geometry), identity.node, identity.pg_count);
     let number = 1;
-    let bytes = crate::capture::empty(number, identity.store, &index);
+    let bytes = crate::capture::empty_checkpoint(number, identity.store, &index);
     let superblock = Superblock {
         geometry,
         identity,
@@ -36,7 +37,7 @@ pub fn format(geometry: Geometry, identity: Identity) -> Result<Vec<DeviceWrite>
         replay_page: 0,
         live_pages: 0,
         replay_sequence: 1,
-        replay_previous: 0,
+        replay_previous_crc: 0,
     };
     let mut out = vec![DeviceWrite { offset: geometry.checkpoint_start(1), bytes }];
     out.extend(
@@ -71,9 +72,9 @@ pub fn identify(device: &mut dyn OpenDevice) -> Result<Identity, OpenError> {
     Ok(read_superblocks(device)?.0.identity)
 }
 
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredStore {
     pub(crate) superblock: Superblock,
-    pub(crate) copies: Vec<(u64, Copy)>,
+    pub(crate) superblock_copies: Vec<(u64, Copy)>,
     pub(crate) index: Index,
     pub(crate) alloc: Allocator,
     pub(crate) journal: Journal,
@@ -84,7 +85,7 @@ fn io(doing: &'static str) -> impl Fn(std::io::Error) -> OpenError {
     move |source| OpenError::Io { doing, source }
 }
 
-fn ring_of(geometry: &Geometry) -> Range<u32> {
+fn journal_blocks_of(geometry: &Geometry) -> Range<u32> {
     let start = (geometry.journal_start() / BLOCK as u64) as u32;
     start..start + (geometry.journal_bytes / BLOCK as u64) as u32
 }
@@ -123,7 +124,7 @@ fn read_superblocks(
             return Err(OpenError::Shorter { found: len, expected: s.geometry.device_bytes });
         }
     }
-    let chosen = choose(&copies.iter().map(|c| c.1).collect::<Vec<_>>())?;
+    let chosen = choose_superblock(&copies.iter().map(|c| c.1).collect::<Vec<_>>())?;
     Ok((chosen, copies))
 }
 
@@ -132,7 +133,7 @@ fn read_superblocks(
 pub(crate) fn recover(
     device: &mut dyn OpenDevice,
     cluster: Option<ClusterId>,
-) -> Result<Recovered, OpenError> {
+) -> Result<RecoveredStore, OpenError> {
     device.sync().map_err(io("syncing writes of an earlier process"))?;
     let (superblock, copies) = read_superblocks(device)?;
     if let Some(expected) = cluster
@@ -142,22 +143,22 @@ pub(crate) fn recover(
     }
     let geometry = superblock.geometry;
     let identity = superblock.identity;
-    let mut index = Index::new(ring_of(&geometry), identity.node, identity.pg_count);
+    let mut index = Index::new(journal_blocks_of(&geometry), identity.node, identity.pg_count);
     load_checkpoint(device, &superblock, &mut index)?;
-    let (tail, position, batches) = replay(device, &superblock, &mut index)?;
-    index.released.clear();
+    let (tail, position, batches) = replay_journal(device, &superblock, &mut index)?;
+    index.released_runs.clear();
     let journal = Journal::new(&geometry, identity.store, tail, position);
-    let alloc = rebuild(&geometry, &index, &journal)?;
-    Ok(Recovered { superblock, copies, index, alloc, journal, batches })
+    let alloc = rebuild_allocator(&geometry, &index, &journal)?;
+    Ok(RecoveredStore { superblock, superblock_copies: copies, index, alloc, journal, batches })
 }
 
 /// Rewrites the superblock copies that differ from the one that recovery chose. Each is made
 /// durable before the next is written.
 pub(crate) fn repair_superblocks(
     device: &mut dyn OpenDevice,
-    recovered: &Recovered,
+    recovered: &RecoveredStore,
 ) -> Result<(), OpenError> {
-    for (offset, copy) in &recovered.copies {
+    for (offset, copy) in &recovered.superblock_copies {
         if *copy != Copy::Valid(recovered.superblock) {
             let bytes = recovered.superblock.encode();
             device.write_at(*offset, &bytes).map_err(io("repairing a superblock"))?;
@@ -215,7 +216,7 @@ struct JournalReader<'a> {
     geometry: Geometry,
     buf: AlignedBuf,
     /// The bytes of the journal that are in `buf`.
-    held: Range<u64>,
+    buffered_range: Range<u64>,
 }
 
 impl<'a> JournalReader<'a> {
@@ -224,7 +225,7 @@ impl<'a> JournalReader<'a> {
             device,
             geometry,
             buf: AlignedBuf::zeroed(BATCH_PAGES_MAX as usize * BLOCK),
-            held: 0..0,
+            buffered_range: 0..0,
         }
     }
 
@@ -232,37 +233,40 @@ impl<'a> JournalReader<'a> {
     /// maximum size, or wrap around the journal's end.
     fn read(&mut self, first: u32, pages: u32) -> Result<&[u8], OpenError> {
         let (start, len) = (u64::from(first) * BLOCK as u64, pages as usize * BLOCK);
-        if start < self.held.start || start + len as u64 > self.held.end {
-            self.held = start..self.geometry.journal_bytes.min(start + self.buf.len() as u64);
-            let into = &mut self.buf[..(self.held.end - start) as usize];
+        if start < self.buffered_range.start || start + len as u64 > self.buffered_range.end {
+            self.buffered_range =
+                start..self.geometry.journal_bytes.min(start + self.buf.len() as u64);
+            let into = &mut self.buf[..(self.buffered_range.end - start) as usize];
             let offset = self.geometry.journal_start() + start;
             self.device.read_at(offset, into).map_err(io("reading the journal"))?;
         }
-        Ok(&self.buf[(start - self.held.start) as usize..][..len])
+        Ok(&self.buf[(start - self.buffered_range.start) as usize..][..len])
     }
 }
 
 /// Replays the journal into the index. Returns the position of the oldest page in use, the position
 /// after the last batch, and the number of batches replayed.
-fn replay(
+fn replay_journal(
     device: &mut dyn OpenDevice,
     superblock: &Superblock,
     index: &mut Index,
-) -> Result<(u64, Position, u64), OpenError> {
+) -> Result<(u64, JournalPosition, u64), OpenError> {
     let geometry = superblock.geometry;
     let ring = (geometry.journal_bytes / BLOCK as u64) as u32;
     let first = u64::from(ring) + u64::from(superblock.replay_page);
     let tail = first - u64::from(superblock.live_pages);
-    let mut position = Position {
+    let mut position = JournalPosition {
         at: first,
         sequence: superblock.replay_sequence,
-        previous: superblock.replay_previous,
+        previous_header_crc: superblock.replay_previous_crc,
     };
     let mut batches = 0;
     let mut reader = JournalReader::new(device, geometry);
     while let Some((records, next)) = read_batch(&mut reader, superblock, tail, position)? {
         for record in &records {
-            if let Some(run) = record.runs().into_iter().find(|r| index.straddles(*r)) {
+            if let Some(run) =
+                record.runs().into_iter().find(|r| index.crosses_journal_boundary(*r))
+            {
                 return Err(OpenError::Inconsistent(format!(
                     "batch {} names blocks {}..{}, which are partly in the journal",
                     position.sequence,
@@ -286,8 +290,8 @@ fn read_batch(
     reader: &mut JournalReader<'_>,
     superblock: &Superblock,
     tail: u64,
-    expected: Position,
-) -> Result<Option<(Vec<crate::record::Record>, Position)>, OpenError> {
+    expected: JournalPosition,
+) -> Result<Option<(Vec<crate::record::Record>, JournalPosition)>, OpenError> {
     let geometry = superblock.geometry;
     let ring = (geometry.journal_bytes / BLOCK as u64) as u32;
     // The batch is either at the expected position or, if it didn't fit before the end of the
@@ -299,19 +303,22 @@ fn read_batch(
             continue;
         };
         let ours = h.sequence == expected.sequence
-            && h.previous == expected.previous
-            && h.page == page
-            && place(expected.at, h.pages(), ring) == at
+            && h.previous_header_crc == expected.previous_header_crc
+            && h.ring_page == page
+            && batch_start_position(expected.at, h.pages(), ring) == at
             && at + u64::from(h.pages()) - tail <= u64::from(ring);
         if !ours {
             continue;
         }
-        let block = ring_of(&geometry).start + page;
+        let block = journal_blocks_of(&geometry).start + page;
         let Some(records) = decode_batch(&h, reader.read(page, h.pages())?, block) else {
             continue;
         };
-        let next =
-            Position { at: at + u64::from(h.pages()), sequence: h.sequence + 1, previous: crc };
+        let next = JournalPosition {
+            at: at + u64::from(h.pages()),
+            sequence: h.sequence + 1,
+            previous_header_crc: crc,
+        };
         return Ok(Some((records, next)));
     }
     Ok(None)
@@ -323,14 +330,14 @@ fn read_batch(
 fn check_no_later_batch(
     reader: &mut JournalReader<'_>,
     superblock: &Superblock,
-    end: Position,
+    end: JournalPosition,
 ) -> Result<(), OpenError> {
     let geometry = superblock.geometry;
     let ring = geometry.journal_bytes / BLOCK as u64;
     for page in 0..ring as u32 {
         let head = &reader.read(page, 1)?[..BATCH_HEADER_BYTES];
         let Some((h, _)) = BatchHeader::decode(head, superblock.identity.store) else { continue };
-        let misplaced = h.sequence >= end.sequence && h.page != page;
+        let misplaced = h.sequence >= end.sequence && h.ring_page != page;
         if h.sequence > end.sequence || misplaced {
             return Err(OpenError::Journal {
                 missing: end.sequence,
@@ -344,16 +351,20 @@ fn check_no_later_batch(
 
 /// Builds the allocator's bitmap from the extents in the index. Fails if a block has two owners, or
 /// is neither in the data area nor in the live part of the journal.
-fn rebuild(geometry: &Geometry, index: &Index, journal: &Journal) -> Result<Allocator, OpenError> {
+fn rebuild_allocator(
+    geometry: &Geometry,
+    index: &Index,
+    journal: &Journal,
+) -> Result<Allocator, OpenError> {
     let base = (geometry.data_start() / BLOCK as u64) as u32;
     let mut alloc = Allocator::new(base, geometry.data_blocks());
-    let live = journal.blocks_between(journal.tail, journal.applied.at);
+    let live = journal.blocks_between(journal.tail, journal.applied_position.at);
     for ((inode, chunk), c) in &index.chunks {
         for run in c.runs() {
             let inside = if journal.contains(run.start) {
                 (run.start..run.end()).all(|b| live.iter().any(|r| r.contains(&b)))
             } else {
-                alloc.contains(run) && alloc.mark(run)
+                alloc.contains(run) && alloc.mark_used(run)
             };
             if !inside {
                 return Err(OpenError::Inconsistent(format!(

@@ -8,10 +8,10 @@
 
 use crate::error::{ControlError, WaitFor, WriteError};
 use crate::extent::{BlockRun, Extent, Origin};
-use crate::record::{CopyList, ENTRIES_MAX, Record};
+use crate::record::{COPY_WINDOW_ENTRIES_MAX, CopyList, Record};
 use crate::store::Store;
 use crate::types::*;
-use crate::write::{RECORD_PAGES, planned};
+use crate::write::{RECORD_PAGES_MAX, device_writes_for};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{CopiedExtent, CopiedList, CopiedScope};
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
@@ -114,7 +114,7 @@ impl Store {
                 for e in extents {
                     let Origin::Dirty(generation) = e.origin else { continue };
                     for (k, crc) in e.crcs.iter().enumerate() {
-                        let at = e.location + k as u32;
+                        let at = e.device_block + k as u32;
                         let staged = *number.entry(at).or_insert_with(|| {
                             blocks.push((u64::from(at) * BLOCK as u64, *crc));
                             (blocks.len() - 1) as u16
@@ -162,7 +162,7 @@ impl Store {
                 lists.push(CopiedList { inode, chunk, pin: None, extents, last: true });
             }
         }
-        ChunkCopy { blocks, lists, guard: self.guard() }
+        ChunkCopy { blocks, lists, guard: self.new_read_guard() }
     }
 
     /// Returns up to [`WINDOW_PAGE`] of a placement group's deduplication entries, starting after
@@ -170,7 +170,7 @@ impl Store {
     pub fn window_page(&self, pg: PgId, after: Option<(SessionId, Sequence)>) -> Vec<WindowEntry> {
         let from = after.map_or(SessionId(0), |a| a.0);
         let entries = self.index.sessions.range(from..).flat_map(|(id, w)| {
-            w.applied.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.below))
+            w.applied_writes.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.answered_below))
         });
         let past = |e: &WindowEntry| after.is_none_or(|a| (e.session, e.sequence) > a);
         entries.filter(past).take(WINDOW_PAGE).collect()
@@ -184,13 +184,13 @@ impl Store {
         if blocks == 0 || blocks > CHUNK_BLOCKS {
             return Err(WriteError::Malformed("blocks to stage"));
         }
-        self.data_room(RECORD_PAGES)?;
+        self.check_journal_room(RECORD_PAGES_MAX)?;
         let index_bytes = u64::from(blocks) * 24;
-        self.index_room(index_bytes, u64::from(blocks), blocks)?;
-        self.block_room(blocks)?;
-        let runs = self.alloc.alloc(blocks).ok_or_else(|| self.no_space(blocks))?;
-        self.reserved_index += index_bytes;
-        Ok(Staged { writes: planned(&runs), runs, index_bytes })
+        self.check_index_room(index_bytes, u64::from(blocks), blocks)?;
+        self.ensure_free_blocks(blocks)?;
+        let runs = self.alloc.alloc(blocks).ok_or_else(|| self.no_space_error(blocks))?;
+        self.reserved_index_bytes += index_bytes;
+        Ok(Staged { writes: device_writes_for(&runs), runs, index_bytes })
     }
 
     /// Frees the blocks that were allocated for an aborted copy, except those whose index is in
@@ -198,7 +198,7 @@ impl Store {
     pub fn unstage(&mut self, staged: Vec<Staged>, used: &BTreeSet<u16>) {
         let mut number = 0u16;
         for s in staged {
-            self.reserved_index -= s.index_bytes;
+            self.reserved_index_bytes -= s.index_bytes;
             for start in s.runs.iter().flat_map(|r| r.start..r.end()) {
                 if !used.contains(&number) {
                     self.alloc.release(BlockRun { start, blocks: 1 });
@@ -244,7 +244,7 @@ impl Store {
                 let origin = Origin::Dirty(e.generation);
                 let block = (first + k as u32) as u16;
                 let crcs = [crc].into();
-                extents.push(Extent { first: block, tail, location, origin, crcs });
+                extents.push(Extent { first: block, tail, device_block: location, origin, crcs });
             }
         }
         let mut merged = crate::extent::ExtentList(extents);
@@ -257,19 +257,22 @@ impl Store {
             windows: pins_left.is_some().then_some(entries),
             pins_left,
         });
-        let room = entries_of(&record) <= ENTRIES_MAX;
+        let room = window_entry_count(&record) <= COPY_WINDOW_ENTRIES_MAX;
         let Some(pages) = self.journal.pages_of(&record).filter(|_| room) else {
             return Err(ControlError::Malformed(
                 "more writes of a chunk than a record has room for",
             ));
         };
-        if !self.journal.has_room(crate::journal::Share::Data, self.reserved_pages + pages) {
+        if !self
+            .journal
+            .has_room(crate::journal::JournalQuota::Data, self.reserved_journal_pages + pages)
+        {
             return Err(ControlError::Wait(WaitFor::Journal));
         }
         if self.failed {
             return Err(ControlError::Failed);
         }
-        if self.journal.backlogged() {
+        if self.journal.is_backlogged() {
             return Err(ControlError::Wait(WaitFor::Backlog));
         }
         // The data of the staged blocks must be durable before the record.
@@ -290,18 +293,18 @@ impl Store {
 
     /// Returns the ticket of the journal record that was appended last, in any placement group.
     pub fn newest(&self) -> Ticket {
-        self.journal.newest()
+        self.journal.newest_ticket()
     }
 
     /// Whether the journal record with this ticket is durable and applied to the index.
     pub fn is_durable(&self, ticket: Ticket) -> bool {
-        ticket <= self.durable
+        ticket <= self.durable_ticket
     }
 
     /// Releases the index space that was reserved for a copied chunk's blocks, once all of the
     /// chunk's extent lists are appended.
     pub fn staged_done(&mut self, staged: Vec<Staged>) {
-        self.reserved_index -= staged.iter().map(|s| s.index_bytes).sum::<u64>();
+        self.reserved_index_bytes -= staged.iter().map(|s| s.index_bytes).sum::<u64>();
     }
 
     /// Journals an inode's state in a placement group (minimum write generation, layout version,
@@ -311,14 +314,14 @@ impl Store {
             return Err(ControlError::Malformed("more seals or marks than a scope has"));
         }
         let (min_generation, layout) = (state.min_generation, state.layout);
-        self.control(Record::CopyScope { pg, state: state.clone() }, true, |h| {
+        self.append_control_record(Record::CopyScope { pg, state: state.clone() }, true, |h| {
             h.min_generation = min_generation;
             h.layout = layout;
         })
     }
 }
 
-fn entries_of(record: &Record) -> usize {
+fn window_entry_count(record: &Record) -> usize {
     match record {
         Record::CopyList(c) => c.windows.as_ref().map_or(0, Vec::len),
         _ => 0,

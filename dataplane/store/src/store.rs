@@ -9,7 +9,7 @@ use crate::extent::BlockRun;
 use crate::geometry::{Geometry, Identity};
 use crate::handover_cache::HandoverCache;
 use crate::index::{ChunkKey, Index};
-use crate::journal::{InFlight, Journal, Share};
+use crate::journal::{InFlightBatch, Journal, JournalQuota};
 use crate::record::Record;
 use crate::types::*;
 use crate::unwritten::Unwritten;
@@ -22,22 +22,22 @@ use std::sync::Arc;
 pub const MEMORY_BYTES_DEFAULT: u64 = 144 << 20;
 /// Maximum number of serialised index bytes that may wait to be written to a running checkpoint.
 /// Above that, no new journal batch is started.
-const CAPTURE_BACKLOG_BYTES: usize = 8 << 20;
+const CHECKPOINT_BACKLOG_BYTES_MAX: usize = 8 << 20;
 
 /// A write that was planned and is not durable yet.
 #[derive(Debug)]
 pub(crate) struct InFlightWrite {
     pub(crate) op: WriteOp,
     /// The write came from the placement group's primary, which has already checked it.
-    pub(crate) shipped: bool,
+    pub(crate) is_from_primary: bool,
     pub(crate) scope: Scope,
     pub(crate) blocks: Range<u32>,
     pub(crate) runs: Vec<BlockRun>,
     pub(crate) in_journal: bool,
     pub(crate) guard: Option<ReadGuard>,
-    pub(crate) dropped: bool,
+    pub(crate) is_dropped: bool,
     pub(crate) index_bytes: u64,
-    pub(crate) committed: bool,
+    pub(crate) is_committed: bool,
     pub(crate) journal_pages: u32,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct InFlightFill {
     pub(crate) op: FillOp,
     pub(crate) scope: Scope,
     pub(crate) runs: Vec<BlockRun>,
-    pub(crate) dropped: bool,
+    pub(crate) is_dropped: bool,
     pub(crate) index_bytes: u64,
 }
 
@@ -57,8 +57,8 @@ pub(crate) struct InFlightFill {
 pub(crate) struct PendingControl {
     pub(crate) min_generation: Generation,
     pub(crate) layout: LayoutVersion,
-    pub(crate) pending: u32,
-    pub(crate) last: Ticket,
+    pub(crate) pending_records: u32,
+    pub(crate) last_ticket: Ticket,
 }
 
 /// Tracks an inode's writes in one placement group that are appended to the journal but not durable
@@ -67,21 +67,21 @@ pub(crate) struct PendingControl {
 pub(crate) struct PendingWrites {
     /// The highest write generation among the writes that were appended since `write_count` was
     /// last 0.
-    pub(crate) highest: Generation,
-    pending: u32,
+    pub(crate) highest_generation: Generation,
+    write_count: u32,
 }
 
 impl PendingWrites {
-    pub(crate) fn take(&mut self, generation: Generation) {
-        self.highest = self.highest.max(generation);
-        self.pending += 1;
+    pub(crate) fn add_write(&mut self, generation: Generation) {
+        self.highest_generation = self.highest_generation.max(generation);
+        self.write_count += 1;
     }
 }
 
 /// Data blocks or journal space that can be reused only after all reads that were running when it
 /// was released have ended.
 #[derive(Debug)]
-pub(crate) enum Deferred {
+pub(crate) enum DeferredFree {
     Blocks(BlockRun),
     JournalTo(u64),
 }
@@ -92,7 +92,7 @@ pub struct Store {
     pub(crate) geometry: Geometry,
     pub(crate) identity: Identity,
     /// Number of the live checkpoint.
-    pub(crate) number: u64,
+    pub(crate) checkpoint_number: u64,
     pub(crate) journal: Journal,
     pub(crate) index: Index,
     pub(crate) alloc: Allocator,
@@ -100,41 +100,41 @@ pub struct Store {
     pub(crate) fills: BTreeMap<FillId, InFlightFill>,
     /// For each chunk, the block ranges that writes have locked. A write holds its lock from
     /// `begin_write` until it is durable.
-    pub(crate) locks: BTreeMap<ChunkKey, Vec<(Range<u32>, WriteId)>>,
+    pub(crate) locked_blocks: BTreeMap<ChunkKey, Vec<(Range<u32>, WriteId)>>,
     /// The session and sequence number of each client write in flight, to detect a duplicate that
     /// arrives meanwhile.
-    pub(crate) sequences: BTreeSet<(SessionId, Sequence)>,
+    pub(crate) sequences_in_flight: BTreeSet<(SessionId, Sequence)>,
     /// The writes whose record is appended but not durable yet, by journal ticket.
-    pub(crate) committed: BTreeMap<Ticket, WriteId>,
+    pub(crate) committed_writes: BTreeMap<Ticket, WriteId>,
     pub(crate) pending_controls: BTreeMap<Scope, PendingControl>,
     pub(crate) pending_writes: BTreeMap<Scope, PendingWrites>,
     /// For each placement group, the epoch in which it was frozen, if it is. Includes freezes that
     /// are not durable yet.
-    pub(crate) frozen: Vec<Option<PgEpoch>>,
+    pub(crate) freeze_epochs: Vec<Option<PgEpoch>>,
     /// For each placement group, the number of its freeze, thaw, release and discard records that
     /// are not durable yet.
-    pub(crate) pg_pending: Vec<u32>,
+    pub(crate) pending_group_records: Vec<u32>,
     /// Number of data blocks that are reserved for small writes in flight. Their data goes into the
     /// journal first, and needs these blocks when it is moved out.
-    pub(crate) reserved_for_relocation: u32,
+    pub(crate) blocks_reserved_for_relocation: u32,
     /// Bytes of index space that are reserved for the writes, cache fills and copied blocks in
     /// flight.
-    pub(crate) reserved_index: u64,
+    pub(crate) reserved_index_bytes: u64,
     pub(crate) memory_bytes_max: u64,
     /// The number of clean blocks that each eviction frees once it is durable, by journal ticket.
-    pub(crate) evicting: BTreeMap<Ticket, u64>,
+    pub(crate) evicting_blocks: BTreeMap<Ticket, u64>,
     /// A journal batch that is durable but not applied yet.
-    written: Option<InFlight>,
+    unapplied_batch: Option<InFlightBatch>,
     /// Number of journal pages that are reserved for writes and cache fills that are not committed
     /// yet.
-    pub(crate) reserved_pages: u32,
-    pub(crate) guards: BTreeSet<u64>,
+    pub(crate) reserved_journal_pages: u32,
+    pub(crate) open_read_guards: BTreeSet<u64>,
     pub(crate) next_id: u64,
-    pub(crate) deferred: VecDeque<(u64, Deferred)>,
+    pub(crate) deferred_frees: VecDeque<(u64, DeferredFree)>,
     pub(crate) deferred_blocks: u64,
     pub(crate) checkpoint: Checkpoint,
-    pub(crate) durable: Ticket,
-    pub(crate) checkpoints: u64,
+    pub(crate) durable_ticket: Ticket,
+    pub(crate) completed_checkpoints: u64,
     pub(crate) failed: bool,
     /// Clean data of placement groups that other nodes hold now.
     pub(crate) handover_cache: HandoverCache,
@@ -146,39 +146,39 @@ impl Store {
     pub fn open(device: &mut dyn OpenDevice, cluster: ClusterId) -> Result<Self, OpenError> {
         let recovered = crate::recovery::recover(device, Some(cluster))?;
         crate::recovery::repair_superblocks(device, &recovered)?;
-        let crate::recovery::Recovered { superblock, index, alloc, journal, .. } = recovered;
+        let crate::recovery::RecoveredStore { superblock, index, alloc, journal, .. } = recovered;
         let identity = Identity { node: index.node, ..superblock.identity };
         let frozen: Vec<_> = index.pgs.iter().map(|p| p.frozen).collect();
         let pg_pending = vec![0; frozen.len()];
         Ok(Self {
             geometry: superblock.geometry,
             identity,
-            number: superblock.number,
+            checkpoint_number: superblock.number,
             journal,
             index,
             alloc,
             writes: BTreeMap::new(),
             fills: BTreeMap::new(),
-            locks: BTreeMap::new(),
-            sequences: BTreeSet::new(),
-            committed: BTreeMap::new(),
+            locked_blocks: BTreeMap::new(),
+            sequences_in_flight: BTreeSet::new(),
+            committed_writes: BTreeMap::new(),
             pending_controls: BTreeMap::new(),
             pending_writes: BTreeMap::new(),
-            frozen,
-            pg_pending,
-            reserved_for_relocation: 0,
-            reserved_index: 0,
+            freeze_epochs: frozen,
+            pending_group_records: pg_pending,
+            blocks_reserved_for_relocation: 0,
+            reserved_index_bytes: 0,
             memory_bytes_max: MEMORY_BYTES_DEFAULT,
-            evicting: BTreeMap::new(),
-            written: None,
-            reserved_pages: 0,
-            guards: BTreeSet::new(),
+            evicting_blocks: BTreeMap::new(),
+            unapplied_batch: None,
+            reserved_journal_pages: 0,
+            open_read_guards: BTreeSet::new(),
             next_id: 1,
-            deferred: VecDeque::new(),
+            deferred_frees: VecDeque::new(),
             deferred_blocks: 0,
             checkpoint: Checkpoint::Idle,
-            durable: Ticket(0),
-            checkpoints: 0,
+            durable_ticket: Ticket(0),
+            completed_checkpoints: 0,
             failed: false,
             handover_cache: HandoverCache::default(),
         })
@@ -221,7 +221,7 @@ impl Store {
     /// How full the store is, and the size of its index.
     pub fn stats(&self) -> StoreStats {
         let pinned: BTreeSet<InodeId> =
-            self.index.pgs.iter().flat_map(|p| p.pinned.keys().copied()).collect();
+            self.index.pgs.iter().flat_map(|p| p.pinned_chunks_by_inode.keys().copied()).collect();
         StoreStats { pinned_inodes: pinned.len() as u64, ..self.stats_without_pins() }
     }
     /// Returns the share of the capacity that can't be evicted, in thousandths: like
@@ -236,24 +236,24 @@ impl Store {
         const B: u64 = BLOCK as u64;
         StoreStats {
             capacity_bytes: u64::from(self.alloc.capacity()) * B,
-            free_bytes: (u64::from(self.available()) + self.handover_cache.blocks()) * B,
+            free_bytes: (u64::from(self.available_blocks()) + self.handover_cache.blocks()) * B,
             handover_bytes: self.handover_cache.blocks() * B,
             dirty_bytes: self.index.counters.dirty_blocks * B,
             clean_bytes: self.index.counters.clean_blocks * B,
             pinned_inodes: 0,
-            in_journal_bytes: self.index.in_journal.len() as u64 * B,
+            in_journal_bytes: self.index.live_journal_blocks.len() as u64 * B,
             journal_bytes: self.geometry.journal_bytes,
             journal_used_bytes: u64::from(self.journal.used_pages()) * B,
             inodes: self.index.inodes.len() as u64,
             chunks: self.index.chunks.len() as u64,
             extents: self.index.counters.extents,
-            index_bytes: self.index.counters.encoded,
+            index_bytes: self.index.counters.encoded_bytes,
             index_bytes_max: self.index_bytes_max(),
             memory_bytes: self.index.memory_bytes() + self.alloc.memory_bytes() as u64,
             memory_bytes_max: self.memory_bytes_max,
             batches: self.journal.batches,
             records: self.journal.records,
-            checkpoints: self.checkpoints,
+            checkpoints: self.completed_checkpoints,
             waiting_bytes: self.deferred_blocks * B,
         }
     }
@@ -263,11 +263,11 @@ impl Store {
     /// Returns the number of free blocks that aren't reserved. One data block is reserved for each
     /// block of file data in the journal; otherwise a full device could never complete a
     /// checkpoint.
-    pub(crate) fn available(&self) -> u32 {
+    pub(crate) fn available_blocks(&self) -> u32 {
         self.alloc
             .free_blocks()
-            .saturating_sub(self.index.in_journal.len() as u32)
-            .saturating_sub(self.reserved_for_relocation)
+            .saturating_sub(self.index.live_journal_blocks.len() as u32)
+            .saturating_sub(self.blocks_reserved_for_relocation)
     }
 
     // --- the journal ----------------------------------------------------------------------------
@@ -283,18 +283,18 @@ impl Store {
     /// Returns the sequence number of the next journal batch. It grows by one per batch, across
     /// restarts.
     pub fn batch_sequence(&self) -> u64 {
-        self.journal.applied.sequence
+        self.journal.applied_position.sequence
     }
 
     /// Returns the next journal batch for the caller to write. `None`: no record waits, a batch is
     /// in flight, or the checkpoint must make progress first.
     pub fn take_batch(&mut self) -> Option<JournalBatch> {
-        let backlog = self.index.capture.as_ref().map_or(0, |c| c.out.len());
-        if self.failed || backlog > CAPTURE_BACKLOG_BYTES {
+        let backlog = self.index.capture.as_ref().map_or(0, |c| c.unwritten_bytes.len());
+        if self.failed || backlog > CHECKPOINT_BACKLOG_BYTES_MAX {
             return None;
         }
-        let batch = self.journal.take()?;
-        self.alloc.batch();
+        let batch = self.journal.take_batch()?;
+        self.alloc.record_batch_written();
         Some(batch)
     }
 
@@ -302,10 +302,10 @@ impl Store {
     /// write meanwhile. No other method may be called before `batch_durable`.
     pub fn batch_written(&mut self, id: BatchId) -> Result<(), CompletionError> {
         let unknown = self.journal.in_flight.as_ref().is_none_or(|b| b.sequence != id.0);
-        if unknown || self.written.is_some() {
+        if unknown || self.unapplied_batch.is_some() {
             return Err(CompletionError::Batch(id));
         }
-        self.written = self.journal.complete();
+        self.unapplied_batch = self.journal.complete_batch();
         Ok(())
     }
 
@@ -313,21 +313,23 @@ impl Store {
     /// order. Send the acks in this order: a torn batch loses all of its records or none, and never
     /// those of an earlier batch.
     pub fn batch_durable(&mut self, id: BatchId) -> Result<Vec<Ticket>, CompletionError> {
-        if self.written.as_ref().is_none_or(|b| b.sequence != id.0) {
+        if self.unapplied_batch.as_ref().is_none_or(|b| b.sequence != id.0) {
             self.batch_written(id)?;
         }
-        let Some(batch) = self.written.take() else { return Err(CompletionError::Batch(id)) };
+        let Some(batch) = self.unapplied_batch.take() else {
+            return Err(CompletionError::Batch(id));
+        };
         let mut tickets = Vec::with_capacity(batch.entries.len());
         for (ticket, record) in batch.entries {
             let left = self.extents_for_handover(&record);
             self.index.apply(&record, batch.sequence);
             self.update_handover_cache(left, &record);
             self.after_apply(ticket, &record);
-            assert!(ticket > self.durable, "tickets become durable in order");
-            self.durable = ticket;
+            assert!(ticket > self.durable_ticket, "tickets become durable in order");
+            self.durable_ticket = ticket;
             tickets.push(ticket);
         }
-        self.collect();
+        self.free_released_blocks();
         Ok(tickets)
     }
 
@@ -338,12 +340,12 @@ impl Store {
                 // tracked as pending.
                 let scope = self.index.scope_of((w.inode, w.chunk));
                 if let Some(pending_writes) = self.pending_writes.get_mut(&scope) {
-                    pending_writes.pending -= 1;
-                    if pending_writes.pending == 0 {
+                    pending_writes.write_count -= 1;
+                    if pending_writes.write_count == 0 {
                         self.pending_writes.remove(&scope);
                     }
                 }
-                if let Some(id) = self.committed.remove(&ticket) {
+                if let Some(id) = self.committed_writes.remove(&ticket) {
                     self.finish_write(id);
                 }
             }
@@ -352,21 +354,21 @@ impl Store {
             | Record::Release { pg, .. }
             | Record::Discard { pg, .. } => {
                 let i = usize::from(pg.0);
-                self.pg_pending[i] -= 1;
-                if self.pg_pending[i] == 0 {
-                    self.frozen[i] = self.index.frozen(*pg);
+                self.pending_group_records[i] -= 1;
+                if self.pending_group_records[i] == 0 {
+                    self.freeze_epochs[i] = self.index.frozen(*pg);
                 }
             }
             Record::EvictChunk { .. } => {
-                self.evicting.remove(&ticket);
+                self.evicting_blocks.remove(&ticket);
             }
             _ => {}
         }
         if let Some(scope) = control_scope(record)
             && let Some(head) = self.pending_controls.get_mut(&scope)
         {
-            head.pending -= 1;
-            if head.pending == 0 {
+            head.pending_records -= 1;
+            if head.pending_records == 0 {
                 self.pending_controls.remove(&scope);
             }
         }
@@ -376,21 +378,21 @@ impl Store {
     pub(crate) fn finish_write(&mut self, id: WriteId) -> Option<InFlightWrite> {
         let w = self.writes.remove(&id)?;
         let key = (w.op.inode, w.op.chunk);
-        if let Some(list) = self.locks.get_mut(&key) {
+        if let Some(list) = self.locked_blocks.get_mut(&key) {
             list.retain(|(_, other)| *other != id);
             if list.is_empty() {
-                self.locks.remove(&key);
+                self.locked_blocks.remove(&key);
             }
         }
-        if !w.shipped {
-            self.sequences.remove(&(w.op.session, w.op.sequence));
+        if !w.is_from_primary {
+            self.sequences_in_flight.remove(&(w.op.session, w.op.sequence));
         }
-        self.reserved_index -= w.index_bytes;
-        if !w.committed {
-            self.reserved_pages -= w.journal_pages;
+        self.reserved_index_bytes -= w.index_bytes;
+        if !w.is_committed {
+            self.reserved_journal_pages -= w.journal_pages;
         }
         if w.in_journal {
-            self.reserved_for_relocation -= w.blocks.len() as u32;
+            self.blocks_reserved_for_relocation -= w.blocks.len() as u32;
         }
         Some(w)
     }
@@ -399,37 +401,40 @@ impl Store {
 
     /// Frees the blocks that the index no longer refers to, as soon as no running read can use them
     /// (I11).
-    pub(crate) fn collect(&mut self) {
-        for run in std::mem::take(&mut self.index.released) {
+    pub(crate) fn free_released_blocks(&mut self) {
+        for run in std::mem::take(&mut self.index.released_runs) {
             self.deferred_blocks += u64::from(run.blocks);
-            self.deferred.push_back((self.next_id, Deferred::Blocks(run)));
+            self.deferred_frees.push_back((self.next_id, DeferredFree::Blocks(run)));
         }
-        self.drain_deferred();
+        self.run_deferred_frees();
     }
-    pub(crate) fn drain_deferred(&mut self) {
-        let oldest = self.guards.first().copied().unwrap_or(u64::MAX);
-        while self.deferred.front().is_some_and(|(tag, _)| *tag <= oldest) {
-            match self.deferred.pop_front() {
-                Some((_, Deferred::Blocks(run))) => {
+    pub(crate) fn run_deferred_frees(&mut self) {
+        let oldest = self.open_read_guards.first().copied().unwrap_or(u64::MAX);
+        while self.deferred_frees.front().is_some_and(|(tag, _)| *tag <= oldest) {
+            match self.deferred_frees.pop_front() {
+                Some((_, DeferredFree::Blocks(run))) => {
                     self.deferred_blocks -= u64::from(run.blocks);
                     self.alloc.release(run);
                 }
-                Some((_, Deferred::JournalTo(at))) => self.journal.release_to(at),
+                Some((_, DeferredFree::JournalTo(at))) => self.journal.release_to(at),
                 None => break,
             }
         }
     }
-    pub(crate) fn guard(&mut self) -> ReadGuard {
+    pub(crate) fn new_read_guard(&mut self) -> ReadGuard {
         let id = self.next_id;
         self.next_id += 1;
-        self.guards.insert(id);
+        self.open_read_guards.insert(id);
         ReadGuard(id)
     }
     /// Releases a read's guard once its device I/O is done, so that blocks that were freed
     /// meanwhile can be reused.
     pub fn release(&mut self, guard: ReadGuard) {
-        assert!(self.guards.remove(&guard.0), "a guard is released once, to its own store");
-        self.drain_deferred();
+        assert!(
+            self.open_read_guards.remove(&guard.0),
+            "a guard is released once, to its own store"
+        );
+        self.run_deferred_frees();
     }
 
     // --- appending -------------------------------------------------------------------------------
@@ -437,7 +442,7 @@ impl Store {
     /// Appends a control record to the journal. `head` updates the inode's pending minimum write
     /// generation or layout version, so that later writes are checked against the record before it
     /// is durable.
-    pub(crate) fn control(
+    pub(crate) fn append_control_record(
         &mut self,
         record: Record,
         urgent: bool,
@@ -446,10 +451,10 @@ impl Store {
         if self.failed {
             return Err(ControlError::Failed);
         }
-        if !self.journal.has_room(Share::Control, 0) {
+        if !self.journal.has_room(JournalQuota::Control, 0) {
             return Err(ControlError::Wait(WaitFor::Journal));
         }
-        if self.journal.backlogged() {
+        if self.journal.is_backlogged() {
             return Err(ControlError::Wait(WaitFor::Backlog));
         }
         let scope = control_scope(&record);
@@ -463,24 +468,24 @@ impl Store {
             let entry = self.pending_controls.entry(scope).or_insert(PendingControl {
                 min_generation,
                 layout,
-                pending: 0,
-                last: ticket,
+                pending_records: 0,
+                last_ticket: ticket,
             });
-            entry.pending += 1;
-            entry.last = ticket;
+            entry.pending_records += 1;
+            entry.last_ticket = ticket;
             head(entry);
         }
         Ok(ticket)
     }
 
-    pub(crate) fn data_room(&self, data_pages: u32) -> Result<(), WriteError> {
+    pub(crate) fn check_journal_room(&self, data_pages: u32) -> Result<(), WriteError> {
         if self.failed {
             return Err(WriteError::Failed);
         }
-        if !self.journal.has_room(Share::Data, self.reserved_pages + data_pages) {
+        if !self.journal.has_room(JournalQuota::Data, self.reserved_journal_pages + data_pages) {
             return Err(WriteError::Wait(WaitFor::Journal));
         }
-        if self.journal.backlogged() {
+        if self.journal.is_backlogged() {
             return Err(WriteError::Wait(WaitFor::Backlog));
         }
         Ok(())

@@ -15,8 +15,8 @@ use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId, PgCount, crc32c};
 const MAGIC: u64 = u64::from_le_bytes(*b"EBBSUPER");
 const BODY_BYTES: usize = 136;
 /// The checksum is the block's last four bytes, in every version.
-const CRC_AT: usize = BLOCK - 4;
-const _: () = assert!(BODY_BYTES <= CRC_AT);
+const CRC_OFFSET: usize = BLOCK - 4;
+const _: () = assert!(BODY_BYTES <= CRC_OFFSET);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Superblock {
@@ -34,7 +34,7 @@ pub(crate) struct Superblock {
     pub(crate) replay_sequence: u64,
     /// The header checksum of the last journal batch before the checkpoint, to which the first
     /// replayed batch must be chained.
-    pub(crate) replay_previous: u32,
+    pub(crate) replay_previous_crc: u32,
 }
 
 impl Superblock {
@@ -56,15 +56,15 @@ impl Superblock {
         b.u32(self.replay_page);
         b.u32(self.live_pages);
         b.u64(self.replay_sequence);
-        b.u32(self.replay_previous);
+        b.u32(self.replay_previous_crc);
         b.u32(0);
         b.u64(0); // feature bits: none yet; an unknown one must be refused
         b.u64(0);
         assert_eq!(b.len(), BODY_BYTES, "the layout of docs/change/FORMAT.md");
         let mut out = AlignedBuf::zeroed(BLOCK);
         out[..BODY_BYTES].copy_from_slice(&b);
-        let crc = crc32c(&out[..CRC_AT]);
-        out[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c(&out[..CRC_OFFSET]);
+        out[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
@@ -73,18 +73,18 @@ impl Superblock {
         if r.u64() != Some(MAGIC) {
             return Copy::Absent;
         }
-        let Some(stored) = block.get(CRC_AT..BLOCK) else { return Copy::Damaged };
-        if crc32c(&block[..CRC_AT]).to_le_bytes() != *stored {
+        let Some(stored) = block.get(CRC_OFFSET..BLOCK) else { return Copy::Damaged };
+        if crc32c(&block[..CRC_OFFSET]).to_le_bytes() != *stored {
             return Copy::Damaged;
         }
-        match Self::fields(&mut r) {
+        match Self::decode_fields(&mut r) {
             Some(Ok(sb)) => Copy::Valid(sb),
             Some(Err(other)) => other,
             None => Copy::Damaged,
         }
     }
 
-    fn fields(r: &mut Reader<'_>) -> Option<Result<Self, Copy>> {
+    fn decode_fields(r: &mut Reader<'_>) -> Option<Result<Self, Copy>> {
         let version = r.u32()?;
         if version != FORMAT_VERSION {
             return Some(Err(Copy::OtherVersion(version)));
@@ -110,7 +110,7 @@ impl Superblock {
             replay_page: r.u32()?,
             live_pages: r.u32()?,
             replay_sequence: r.u64()?,
-            replay_previous: r.u32()?,
+            replay_previous_crc: r.u32()?,
         };
         let zero = r.u32()?;
         let features = r.u64()?;
@@ -143,7 +143,7 @@ pub(crate) enum Copy {
 
 /// Chooses the superblock with the highest checkpoint number of which two identical valid copies
 /// exist.
-pub(crate) fn choose(copies: &[Copy]) -> Result<Superblock, OpenError> {
+pub(crate) fn choose_superblock(copies: &[Copy]) -> Result<Superblock, OpenError> {
     let valid: Vec<&Superblock> = copies
         .iter()
         .filter_map(|c| if let Copy::Valid(sb) = c { Some(sb) } else { None })
@@ -190,7 +190,7 @@ mod tests {
             replay_page: 7,
             live_pages: 3,
             replay_sequence: 9,
-            replay_previous: 10,
+            replay_previous_crc: 10,
         }
     }
 
@@ -208,12 +208,15 @@ mod tests {
     #[test]
     fn two_identical_copies_decide() {
         let v = |n| Copy::Valid(sb(n));
-        assert_eq!(choose(&[v(2), v(1), v(1), v(1)]).expect("old ones").number, 1);
-        assert_eq!(choose(&[v(2), v(2), Copy::Damaged, v(1)]).expect("new ones").number, 2);
+        assert_eq!(choose_superblock(&[v(2), v(1), v(1), v(1)]).expect("old ones").number, 1);
+        assert_eq!(
+            choose_superblock(&[v(2), v(2), Copy::Damaged, v(1)]).expect("new ones").number,
+            2
+        );
         assert!(matches!(
-            choose(&[v(2), Copy::Damaged, Copy::Damaged, v(1)]),
+            choose_superblock(&[v(2), Copy::Damaged, Copy::Damaged, v(1)]),
             Err(OpenError::Superblocks { valid: 2 })
         ));
-        assert!(matches!(choose(&[Copy::Absent; 4]), Err(OpenError::NotFormatted)));
+        assert!(matches!(choose_superblock(&[Copy::Absent; 4]), Err(OpenError::NotFormatted)));
     }
 }

@@ -16,33 +16,34 @@ const REGION_BYTES: u64 = CHUNK_BLOCKS as u64 * BLOCK as u64;
 #[derive(Debug)]
 pub struct Unwritten {
     /// The byte range of the device that is divided into regions; region 0 begins at its start.
-    bytes: Range<u64>,
+    device_range: Range<u64>,
     /// The range of regions that neither the zero-filling thread nor the allocator has taken. The
     /// low 32 bits are its start, the high 32 bits its end.
-    untaken: AtomicU64,
+    untaken_regions: AtomicU64,
     /// The zero-filling thread has finished all regions before the one with this number.
-    written: AtomicU32,
+    first_unwritten_region: AtomicU32,
     /// Number of journal batches that the store wrote since [`Self::batches`] was last called.
-    batches: AtomicU32,
+    recent_batches: AtomicU32,
 }
 
 impl Unwritten {
     pub(crate) fn new(bytes: Range<u64>, regions: Range<usize>) -> Self {
         let (from, to) = (regions.start as u32, regions.end as u32);
         Self {
-            bytes,
-            untaken: AtomicU64::new(u64::from(to) << 32 | u64::from(from)),
-            written: AtomicU32::new(from),
-            batches: AtomicU32::new(0),
+            device_range: bytes,
+            untaken_regions: AtomicU64::new(u64::from(to) << 32 | u64::from(from)),
+            first_unwritten_region: AtomicU32::new(from),
+            recent_batches: AtomicU32::new(0),
         }
     }
 
     /// Takes a region from the front or the back, if one is left.
-    fn take(&self, front: bool) -> Option<u32> {
-        let taken = self.untaken.fetch_update(Ordering::AcqRel, Ordering::Acquire, |both| {
-            let (from, to) = (both as u32, (both >> 32) as u32);
-            (from < to).then_some(if front { both + 1 } else { both - (1 << 32) })
-        });
+    fn take_region(&self, front: bool) -> Option<u32> {
+        let taken =
+            self.untaken_regions.fetch_update(Ordering::AcqRel, Ordering::Acquire, |both| {
+                let (from, to) = (both as u32, (both >> 32) as u32);
+                (from < to).then_some(if front { both + 1 } else { both - (1 << 32) })
+            });
         let both = taken.ok()?;
         Some(if front { both as u32 } else { (both >> 32) as u32 - 1 })
     }
@@ -50,32 +51,32 @@ impl Unwritten {
     /// The next bytes of the device to fill with zeros. Nothing else writes there until
     /// [`Self::written`] is called. `None`: no region is left.
     pub fn next(&self) -> Option<Range<u64>> {
-        let at = self.bytes.start + u64::from(self.take(true)?) * REGION_BYTES;
-        Some(at..(at + REGION_BYTES).min(self.bytes.end))
+        let at = self.device_range.start + u64::from(self.take_region(true)?) * REGION_BYTES;
+        Some(at..(at + REGION_BYTES).min(self.device_range.end))
     }
     /// Reports that the range that [`Self::next`] returned last was written, or given up.
     pub fn written(&self) {
-        self.written.fetch_add(1, Ordering::Release);
+        self.first_unwritten_region.fetch_add(1, Ordering::Release);
     }
     /// Returns the number of journal batches that the store wrote since the last call. The
     /// zero-filling thread slows down if there are many.
     pub fn batches(&self) -> u32 {
-        self.batches.swap(0, Ordering::Relaxed)
+        self.recent_batches.swap(0, Ordering::Relaxed)
     }
-    pub(crate) fn batch(&self) {
-        self.batches.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_batch_written(&self) {
+        self.recent_batches.fetch_add(1, Ordering::Relaxed);
     }
     /// Returns the bytes of the regions that neither the zero-filling thread nor the allocator has
     /// taken yet.
     pub fn left(&self) -> u64 {
-        let both = self.untaken.load(Ordering::Acquire);
+        let both = self.untaken_regions.load(Ordering::Acquire);
         u64::from((both >> 32) as u32 - both as u32) * REGION_BYTES
     }
 
     pub(crate) fn first_unwritten(&self) -> usize {
-        self.written.load(Ordering::Acquire) as usize
+        self.first_unwritten_region.load(Ordering::Acquire) as usize
     }
-    pub(crate) fn take_last(&self) -> Option<usize> {
-        self.take(false).map(|region| region as usize)
+    pub(crate) fn take_last_region(&self) -> Option<usize> {
+        self.take_region(false).map(|region| region as usize)
     }
 }

@@ -59,7 +59,11 @@ pub fn verify(device: &mut dyn OpenDevice) -> Result<Report, OpenError> {
     let mut report = Report {
         identity: Identity { node: r.index.node, ..r.superblock.identity },
         geometry: r.superblock.geometry,
-        superblocks: r.copies.iter().filter(|c| c.1 == Copy::Valid(r.superblock)).count(),
+        superblocks: r
+            .superblock_copies
+            .iter()
+            .filter(|c| c.1 == Copy::Valid(r.superblock))
+            .count(),
         checkpoint: r.superblock.number,
         batches: r.batches,
         inodes: r.index.inodes.len() as u64,

@@ -17,7 +17,7 @@ use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Seq
 
 /// The entry of a client's write that was applied, kept to recognise a retry of that write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedWrite {
     pub(crate) sequence: u64,
     /// The write generation under which the write was applied. A client that retries the write is
     /// told this generation, and records the write's end offset under it (R15).
@@ -32,16 +32,16 @@ pub(crate) struct Applied {
 /// The writes of one client session that were applied and whose replies the client has not
 /// confirmed yet. A retried write is recognised here, and not applied twice.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Window {
-    pub(crate) below: Sequence,
+pub(crate) struct DedupWindow {
+    pub(crate) answered_below: Sequence,
     /// The applied writes, sorted by sequence number. All are at or above `answered_below`.
-    pub(crate) applied: Vec<Applied>,
-    pub(crate) captured: u64,
+    pub(crate) applied_writes: Vec<AppliedWrite>,
+    pub(crate) saved_in_checkpoint: u64,
     /// The sequence number of the journal batch that last changed this session's entry.
-    pub(crate) used: u64,
+    pub(crate) last_used_in_batch: u64,
 }
 
-impl Applied {
+impl AppliedWrite {
     fn of(e: &WindowEntry, pg: PgId) -> Self {
         let (sequence, generation) = (e.sequence.0, e.generation);
         Self { sequence, generation, pg, inode: e.inode, chunk: e.chunk }
@@ -58,29 +58,29 @@ impl Applied {
     }
 }
 
-impl Window {
+impl DedupWindow {
     pub(crate) fn seen(&self, sequence: Sequence) -> Seen {
-        if sequence < self.below {
+        if sequence < self.answered_below {
             return Seen::Answered;
         }
-        match self.applied.binary_search_by_key(&sequence.0, |a| a.sequence) {
-            Ok(i) => Seen::Applied(self.applied[i].generation),
+        match self.applied_writes.binary_search_by_key(&sequence.0, |a| a.sequence) {
+            Ok(i) => Seen::Applied(self.applied_writes[i].generation),
             Err(_) => Seen::New,
         }
     }
     /// Adds a write. An existing entry stays, because a write is applied only once.
-    pub(crate) fn add(&mut self, a: Applied) {
-        if a.sequence < self.below.0 {
+    pub(crate) fn add(&mut self, a: AppliedWrite) {
+        if a.sequence < self.answered_below.0 {
             return;
         }
-        if let Err(i) = self.applied.binary_search_by_key(&a.sequence, |a| a.sequence) {
-            self.applied.insert(i, a);
+        if let Err(i) = self.applied_writes.binary_search_by_key(&a.sequence, |a| a.sequence) {
+            self.applied_writes.insert(i, a);
         }
     }
-    pub(crate) fn trim(&mut self, below: Sequence) {
-        self.below = self.below.max(below);
-        let answered = self.applied.partition_point(|a| a.sequence < self.below.0);
-        self.applied.drain(..answered);
+    pub(crate) fn drop_answered(&mut self, below: Sequence) {
+        self.answered_below = self.answered_below.max(below);
+        let answered = self.applied_writes.partition_point(|a| a.sequence < self.answered_below.0);
+        self.applied_writes.drain(..answered);
     }
 }
 
@@ -94,13 +94,13 @@ impl Index {
         journal: u64,
     ) {
         if let Some(pg) = self.pgs.get_mut(usize::from(pg.0)) {
-            pg.taken = pg.taken.max(epoch);
+            pg.windows_taken_in_epoch = pg.windows_taken_in_epoch.max(epoch);
         }
         for e in entries {
             self.session_mut(e.session, |w| {
-                w.trim(e.below);
-                w.add(Applied::of(e, pg));
-                w.used = journal;
+                w.drop_answered(e.below);
+                w.add(AppliedWrite::of(e, pg));
+                w.last_used_in_batch = journal;
             });
         }
     }
@@ -114,18 +114,18 @@ impl Index {
         journal: u64,
     ) {
         let pg = self.pg_of(key);
-        let of_chunk = |a: &Applied| (a.inode, a.chunk) == key;
-        let with = |w: &Window| w.applied.iter().any(of_chunk);
+        let of_chunk = |a: &AppliedWrite| (a.inode, a.chunk) == key;
+        let with = |w: &DedupWindow| w.applied_writes.iter().any(of_chunk);
         let sessions: Vec<SessionId> =
             self.sessions.iter().filter(|(_, w)| with(w)).map(|(id, _)| *id).collect();
         for id in sessions {
-            self.session_mut(id, |w| w.applied.retain(|a| !of_chunk(a)));
+            self.session_mut(id, |w| w.applied_writes.retain(|a| !of_chunk(a)));
         }
         for e in entries {
             self.session_mut(e.session, |w| {
-                w.trim(e.below);
-                w.add(Applied::of(e, pg));
-                w.used = journal;
+                w.drop_answered(e.below);
+                w.add(AppliedWrite::of(e, pg));
+                w.last_used_in_batch = journal;
             });
         }
     }
@@ -134,14 +134,14 @@ impl Index {
     /// since those nodes have the entries (R27). If the group came back here in that epoch or
     /// later, its entries stay.
     pub(crate) fn drop_windows(&mut self, pg: PgId, epoch: PgEpoch) {
-        if self.pgs.get(usize::from(pg.0)).is_none_or(|pg| pg.taken >= epoch) {
+        if self.pgs.get(usize::from(pg.0)).is_none_or(|pg| pg.windows_taken_in_epoch >= epoch) {
             return;
         }
-        let with = |w: &Window| w.applied.iter().any(|a| a.pg == pg);
+        let with = |w: &DedupWindow| w.applied_writes.iter().any(|a| a.pg == pg);
         let sessions: Vec<SessionId> =
             self.sessions.iter().filter(|(_, w)| with(w)).map(|(id, _)| *id).collect();
         for id in sessions {
-            self.session_mut(id, |w| w.applied.retain(|a| a.pg != pg));
+            self.session_mut(id, |w| w.applied_writes.retain(|a| a.pg != pg));
         }
     }
 }
@@ -177,7 +177,7 @@ impl Store {
         }
         let from = after.map_or(SessionId(0), |a| a.0);
         let entries = self.index.sessions.range(from..).flat_map(|(id, w)| {
-            w.applied.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.below))
+            w.applied_writes.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.answered_below))
         });
         let past = |e: &WindowEntry| after.is_none_or(|a| (e.session, e.sequence) > a);
         Ok(entries.filter(past).take(WINDOW_PAGE).collect())
@@ -196,20 +196,20 @@ impl Store {
         let Some(group) = group else {
             return Err(ControlError::Malformed("no such group, or more entries than a page has"));
         };
-        if group.taken >= epoch
+        if group.windows_taken_in_epoch >= epoch
             && entries.iter().all(|e| self.seen(e.session, e.sequence) != Seen::New)
         {
             return Ok(None);
         }
         let bytes = (entries.len()
-            * (crate::capture::APPLIED_BYTES + crate::capture::SESSION_BYTES))
+            * (crate::capture::APPLIED_WRITE_BYTES + crate::capture::ENCODED_SESSION_BYTES))
             as u64;
-        if self.index.counters.encoded + self.reserved_index + bytes
+        if self.index.counters.encoded_bytes + self.reserved_index_bytes + bytes
             > self.index_bytes_max() / 4 * 3
         {
             return Err(ControlError::NoRoom);
         }
         let record = Record::Windows { pg, epoch, entries: entries.to_vec() };
-        self.control(record, true, |_| {}).map(Some)
+        self.append_control_record(record, true, |_| {}).map(Some)
     }
 }

@@ -5,7 +5,7 @@
 //! which they began.
 
 use crate::error::{WaitFor, WriteError};
-use crate::extent::{BlockRun, Origin, total};
+use crate::extent::{BlockRun, Origin, total_blocks};
 use crate::record::{FillRecord, Record, WriteRecord};
 use crate::store::{InFlightFill, InFlightWrite, Store};
 use crate::types::*;
@@ -13,10 +13,10 @@ use ebb_dataplane_protocol::{Generation, Sequence, crc32c};
 
 /// Maximum number of journal pages that the record of a write or cache fill takes, not counting
 /// file data. That suffices for 1024 checksums and block ranges.
-pub(crate) const RECORD_PAGES: u32 = 4;
+pub(crate) const RECORD_PAGES_MAX: u32 = 4;
 
 /// Resources that a planned write holds until it is committed or aborted.
-struct Reserved {
+struct WriteReservation {
     in_journal: bool,
     runs: Vec<BlockRun>,
     index_bytes: u64,
@@ -25,7 +25,7 @@ struct Reserved {
 
 /// Maximum number of remembered writes for a session of an access token, while the deduplication
 /// entries of all sessions together take a large part of the index.
-const CROWDED_WINDOW_MAX: usize = 8;
+const CROWDED_WINDOW_ENTRIES_MAX: usize = 8;
 
 impl Store {
     /// Checks a client's write, reserves space for it, and returns the plan for carrying it out.
@@ -43,43 +43,44 @@ impl Store {
             Seen::Applied(generation) => return Err(WriteError::Duplicate { generation }),
             Seen::Answered => return Err(WriteError::Answered),
         }
-        if self.sequences.contains(&(op.session, op.sequence)) {
+        if self.sequences_in_flight.contains(&(op.session, op.sequence)) {
             return Err(WriteError::Wait(WaitFor::Overlap));
         }
-        self.may_write(scope, op.generation)?;
-        self.window_has_room(op)?;
+        self.check_may_write(scope, op.generation)?;
+        self.check_window_room(op)?;
         if self.pending_controls.contains_key(&scope) {
             return Err(WriteError::Wait(WaitFor::Control));
         }
         let overlaps = |r: &std::ops::Range<u32>| r.start < blocks.end && blocks.start < r.end;
-        if self.locks.get(&key).is_some_and(|l| l.iter().any(|(r, _)| overlaps(r))) {
+        if self.locked_blocks.get(&key).is_some_and(|l| l.iter().any(|(r, _)| overlaps(r))) {
             return Err(WriteError::Wait(WaitFor::Overlap));
         }
-        let Reserved { in_journal, runs, index_bytes, journal_pages } = self.reserve(op.len, n)?;
+        let WriteReservation { in_journal, runs, index_bytes, journal_pages } =
+            self.reserve_for_write(op.len, n)?;
 
         // Nothing below can fail, so the reservation never has to be undone here.
-        let edges = self.edges(op, &blocks);
+        let edges = self.partial_blocks(op, &blocks);
         let on_device = edges.iter().any(|e| matches!(e.source, EdgeSource::Device { .. }));
-        let guard = on_device.then(|| self.guard());
+        let guard = on_device.then(|| self.new_read_guard());
         let id = WriteId(self.next_id);
         self.next_id += 1;
-        self.locks.entry(key).or_default().push((blocks.clone(), id));
-        self.sequences.insert((op.session, op.sequence));
-        let writes = planned(&runs);
+        self.locked_blocks.entry(key).or_default().push((blocks.clone(), id));
+        self.sequences_in_flight.insert((op.session, op.sequence));
+        let writes = device_writes_for(&runs);
         let first_block = blocks.start;
         self.writes.insert(
             id,
             InFlightWrite {
                 op: *op,
-                shipped: false,
+                is_from_primary: false,
                 scope,
                 blocks,
                 runs,
                 in_journal,
                 guard,
-                dropped: false,
+                is_dropped: false,
                 index_bytes,
-                committed: false,
+                is_committed: false,
                 journal_pages,
             },
         );
@@ -94,23 +95,24 @@ impl Store {
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
         let n = blocks.len() as u32;
         let scope = self.index.scope_of((op.inode, op.chunk));
-        let Reserved { in_journal, runs, index_bytes, journal_pages } = self.reserve(op.len, n)?;
+        let WriteReservation { in_journal, runs, index_bytes, journal_pages } =
+            self.reserve_for_write(op.len, n)?;
         let id = WriteId(self.next_id);
         self.next_id += 1;
-        let (first_block, writes) = (blocks.start, planned(&runs));
+        let (first_block, writes) = (blocks.start, device_writes_for(&runs));
         self.writes.insert(
             id,
             InFlightWrite {
                 op: *op,
-                shipped: true,
+                is_from_primary: true,
                 scope,
                 blocks,
                 runs,
                 in_journal,
                 guard: None,
-                dropped: false,
+                is_dropped: false,
                 index_bytes,
-                committed: false,
+                is_committed: false,
                 journal_pages,
             },
         );
@@ -120,35 +122,35 @@ impl Store {
 
     /// Reserves the journal space, index space and device blocks for a write of `len` bytes in `n`
     /// blocks. On an error, nothing is reserved.
-    fn reserve(&mut self, len: u32, n: u32) -> Result<Reserved, WriteError> {
+    fn reserve_for_write(&mut self, len: u32, n: u32) -> Result<WriteReservation, WriteError> {
         let in_journal = len <= IN_JOURNAL_BYTES_MAX;
-        let journal_pages = if in_journal { n + 1 } else { RECORD_PAGES };
-        self.data_room(journal_pages)?;
+        let journal_pages = if in_journal { n + 1 } else { RECORD_PAGES_MAX };
+        self.check_journal_room(journal_pages)?;
         let index_bytes = 160 + u64::from(n) * 4 + 20 * 2;
-        self.index_room(index_bytes, 2, n)?;
-        self.block_room(n)?;
+        self.check_index_room(index_bytes, 2, n)?;
+        self.ensure_free_blocks(n)?;
         let runs = if in_journal {
-            self.reserved_for_relocation += n;
+            self.blocks_reserved_for_relocation += n;
             Vec::new()
         } else {
-            self.alloc.alloc(n).ok_or_else(|| self.no_space(n))?
+            self.alloc.alloc(n).ok_or_else(|| self.no_space_error(n))?
         };
         let index_bytes = index_bytes + 20 * runs.len() as u64;
-        self.reserved_index += index_bytes;
-        self.reserved_pages += journal_pages;
-        Ok(Reserved { in_journal, runs, index_bytes, journal_pages })
+        self.reserved_index_bytes += index_bytes;
+        self.reserved_journal_pages += journal_pages;
+        Ok(WriteReservation { in_journal, runs, index_bytes, journal_pages })
     }
 
     /// Checks that `n` blocks are free. If needed, first drops cached data of placement groups that
     /// moved to other nodes.
-    pub(crate) fn block_room(&mut self, n: u32) -> Result<(), WriteError> {
-        self.make_room(n);
-        if self.available() < n { Err(self.no_space(n)) } else { Ok(()) }
+    pub(crate) fn ensure_free_blocks(&mut self, n: u32) -> Result<(), WriteError> {
+        self.evict_from_handover_cache(n);
+        if self.available_blocks() < n { Err(self.no_space_error(n)) } else { Ok(()) }
     }
 
-    fn may_write(&self, scope: Scope, g: Generation) -> Result<(), WriteError> {
+    fn check_may_write(&self, scope: Scope, g: Generation) -> Result<(), WriteError> {
         let pg = scope.pg;
-        if let Some(epoch) = self.frozen[usize::from(pg.0)] {
+        if let Some(epoch) = self.freeze_epochs[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
         }
         let min_generation = self.min_generation(scope);
@@ -158,20 +160,21 @@ impl Store {
         Ok(())
     }
 
-    fn window_has_room(&self, op: &WriteOp) -> Result<(), WriteError> {
+    fn check_window_room(&self, op: &WriteOp) -> Result<(), WriteError> {
         let applied = self.index.sessions.get(&op.session).map_or(0, |w| {
-            w.applied.len() - w.applied.partition_point(|a| a.sequence < op.answered_below.0)
+            w.applied_writes.len()
+                - w.applied_writes.partition_point(|a| a.sequence < op.answered_below.0)
         });
         let from = (op.session, Sequence(0));
         let to = (op.session, Sequence(u64::MAX));
-        let in_flight = self.sequences.range(from..=to).count();
+        let in_flight = self.sequences_in_flight.range(from..=to).count();
         // A client with an access token can open many sessions and never confirm a reply, which
         // would fill the index. So its sessions get a much lower limit once deduplication entries
         // take a sixteenth of the index (R122).
-        let bytes = self.index.counters.applied * crate::capture::APPLIED_BYTES as u64;
+        let bytes = self.index.counters.window_entries * crate::capture::APPLIED_WRITE_BYTES as u64;
         let is_crowded = op.session.is_of_token()
             && bytes > self.index_bytes_max().min(self.memory_bytes_max) / 16;
-        let most = if is_crowded { CROWDED_WINDOW_MAX } else { WINDOW_MAX };
+        let most = if is_crowded { CROWDED_WINDOW_ENTRIES_MAX } else { WINDOW_MAX };
         // Allow the session's oldest unconfirmed write even at the limit. The client can confirm no
         // later write before that one is done, so refusing it would deadlock.
         if applied + in_flight >= most + usize::from(op.sequence == op.answered_below) {
@@ -183,33 +186,33 @@ impl Store {
 
     /// Checks that the index may grow by `bytes`, both in a checkpoint and in RAM. Writes may use
     /// only half of the checkpoint area; the rest is for extents pinned by flushes.
-    pub(crate) fn index_room(
+    pub(crate) fn check_index_room(
         &self,
         bytes: u64,
         extents: u64,
         blocks: u32,
     ) -> Result<(), WriteError> {
-        let encoded = self.index.counters.encoded + self.reserved_index + bytes;
+        let encoded = self.index.counters.encoded_bytes + self.reserved_index_bytes + bytes;
         let memory = self.index.memory_bytes()
             + self.alloc.memory_bytes() as u64
-            + self.reserved_index
+            + self.reserved_index_bytes
             + bytes
             + extents * 64;
         if encoded > self.index_bytes_max() / 2 || memory > self.memory_bytes_max {
-            return Err(self.no_space(blocks));
+            return Err(self.no_space_error(blocks));
         }
         Ok(())
     }
 
-    pub(crate) fn no_space(&self, blocks: u32) -> WriteError {
+    pub(crate) fn no_space_error(&self, blocks: u32) -> WriteError {
         let evictable =
-            self.index.counters.clean_blocks.saturating_sub(self.evicting.values().sum())
+            self.index.counters.clean_blocks.saturating_sub(self.evicting_blocks.values().sum())
                 * BLOCK as u64;
         WriteError::NoSpace { needed: u64::from(blocks) * BLOCK as u64, evictable }
     }
 
     /// Returns the blocks that a write covers only partly, each with the source of its old bytes.
-    fn edges(&self, op: &WriteOp, blocks: &std::ops::Range<u32>) -> Vec<Edge> {
+    fn partial_blocks(&self, op: &WriteOp, blocks: &std::ops::Range<u32>) -> Vec<Edge> {
         let head = op.offset as usize % BLOCK;
         let end = (op.offset + op.len) as usize % BLOCK;
         let last = blocks.end - 1;
@@ -229,7 +232,7 @@ impl Store {
             add(last, end..BLOCK);
         }
         for e in &mut edges {
-            let source = self.old_block(op, e.block);
+            let source = self.old_block_source(op, e.block);
             let valid = match source {
                 EdgeSource::Zero => 0,
                 EdgeSource::Device { valid, .. } | EdgeSource::Miss { valid } => valid as usize,
@@ -243,7 +246,7 @@ impl Store {
         edges
     }
 
-    fn old_block(&self, op: &WriteOp, block: u32) -> EdgeSource {
+    fn old_block_source(&self, op: &WriteOp, block: u32) -> EdgeSource {
         let start = op.chunk.start() + u64::from(block) * BLOCK as u64;
         let base = op.base.valid_bytes.saturating_sub(start).min(BLOCK as u64) as u32;
         let held = self.index.chunks.get(&(op.inode, op.chunk)).and_then(|c| c.extents.find(block));
@@ -256,7 +259,7 @@ impl Store {
                 Origin::Clean(_) => 0,
             };
             if e.origin.is_dirty() || valid > 0 {
-                let offset = u64::from(e.location + k as u32) * BLOCK as u64;
+                let offset = u64::from(e.device_block + k as u32) * BLOCK as u64;
                 return EdgeSource::Device { offset, crc: e.crcs[k], valid };
             }
         }
@@ -277,9 +280,9 @@ impl Store {
             return Err(e);
         }
         let Some(w) = self.writes.get_mut(&id) else { return Err(WriteError::UnknownWrite(id)) };
-        w.committed = true;
+        w.is_committed = true;
         let (scope, generation) = (w.scope, w.op.generation);
-        self.reserved_pages -= w.journal_pages;
+        self.reserved_journal_pages -= w.journal_pages;
         let record = Record::Write(WriteRecord {
             inode: w.op.inode,
             chunk: w.op.chunk,
@@ -304,18 +307,18 @@ impl Store {
             self.release(guard);
         }
         let ticket = self.journal.append(record, in_journal.to_vec(), true, needs_sync);
-        self.pending_writes.entry(scope).or_default().take(generation);
-        self.committed.insert(ticket, id);
+        self.pending_writes.entry(scope).or_default().add_write(generation);
+        self.committed_writes.insert(ticket, id);
         Ok(ticket)
     }
 
     fn check_commit(&self, id: WriteId, crcs: &[u32], in_journal: &[u8]) -> Result<(), WriteError> {
         let w =
-            self.writes.get(&id).filter(|w| !w.committed).ok_or(WriteError::UnknownWrite(id))?;
+            self.writes.get(&id).filter(|w| !w.is_committed).ok_or(WriteError::UnknownWrite(id))?;
         if self.failed {
             return Err(WriteError::Failed);
         }
-        if w.dropped {
+        if w.is_dropped {
             return Err(WriteError::Dropped);
         }
         if crcs.len() != w.blocks.len() {
@@ -326,8 +329,8 @@ impl Store {
         }
         // The write is refused if a seal, a truncate, a freeze or a write of a later generation was
         // appended after the plan.
-        if !w.shipped {
-            self.may_write(w.scope, w.op.generation)?;
+        if !w.is_from_primary {
+            self.check_may_write(w.scope, w.op.generation)?;
         }
         for (i, block) in in_journal.chunks(BLOCK).enumerate() {
             if crc32c(block) != crcs[i] {
@@ -340,7 +343,7 @@ impl Store {
     /// Aborts a planned write and frees its blocks; none of its device I/O may be in flight. Does
     /// nothing for an unknown or committed write.
     pub fn abort_write(&mut self, id: WriteId) {
-        if self.writes.get(&id).is_none_or(|w| w.committed) {
+        if self.writes.get(&id).is_none_or(|w| w.is_committed) {
             return;
         }
         if let Some(w) = self.finish_write(id) {
@@ -363,24 +366,25 @@ impl Store {
         }
         let scope = self.index.scope_of((op.inode, op.chunk));
         let pg = scope.pg;
-        if let Some(epoch) = self.frozen[usize::from(pg.0)] {
+        if let Some(epoch) = self.freeze_epochs[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
         }
-        self.data_room(RECORD_PAGES)?;
+        self.check_journal_room(RECORD_PAGES_MAX)?;
         let index_bytes = 160 + u64::from(op.blocks) * 4;
         let spare = self.alloc.capacity() / 64;
-        self.index_room(index_bytes, 2, op.blocks)?;
-        self.make_room(op.blocks + spare);
-        if self.available() < op.blocks + spare {
-            return Err(self.no_space(op.blocks + spare));
+        self.check_index_room(index_bytes, 2, op.blocks)?;
+        self.evict_from_handover_cache(op.blocks + spare);
+        if self.available_blocks() < op.blocks + spare {
+            return Err(self.no_space_error(op.blocks + spare));
         }
-        let runs = self.alloc.alloc(op.blocks).ok_or_else(|| self.no_space(op.blocks))?;
+        let runs = self.alloc.alloc(op.blocks).ok_or_else(|| self.no_space_error(op.blocks))?;
         let id = FillId(self.next_id);
         self.next_id += 1;
-        let writes = planned(&runs);
-        self.reserved_pages += RECORD_PAGES;
-        self.reserved_index += index_bytes;
-        self.fills.insert(id, InFlightFill { op: *op, scope, runs, dropped: false, index_bytes });
+        let writes = device_writes_for(&runs);
+        self.reserved_journal_pages += RECORD_PAGES_MAX;
+        self.reserved_index_bytes += index_bytes;
+        self.fills
+            .insert(id, InFlightFill { op: *op, scope, runs, is_dropped: false, index_bytes });
         Ok(FillPlan { id, first_block: op.first_block, blocks: op.blocks, writes })
     }
 
@@ -391,7 +395,7 @@ impl Store {
         let fill = self.fills.get(&id).ok_or(WriteError::UnknownFill(id))?;
         let check = if self.failed {
             Err(WriteError::Failed)
-        } else if fill.dropped {
+        } else if fill.is_dropped {
             Err(WriteError::Dropped)
         } else if crcs.len() != fill.op.blocks as usize {
             Err(WriteError::Malformed("one checksum per block"))
@@ -403,7 +407,7 @@ impl Store {
             return Err(e);
         }
         let Some(fill) = self.finish_fill(id) else { return Err(WriteError::UnknownFill(id)) };
-        assert_eq!(total(&fill.runs), fill.op.blocks);
+        assert_eq!(total_blocks(&fill.runs), fill.op.blocks);
         let record = Record::Fill(FillRecord {
             inode: fill.op.inode,
             chunk: fill.op.chunk,
@@ -425,13 +429,13 @@ impl Store {
 
     fn finish_fill(&mut self, id: FillId) -> Option<InFlightFill> {
         let fill = self.fills.remove(&id)?;
-        self.reserved_pages -= RECORD_PAGES;
-        self.reserved_index -= fill.index_bytes;
+        self.reserved_journal_pages -= RECORD_PAGES_MAX;
+        self.reserved_index_bytes -= fill.index_bytes;
         Some(fill)
     }
 }
 
-pub(crate) fn planned(runs: &[BlockRun]) -> Vec<PlannedWrite> {
+pub(crate) fn device_writes_for(runs: &[BlockRun]) -> Vec<PlannedWrite> {
     let mut at = 0;
     runs.iter()
         .map(|r| {

@@ -7,8 +7,9 @@
 //! read-modify-write, and all of these on one atomic have one order. If the core's comes second, it
 //! finds the flag set. If the sender's comes second, it synchronises with the core's, and finds
 //! `sleeping` set, or cleared by a sender that writes the eventfd. A plain store isn't enough for
-//! another reason, too: [`Flags::take`] must synchronise with every sender whose message the core
-//! reads next, and only a chain of read-modify-writes reaches back past the last sender.
+//! another reason, too: [`Flags::take_pending_wake`] must synchronise with every sender whose
+//! message the core reads next, and only a chain of read-modify-writes reaches back past the last
+//! sender.
 //!
 //! loom runs the protocol through every interleaving, with every value that the memory model allows
 //! a load to return (`scripts/prove`). loom treats sequentially consistent accesses as acquire and
@@ -71,7 +72,7 @@ impl Flags {
     /// Returns whether a wake-up is pending, and clears it. Messages that were published before the
     /// wake-up are visible afterwards.
     #[must_use]
-    pub(super) fn take(&self) -> bool {
+    pub(super) fn take_pending_wake(&self) -> bool {
         // Try a load before the swap: the flag is usually clear, and a load doesn't need the cache
         // line exclusively.
         self.pending.load(Relaxed) && self.pending.swap(false, Acquire)
@@ -106,7 +107,7 @@ mod tests {
         }
 
         /// Like `Reactor::turn`, until `want` messages were taken: reads the mailboxes only after
-        /// `take` returned true. loom reports a core that stays parked as a deadlock.
+        /// `take_pending_wake` returned true. loom reports a core that stays parked as a deadlock.
         fn run_core(&self, want: usize) {
             let mut taken = 0;
             while taken < want {
@@ -114,7 +115,7 @@ mod tests {
                     thread::park();
                     self.flags.unpark();
                 }
-                if self.flags.take() {
+                if self.flags.take_pending_wake() {
                     taken = self.published.iter().map(|p| p.load(Relaxed)).sum();
                 }
             }

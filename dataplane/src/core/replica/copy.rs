@@ -29,46 +29,46 @@ use std::sync::Arc;
 const SCAN_SCOPES_MAX: usize = 4096;
 /// Maximum number of queued or unanswered requests to a member while a placement group is copied to
 /// it. Above that, the copy pauses.
-const AHEAD_MAX: usize = 16;
+const COPY_BACKLOG_REQUESTS_MAX: usize = 16;
 /// Maximum number of copies of placement groups that a core sends at a time. A copy to a member
 /// that is not in sync starts only while fewer than `SYNCING_COPIES_MAX` copies run.
 const COPIES_MAX: usize = 4;
 const SYNCING_COPIES_MAX: usize = 2;
 /// How long to wait before a copy that found damaged blocks is started again, in ms.
-const DAMAGED_AGAIN_MS: u64 = 5_000;
+const DAMAGED_COPY_RETRY_MS: u64 = 5_000;
 
 /// The state of copying one placement group's unflushed data from this primary to one member.
-pub(crate) struct Copying<B> {
+pub(crate) struct GroupCopy<B> {
     pub(crate) pg: PgId,
     pub(crate) member: CoreRef,
-    stream: u64,
+    stream_id: u64,
     /// The placement group's newest journal record when the copy was created. The copy starts only
     /// when that record is durable.
-    barrier: Option<Ticket>,
-    at: At,
-    walk: Walk,
+    start_after_ticket: Option<Ticket>,
+    phase: CopyPhase,
+    inode_scan: InodeScan,
     /// The placement group's entries of applied writes, which detect duplicates, by chunk. `None`
     /// until they are read from the store; `early_window_entries` collects the entries of writes
     /// that arrive before then.
-    windows: Option<Windows>,
-    since: Vec<WindowEntry>,
+    windows: Option<WindowEntriesByChunk>,
+    early_window_entries: Vec<WindowEntry>,
     /// The inode whose new mutations are delayed while its data is being read for the copy.
-    pub(crate) held: Option<Scope>,
-    chunk: Option<ChunkJob<B>>,
+    pub(crate) blocked_scope: Option<Scope>,
+    chunk: Option<ChunkCopyJob<B>>,
     /// Whether the replication stream of this copy has ended. The copy is then removed as soon as
     /// its device reads have completed.
-    over: bool,
+    is_abandoned: bool,
     /// Inodes whose copy is complete.
-    done: BTreeSet<Scope>,
+    copied_scopes: BTreeSet<Scope>,
     /// Inodes to copy first, because a request waits until the member has them.
-    wanted: BTreeSet<Scope>,
+    priority_scopes: BTreeSet<Scope>,
     /// Chunks to copy before the other chunks of their inode, because a request waits for them.
-    first: BTreeSet<(InodeId, ChunkIndex)>,
+    priority_chunks: BTreeSet<(InodeId, ChunkIndex)>,
 }
 
-type Windows = BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>;
+type WindowEntriesByChunk = BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>;
 
-enum At {
+enum CopyPhase {
     Windows,
     /// The copy is choosing the next inode to send.
     Scopes,
@@ -79,23 +79,23 @@ enum At {
 }
 
 /// The position of a copy's scan through the inodes of its placement group.
-struct Walk {
-    from: Option<Scope>,
-    found: VecDeque<Scope>,
-    more: bool,
+struct InodeScan {
+    resume_after: Option<Scope>,
+    found_scopes: VecDeque<Scope>,
+    has_more: bool,
 }
 
 /// A chunk that is being read, with one device read per range of adjacent blocks, as buffers are
 /// free.
-struct ChunkJob<B> {
+struct ChunkCopyJob<B> {
     chunk: ChunkIndex,
     copy: ChunkCopy,
     /// The ranges of indexes into `copy.blocks` whose device read has not started.
-    todo: VecDeque<Range<usize>>,
+    unread_ranges: VecDeque<Range<usize>>,
     pieces: VecDeque<PieceRead<B>>,
     /// The number of the first entry of `pieces`, counting all device reads of this chunk from 0.
-    first: usize,
-    outstanding: usize,
+    first_piece_number: usize,
+    reads_in_flight: usize,
 }
 
 struct PieceRead<B> {
@@ -105,54 +105,58 @@ struct PieceRead<B> {
     buf: Option<Arc<B>>,
 }
 
-impl<B> Copying<B> {
+impl<B> GroupCopy<B> {
     /// Adds the deduplication entry of a write that was applied while the copy runs, so that the
     /// member gets that entry too.
-    pub(crate) fn applied(&mut self, e: WindowEntry) {
+    pub(crate) fn add_window_entry(&mut self, e: WindowEntry) {
         match &mut self.windows {
             Some(windows) => windows.entry((e.inode, e.chunk)).or_default().push(e),
-            None => self.since.push(e),
+            None => self.early_window_entries.push(e),
         }
     }
 
-    pub(crate) fn is_of(&self, stream: u64) -> bool {
-        self.stream == stream
+    pub(crate) fn belongs_to_stream(&self, stream: u64) -> bool {
+        self.stream_id == stream
     }
 
     /// Whether the copy in replication stream `stream` has already sent the whole inode, or else
     /// the given chunk of the inode.
-    pub(crate) fn is_past(&self, stream: u64, scope: Scope, chunk: Option<ChunkIndex>) -> bool {
-        if self.stream != stream {
+    pub(crate) fn has_copied(&self, stream: u64, scope: Scope, chunk: Option<ChunkIndex>) -> bool {
+        if self.stream_id != stream {
             return false;
         }
-        let passed = |at: &At| match (at, chunk) {
-            (At::Scope(now, Some(todo)), Some(chunk)) => {
+        let passed = |at: &CopyPhase| match (at, chunk) {
+            (CopyPhase::Scope(now, Some(todo)), Some(chunk)) => {
                 let reads = self.chunk.as_ref().is_some_and(|job| job.chunk == chunk);
                 *now == scope && !reads && !todo.contains(&chunk)
             }
             _ => false,
         };
-        self.done.contains(&scope) || passed(&self.at)
+        self.copied_scopes.contains(&scope) || passed(&self.phase)
     }
 
     /// Whether the copy of this inode has begun and is not complete.
     pub(crate) fn is_copying(&self, scope: Scope) -> bool {
-        !self.over && matches!(&self.at, At::Scope(now, Some(_)) if *now == scope)
+        !self.is_abandoned && matches!(&self.phase, CopyPhase::Scope(now, Some(_)) if *now == scope)
     }
 
     /// Moves an inode, and optionally one of its chunks, to the front of the copy's order, because
     /// a request waits for it.
-    pub(crate) fn want(&mut self, inode: InodeId, chunk: Option<ChunkIndex>) {
+    pub(crate) fn prioritize(&mut self, inode: InodeId, chunk: Option<ChunkIndex>) {
         let scope = Scope { inode, pg: self.pg };
-        if !self.done.contains(&scope) {
-            self.wanted.insert(scope);
-            self.first.extend(chunk.map(|chunk| (inode, chunk)));
+        if !self.copied_scopes.contains(&scope) {
+            self.priority_scopes.insert(scope);
+            self.priority_chunks.extend(chunk.map(|chunk| (inode, chunk)));
         }
     }
 
     /// Removes and returns the deduplication entries of an inode's chunks that are not in
     /// `holding`, the sorted list of its chunks with unflushed data.
-    fn entries_of_others(&mut self, scope: Scope, holding: &[ChunkIndex]) -> Vec<WindowEntry> {
+    fn take_entries_of_clean_chunks(
+        &mut self,
+        scope: Scope,
+        holding: &[ChunkIndex],
+    ) -> Vec<WindowEntry> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let Some(windows) = &mut self.windows else { return Vec::new() };
         let keys = windows.range(all).map(|(key, _)| *key);
@@ -166,10 +170,10 @@ impl<B> Replication<B> {
     /// another member. After a takeover they also wait until the records from the previous primary
     /// are durable: until then, the store does not order those records with this core's own writes,
     /// and would merge blocks with older data.
-    pub(crate) fn is_held(&self, scope: Scope, store: &Store) -> bool {
-        let appended = self.last.get(&scope.pg);
+    pub(crate) fn must_delay_mutations(&self, scope: Scope, store: &Store) -> bool {
+        let appended = self.last_tickets.get(&scope.pg);
         appended.is_some_and(|last| !store.is_durable(*last))
-            || self.copies.iter().any(|c| c.held == Some(scope))
+            || self.copies.iter().any(|c| c.blocked_scope == Some(scope))
     }
 }
 
@@ -178,9 +182,9 @@ impl<B: Buffer> Primary<'_, B> {
     pub(crate) fn abandon_copy(&mut self, pg: PgId, member: Option<CoreRef>) {
         for c in &mut self.replication.copies {
             if c.pg == pg && member.is_none_or(|m| m == c.member) {
-                c.over = true;
-                c.held = None;
-                *self.retry_waiting = true;
+                c.is_abandoned = true;
+                c.blocked_scope = None;
+                *self.retry_waiting_writes = true;
             }
         }
     }
@@ -189,47 +193,47 @@ impl<B: Buffer> Primary<'_, B> {
     /// advances the running copies.
     pub(crate) fn drive_copies(&mut self) {
         self.open_streams();
-        self.next_copies();
+        self.start_due_copies();
         for _ in 0..self.replication.copies.len() {
             let c = self.replication.copies.remove(0);
             self.drive_copy(c);
         }
     }
 
-    fn drive_copy(&mut self, mut c: Copying<B>) {
-        let over = c.over || !self.stream_lives(&c);
+    fn drive_copy(&mut self, mut c: GroupCopy<B>) {
+        let over = c.is_abandoned || !self.is_stream_open(&c);
         if over {
-            c.held = None;
-            let reading = c.chunk.as_ref().is_some_and(|j| j.outstanding > 0);
+            c.blocked_scope = None;
+            let reading = c.chunk.as_ref().is_some_and(|j| j.reads_in_flight > 0);
             if !reading {
                 if let Some(job) = c.chunk {
                     self.store.release(job.copy.guard);
                 }
-                *self.retry_waiting = true;
+                *self.retry_waiting_writes = true;
                 return;
             }
-            c.over = true;
+            c.is_abandoned = true;
             self.replication.copies.push(c);
             return;
         }
         let ended = self.step_copy(&mut c);
         if ended {
-            *self.retry_waiting = true;
+            *self.retry_waiting_writes = true;
         } else {
             self.replication.copies.push(c);
         }
     }
 
-    fn stream_lives(&self, c: &Copying<B>) -> bool {
+    fn is_stream_open(&self, c: &GroupCopy<B>) -> bool {
         self.replication
             .terms
             .get(&c.pg)
             .and_then(|l| l.members.get(&c.member))
             .and_then(|m| m.stream.as_ref())
-            .is_some_and(|s| s.id == c.stream)
+            .is_some_and(|s| s.id == c.stream_id)
     }
 
-    fn next_copies(&mut self) {
+    fn start_due_copies(&mut self) {
         if self.replication.copies.len() >= COPIES_MAX {
             return;
         }
@@ -237,10 +241,10 @@ impl<B: Buffer> Primary<'_, B> {
         for (pg, term) in &self.replication.terms {
             for (member, m) in &term.members {
                 let runs = |s: &super::lead::Stream<B>| {
-                    self.replication.copies.iter().any(|c| c.stream == s.id)
+                    self.replication.copies.iter().any(|c| c.stream_id == s.id)
                 };
-                if let Some(s) = m.stream.as_ref().filter(|s| s.begun && !s.copied && !runs(s)) {
-                    due.push((!m.in_sync, *pg, *member, s.id, term.last));
+                if let Some(s) = m.stream.as_ref().filter(|s| s.begun && !s.copy_sent && !runs(s)) {
+                    due.push((!m.in_sync, *pg, *member, s.id, term.last_ticket));
                 }
             }
         }
@@ -252,42 +256,52 @@ impl<B: Buffer> Primary<'_, B> {
             if self.replication.copies.len() >= most {
                 return;
             }
-            self.replication.copies.push(Copying {
+            self.replication.copies.push(GroupCopy {
                 pg,
                 member,
-                stream,
-                barrier,
-                at: At::Windows,
-                walk: Walk { from: None, found: VecDeque::new(), more: true },
+                stream_id: stream,
+                start_after_ticket: barrier,
+                phase: CopyPhase::Windows,
+                inode_scan: InodeScan {
+                    resume_after: None,
+                    found_scopes: VecDeque::new(),
+                    has_more: true,
+                },
                 windows: None,
-                since: Vec::new(),
-                held: None,
+                early_window_entries: Vec::new(),
+                blocked_scope: None,
                 chunk: None,
-                over: false,
-                done: BTreeSet::new(),
-                wanted: BTreeSet::new(),
-                first: BTreeSet::new(),
+                is_abandoned: false,
+                copied_scopes: BTreeSet::new(),
+                priority_scopes: BTreeSet::new(),
+                priority_chunks: BTreeSet::new(),
             });
         }
     }
 
-    fn copy_send(&mut self, c: &Copying<B>, what: RequestKind, ship: Ship, payload: Payload<B>) {
+    fn send_copy_request(
+        &mut self,
+        c: &GroupCopy<B>,
+        what: RequestKind,
+        ship: Ship,
+        payload: Payload<B>,
+    ) {
         self.stream_send(c.pg, c.member, what, ship, payload);
     }
 
     /// Advances the copy of a placement group as far as possible now. Returns `true` if the copy is
     /// complete.
-    fn step_copy(&mut self, c: &mut Copying<B>) -> bool {
-        if c.barrier.is_some_and(|t| !self.store.is_durable(t)) {
+    fn step_copy(&mut self, c: &mut GroupCopy<B>) -> bool {
+        if c.start_after_ticket.is_some_and(|t| !self.store.is_durable(t)) {
             return false;
         }
         loop {
-            if self.replication.stream_backlog(c.pg, c.member) > AHEAD_MAX {
+            if self.replication.stream_backlog(c.pg, c.member) > COPY_BACKLOG_REQUESTS_MAX {
                 return false;
             }
-            match &mut c.at {
-                At::Windows => {
-                    let mut windows = Windows::new();
+            match &mut c.phase {
+                CopyPhase::Windows => {
+                    let mut windows = WindowEntriesByChunk::new();
                     let mut after = None;
                     loop {
                         let entries = self.store.window_page(c.pg, after);
@@ -300,34 +314,46 @@ impl<B: Buffer> Primary<'_, B> {
                         }
                     }
                     c.windows = Some(windows);
-                    std::mem::take(&mut c.since).into_iter().for_each(|e| c.applied(e));
-                    c.at = At::Scopes;
+                    std::mem::take(&mut c.early_window_entries)
+                        .into_iter()
+                        .for_each(|e| c.add_window_entry(e));
+                    c.phase = CopyPhase::Scopes;
                 }
-                At::Scopes => {
-                    let next = c.wanted.pop_first().or_else(|| c.walk.found.pop_front());
+                CopyPhase::Scopes => {
+                    let next = c
+                        .priority_scopes
+                        .pop_first()
+                        .or_else(|| c.inode_scan.found_scopes.pop_front());
                     if let Some(scope) = next {
-                        if !c.done.contains(&scope) {
-                            c.at = At::Scope(scope, None);
+                        if !c.copied_scopes.contains(&scope) {
+                            c.phase = CopyPhase::Scope(scope, None);
                         }
                         continue;
                     }
-                    if !c.walk.more {
-                        c.at = At::End;
+                    if !c.inode_scan.has_more {
+                        c.phase = CopyPhase::End;
                         continue;
                     }
-                    let (scopes, next) =
-                        self.store.scopes_of_group(c.pg, c.walk.from, SCAN_SCOPES_MAX);
-                    c.walk = Walk { from: next, found: scopes.into(), more: next.is_some() };
-                    if c.walk.found.is_empty() && c.walk.more {
+                    let (scopes, next) = self.store.scopes_of_group(
+                        c.pg,
+                        c.inode_scan.resume_after,
+                        SCAN_SCOPES_MAX,
+                    );
+                    c.inode_scan = InodeScan {
+                        resume_after: next,
+                        found_scopes: scopes.into(),
+                        has_more: next.is_some(),
+                    };
+                    if c.inode_scan.found_scopes.is_empty() && c.inode_scan.has_more {
                         return false;
                     }
                 }
-                At::Scope(..) => {
+                CopyPhase::Scope(..) => {
                     if !self.step_scope(c) {
                         return false;
                     }
                 }
-                At::End => {
+                CopyPhase::End => {
                     // Send the remaining deduplication entries. They belong to chunks without
                     // unflushed data, so no chunk's copy has carried them.
                     let rest: Vec<WindowEntry> = c
@@ -337,10 +363,10 @@ impl<B: Buffer> Primary<'_, B> {
                         .flat_map(BTreeMap::into_values)
                         .flatten()
                         .collect();
-                    self.send_entries(c, &rest);
+                    self.send_window_entries(c, &rest);
                     let next = self.replication.next_op(c.pg);
-                    self.copy_send(c, RequestKind::End(next), Ship::End, Vec::new());
-                    self.replication.stream_copied(c.pg, c.member);
+                    self.send_copy_request(c, RequestKind::End(next), Ship::End, Vec::new());
+                    self.replication.record_copy_sent(c.pg, c.member);
                     return true;
                 }
             }
@@ -349,69 +375,77 @@ impl<B: Buffer> Primary<'_, B> {
 
     /// Advances the copy of the current inode. Returns `false` if the copy must wait, or should let
     /// other work run first.
-    fn step_scope(&mut self, c: &mut Copying<B>) -> bool {
+    fn step_scope(&mut self, c: &mut GroupCopy<B>) -> bool {
         if c.chunk.is_some() {
             return self.step_chunk(c);
         }
-        let At::Scope(scope, chunks) = &mut c.at else { return true };
+        let CopyPhase::Scope(scope, chunks) = &mut c.phase else { return true };
         let scope = *scope;
-        c.held = Some(scope);
+        c.blocked_scope = Some(scope);
         if !self.store.is_quiet(scope) {
             return false;
         }
         let Some(todo) = chunks else {
             let holding = self.store.unflushed_chunks(scope);
             *chunks = Some(holding.clone().into());
-            let others = c.entries_of_others(scope, &holding);
-            self.send_entries(c, &others);
+            let others = c.take_entries_of_clean_chunks(scope, &holding);
+            self.send_window_entries(c, &others);
             let mut parts = holding.chunks(CHUNKS_NAMED_MAX).peekable();
             if parts.peek().is_none() {
                 let none = Ship::Inode(scope.inode, Vec::new(), false);
-                self.copy_send(c, RequestKind::Copy, none, Vec::new());
+                self.send_copy_request(c, RequestKind::Copy, none, Vec::new());
             }
             while let Some(part) = parts.next() {
                 let part = Ship::Inode(scope.inode, part.to_vec(), parts.peek().is_some());
-                self.copy_send(c, RequestKind::Copy, part, Vec::new());
+                self.send_copy_request(c, RequestKind::Copy, part, Vec::new());
             }
             return true;
         };
-        let first = todo.iter().position(|chunk| c.first.contains(&(scope.inode, *chunk)));
+        let first =
+            todo.iter().position(|chunk| c.priority_chunks.contains(&(scope.inode, *chunk)));
         let Some(chunk) = todo.remove(first.unwrap_or(0)) else {
             let state = self.store.scope_state(scope);
-            c.at = At::Scopes;
-            c.done.insert(scope);
-            c.held = None;
-            *self.retry_waiting = true;
-            c.first.retain(|key| key.0 != scope.inode);
+            c.phase = CopyPhase::Scopes;
+            c.copied_scopes.insert(scope);
+            c.blocked_scope = None;
+            *self.retry_waiting_writes = true;
+            c.priority_chunks.retain(|key| key.0 != scope.inode);
             let what = RequestKind::Scope(scope.inode, self.replication.next_op(c.pg));
-            self.copy_send(c, what, Ship::Scope(state), Vec::new());
+            self.send_copy_request(c, what, Ship::Scope(state), Vec::new());
             return true;
         };
         let copy = self.store.plan_copy(scope.inode, chunk);
         let todo = adjacent_ranges(&copy.blocks).into();
         let pieces = VecDeque::new();
-        c.chunk = Some(ChunkJob { chunk, copy, todo, pieces, first: 0, outstanding: 0 });
+        c.chunk = Some(ChunkCopyJob {
+            chunk,
+            copy,
+            unread_ranges: todo,
+            pieces,
+            first_piece_number: 0,
+            reads_in_flight: 0,
+        });
         self.step_chunk(c)
     }
 
     /// Sends entries of applied writes, with which the member detects duplicates. They must precede
     /// the data of these writes in the stream.
-    fn send_entries(&mut self, c: &Copying<B>, entries: &[WindowEntry]) {
+    fn send_window_entries(&mut self, c: &GroupCopy<B>, entries: &[WindowEntry]) {
         for page in entries.chunks(WINDOW_PAGE) {
-            self.copy_send(c, RequestKind::Copy, Ship::Windows(page.to_vec()), Vec::new());
+            self.send_copy_request(c, RequestKind::Copy, Ship::Windows(page.to_vec()), Vec::new());
         }
     }
 
     /// Handles a completed device read of blocks that are being copied to another member, and
     /// verifies their checksums.
-    pub(crate) fn copy_read(&mut self, stream: u64, piece: usize, buf: B, ok: bool) {
-        let Some(c) = self.replication.copies.iter_mut().find(|c| c.stream == stream) else {
+    pub(crate) fn on_copy_read_done(&mut self, stream: u64, piece: usize, buf: B, ok: bool) {
+        let Some(c) = self.replication.copies.iter_mut().find(|c| c.stream_id == stream) else {
             debug_assert!(false, "a copy ended before its reads");
             return;
         };
         let Some(job) = c.chunk.as_mut() else { return };
-        job.outstanding -= 1;
-        let piece = piece - job.first;
+        job.reads_in_flight -= 1;
+        let piece = piece - job.first_piece_number;
         let blocks = &job.copy.blocks[job.pieces[piece].blocks.clone()];
         let sound = |(block, (_, crc)): (&[u8], &(u64, u32))| crc32c(block) == *crc;
         if ok && buf.bytes().chunks(BLOCK).zip(blocks).all(sound) {
@@ -421,34 +455,34 @@ impl<B: Buffer> Primary<'_, B> {
             // the replication stream; a new one starts after a pause.
             self.stats.checksum_errors += 1;
             let (pg, member) = (c.pg, c.member);
-            self.stream_broke(pg, member, DAMAGED_AGAIN_MS);
+            self.end_stream(pg, member, DAMAGED_COPY_RETRY_MS);
         }
     }
 
     /// Reads and sends a chunk. Returns `false` if the copy must wait, or should let other work run
     /// first.
-    fn step_chunk(&mut self, c: &mut Copying<B>) -> bool {
-        let Some(scope) = c.held else { return false };
+    fn step_chunk(&mut self, c: &mut GroupCopy<B>) -> bool {
+        let Some(scope) = c.blocked_scope else { return false };
         let Some(job) = c.chunk.as_mut() else { return false };
         // Start only as many reads as there are free buffers. Their data is sent before more is
         // read, so a chunk can be copied with few buffers.
-        while let Some(blocks) = job.todo.front() {
+        while let Some(blocks) = job.unread_ranges.front() {
             let bytes = blocks.len() * BLOCK;
             let Some(buf) = self.buffers.take(bytes, Purpose::Copy) else { break };
-            let Some(blocks) = job.todo.pop_front() else { break };
-            let piece = job.first + job.pieces.len();
-            let token = self.io.expect(Pending::CopyRead(c.stream, piece));
+            let Some(blocks) = job.unread_ranges.pop_front() else { break };
+            let piece = job.first_piece_number + job.pieces.len();
+            let token = self.io.register_pending(Pending::CopyRead(c.stream_id, piece));
             let offset = job.copy.blocks[blocks.start].0;
-            self.io.out.push(Command::Read { token, offset, buf, range: 0..bytes });
-            job.outstanding += 1;
+            self.io.commands.push(Command::Read { token, offset, buf, range: 0..bytes });
+            job.reads_in_flight += 1;
             job.pieces.push_back(PieceRead { blocks, buf: None });
         }
-        if job.outstanding > 0 {
+        if job.reads_in_flight > 0 {
             return false;
         }
         let chunk = job.chunk;
         let mut parts: Vec<(Vec<u32>, Payload<B>)> = vec![(Vec::new(), Vec::new())];
-        job.first += job.pieces.len();
+        job.first_piece_number += job.pieces.len();
         for piece in std::mem::take(&mut job.pieces) {
             let Some(buf) = piece.buf else { return false };
             if let Some(part) = parts.last()
@@ -461,9 +495,9 @@ impl<B: Buffer> Primary<'_, B> {
             part.0.extend(job.copy.blocks[piece.blocks].iter().map(|(_, crc)| *crc));
             part.1.push((buf, 0..bytes));
         }
-        let all = job.todo.is_empty();
+        let all = job.unread_ranges.is_empty();
         for (crcs, payload) in parts {
-            self.send_stage(c, scope, chunk, crcs, payload);
+            self.send_blocks_to_stage(c, scope, chunk, crcs, payload);
         }
         if !all {
             return false;
@@ -476,19 +510,19 @@ impl<B: Buffer> Primary<'_, B> {
                 what = RequestKind::Chunk(list.inode, list.chunk, self.replication.next_op(c.pg));
                 let key = (list.inode, list.chunk);
                 let entries = c.windows.as_mut().and_then(|w| w.remove(&key));
-                self.send_entries(c, &entries.unwrap_or_default());
+                self.send_window_entries(c, &entries.unwrap_or_default());
             }
-            self.copy_send(c, what, Ship::Chunk(list), Vec::new());
+            self.send_copy_request(c, what, Ship::Chunk(list), Vec::new());
         }
         // Unblock the inode between two chunks, so that the copy doesn't starve waiting writes.
-        c.held = None;
-        *self.retry_waiting = true;
+        c.blocked_scope = None;
+        *self.retry_waiting_writes = true;
         false
     }
 
-    fn send_stage(
+    fn send_blocks_to_stage(
         &mut self,
-        c: &Copying<B>,
+        c: &GroupCopy<B>,
         scope: Scope,
         chunk: ChunkIndex,
         crcs: Vec<u32>,
@@ -499,7 +533,7 @@ impl<B: Buffer> Primary<'_, B> {
         }
         self.stats.copied_bytes += (crcs.len() * BLOCK) as u64;
         let stage = Ship::Stage { inode: scope.inode, chunk, crcs };
-        self.copy_send(c, RequestKind::Copy, stage, payload);
+        self.send_copy_request(c, RequestKind::Copy, stage, payload);
     }
 }
 

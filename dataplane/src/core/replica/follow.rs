@@ -23,64 +23,64 @@ use std::sync::Arc;
 
 /// Maximum number of replicated mutations of one placement group that may wait on a backup to be
 /// appended to its journal. The primary keeps fewer than this in flight.
-const QUEUE_MAX: usize = 256;
+const QUEUED_MUTATIONS_MAX: usize = 256;
 
 /// Maximum number of chunks whose deduplication entries a backup buffers in memory while it
 /// receives a copy of a placement group.
-const ENTRIES_MAX: usize = 1 << 20;
+const COPY_WINDOW_CHUNKS_MAX: usize = 1 << 20;
 
 /// A backup's state of the replication stream that it receives from the primary of one placement
 /// group.
-pub(crate) struct Follow<B> {
+pub(crate) struct IncomingStream<B> {
     epoch: PgEpoch,
-    leader: CoreRef,
+    primary: CoreRef,
     conn: ConnRef,
-    stream: u64,
-    next: u64,
-    queue: VecDeque<Item<B>>,
+    stream_id: u64,
+    next_position: u64,
+    queue: VecDeque<QueuedMutation<B>>,
     /// The ticket of the newest journal record that this replication stream appended.
-    last: Option<Ticket>,
+    last_ticket: Option<Ticket>,
     /// The time, in ms, since which the device has had no space for the data of the oldest queued
     /// mutation.
     no_space_since_ms: Option<u64>,
-    copy: Option<Copied>,
+    copy: Option<IncomingCopy>,
 }
 
 /// A backup's state while it receives a full copy of a placement group from the primary.
 #[derive(Default)]
-struct Copied {
+struct IncomingCopy {
     /// Inodes that this core had when the copy began, and that the primary has not sent yet. Those
     /// still listed at the end of the copy are dropped.
-    stale: BTreeSet<Scope>,
+    unconfirmed_scopes: BTreeSet<Scope>,
     /// The inodes that mutations in the replication stream have changed during the copy.
-    touched: BTreeSet<Scope>,
+    mutated_scopes: BTreeSet<Scope>,
     /// The chunks that the primary has announced so far for the inode that is being copied.
-    named: BTreeSet<ChunkIndex>,
+    announced_chunks: BTreeSet<ChunkIndex>,
     /// The deduplication entries that the primary sent, by chunk. They are journaled together with
     /// their chunk's copy.
-    entries: BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>,
+    window_entries: BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>,
     staged: Vec<Staged>,
     crcs: Vec<u32>,
     pins: Vec<Generation>,
     /// The indexes of the received blocks that a journal record already refers to. These blocks
     /// must not be freed if the copy is aborted.
-    used: BTreeSet<u16>,
+    used_staged_blocks: BTreeSet<u16>,
     /// The ticket of the newest journal record that stores a copied chunk.
-    last_chunk: Option<Ticket>,
+    last_chunk_ticket: Option<Ticket>,
 }
 
-impl<B> Follow<B> {
+impl<B> IncomingStream<B> {
     /// Whether a queued mutation needs a retry that no device completion will trigger.
-    pub(crate) fn waits(&self) -> bool {
+    pub(crate) fn has_waiting_mutation(&self) -> bool {
         self.queue.iter().any(|i| matches!(i.state, MutationState::New))
-            || self.queue.front().is_some_and(|i| i.outstanding == 0)
+            || self.queue.front().is_some_and(|i| i.writes_in_flight == 0)
     }
 
     /// Removes the oldest queued mutation if the device has had no space for it for `kept_ms`, and
     /// returns where to send its refusal.
     pub(super) fn take_out_of_space(&mut self, now_ms: u64, kept_ms: u64) -> Option<ReplyTo> {
         let since_ms = self.no_space_since_ms?;
-        let first = |i: &Item<B>| matches!(i.state, MutationState::New);
+        let first = |i: &QueuedMutation<B>| matches!(i.state, MutationState::New);
         if now_ms < since_ms.saturating_add(kept_ms) || !self.queue.front().is_some_and(first) {
             return None;
         }
@@ -89,25 +89,25 @@ impl<B> Follow<B> {
 }
 
 /// A replication request that is parked until this core has the cluster map that the sender used.
-pub(crate) struct Early<B> {
+pub(crate) struct MutationAwaitingMap<B> {
     reply_to: ReplyTo,
     peer: PeerInfo,
     body: Vec<u8>,
     payload: Option<B>,
-    version: MapVersion,
-    since_ms: u64,
+    needed_map_version: MapVersion,
+    parked_at_ms: u64,
 }
 
 /// A mutation that the primary sent and that is not in this core's journal yet.
 #[derive(Debug)]
-pub(crate) struct Item<B> {
+pub(crate) struct QueuedMutation<B> {
     position: u64,
     reply_to: ReplyTo,
     ship: Ship,
     buf: Option<Arc<B>>,
     state: MutationState,
     /// Number of device writes of the mutation's data that are in flight.
-    outstanding: usize,
+    writes_in_flight: usize,
 }
 
 #[derive(Debug)]
@@ -135,19 +135,26 @@ impl<B: Buffer> Follower<'_, B> {
         };
         let pg = shipped.pg;
         let from = peer.node.map(|n| n.from);
-        let stale = Refusal { refresh: true, ..Refusal::of(Status::StaleEpoch) };
+        let stale = Refusal { needs_map_refresh: true, ..Refusal::of(Status::StaleEpoch) };
         // Park the request until this core has the sender's cluster map, which is needed to verify
         // the sender. If any request is parked, park later ones too, to keep their order.
-        let waits = !self.replication.early.is_empty();
+        let waits = !self.replication.awaiting_map.is_empty();
         if waits || self.placement.version() < shipped.map_version {
-            self.io.out.push(Command::RefreshMap);
+            self.io.commands.push(Command::RefreshMap);
             let (body, since_ms) = (body.to_vec(), self.now_ms);
             let version = shipped.map_version;
-            let early = Early { reply_to, peer, body, payload, version, since_ms };
-            self.replication.early.push_back(early);
+            let early = MutationAwaitingMap {
+                reply_to,
+                peer,
+                body,
+                payload,
+                needed_map_version: version,
+                parked_at_ms: since_ms,
+            };
+            self.replication.awaiting_map.push_back(early);
             return;
         }
-        let follows = self.placement.followed(pg);
+        let follows = self.placement.backup_role(pg);
         // Accept a primary that has an older cluster map, as long as no other primary has taken
         // over since. The mutations are valid even if the sender doesn't know all members yet.
         let serves = |(_, leader, since): &(PgEpoch, CoreRef, MapVersion)| {
@@ -157,57 +164,57 @@ impl<B: Buffer> Follower<'_, B> {
             return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
         };
         if shipped.ship == Ship::Begin {
-            self.end_follow(pg);
-            let follow = Follow {
+            self.end_incoming_stream(pg);
+            let follow = IncomingStream {
                 epoch,
-                leader,
+                primary: leader,
                 conn: reply_to.conn,
-                stream: shipped.stream,
-                next: 0,
+                stream_id: shipped.stream,
+                next_position: 0,
                 queue: VecDeque::new(),
-                last: None,
+                last_ticket: None,
                 no_space_since_ms: None,
-                copy: Some(Copied::default()),
+                copy: Some(IncomingCopy::default()),
             };
-            self.replication.follows.insert(pg, follow);
+            self.replication.incoming_streams.insert(pg, follow);
         }
-        let sound = payload_is_sound(&shipped.ship, payload.as_ref());
-        let Some(follow) = self.replication.follows.get_mut(&pg) else {
+        let sound = payload_matches_checksums(&shipped.ship, payload.as_ref());
+        let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else {
             return self.io.refuse(reply_to, stale);
         };
         if follow.conn != reply_to.conn
-            || follow.stream != shipped.stream
-            || follow.next != shipped.position
-            || follow.leader != leader
-            || follow.queue.len() >= QUEUE_MAX
+            || follow.stream_id != shipped.stream
+            || follow.next_position != shipped.position
+            || follow.primary != leader
+            || follow.queue.len() >= QUEUED_MUTATIONS_MAX
         {
             return self.io.refuse(reply_to, stale);
         }
         if !sound {
             self.stats.checksum_errors += 1;
-            self.end_follow(pg);
+            self.end_incoming_stream(pg);
             return self.io.refuse(reply_to, Refusal::of(Status::Corrupt));
         }
         follow.epoch = epoch;
-        follow.next += 1;
-        follow.queue.push_back(Item {
+        follow.next_position += 1;
+        follow.queue.push_back(QueuedMutation {
             position: shipped.position,
             reply_to,
             ship: shipped.ship,
             buf: payload.map(Arc::new),
             state: MutationState::New,
-            outstanding: 0,
+            writes_in_flight: 0,
         });
-        self.pump(pg);
+        self.advance_stream(pg);
     }
 
     /// Resumes, in order, the replication requests that waited for the cluster map that has now
     /// arrived.
-    pub(crate) fn resume_early(&mut self) {
-        for early in std::mem::take(&mut self.replication.early) {
-            let known = self.placement.version() >= early.version;
-            if !known || !self.replication.early.is_empty() {
-                self.replication.early.push_back(early);
+    pub(crate) fn resume_map_waiters(&mut self) {
+        for early in std::mem::take(&mut self.replication.awaiting_map) {
+            let known = self.placement.version() >= early.needed_map_version;
+            if !known || !self.replication.awaiting_map.is_empty() {
+                self.replication.awaiting_map.push_back(early);
             } else {
                 self.replicate(early.reply_to, early.peer, &early.body, early.payload);
             }
@@ -216,10 +223,12 @@ impl<B: Buffer> Follower<'_, B> {
 
     /// Refuses all parked replication requests if the oldest has waited too long for a newer
     /// cluster map. Their primaries then restart the streams.
-    pub(crate) fn expire_early(&mut self) {
-        let late = |e: &Early<B>| self.now_ms >= e.since_ms.saturating_add(WAIT_TIMEOUT_MS);
-        if self.replication.early.front().is_some_and(late) {
-            for early in std::mem::take(&mut self.replication.early) {
+    pub(crate) fn expire_map_waiters(&mut self) {
+        let late = |e: &MutationAwaitingMap<B>| {
+            self.now_ms >= e.parked_at_ms.saturating_add(WAIT_TIMEOUT_MS)
+        };
+        if self.replication.awaiting_map.front().is_some_and(late) {
+            for early in std::mem::take(&mut self.replication.awaiting_map) {
                 self.io.refuse(early.reply_to, Refusal::of(Status::StaleEpoch));
             }
         }
@@ -227,43 +236,43 @@ impl<B: Buffer> Follower<'_, B> {
 
     /// Applies a new cluster map: ends the incoming replication stream of each placement group that
     /// has another primary now, or that this core has left.
-    pub(crate) fn update_follows(&mut self) {
+    pub(crate) fn update_incoming_streams(&mut self) {
         // Sorted, because the order of a hash table must decide nothing: otherwise a simulation
         // could not be replayed from its seed.
-        let mut groups: Vec<PgId> = self.replication.follows.keys().copied().collect();
+        let mut groups: Vec<PgId> = self.replication.incoming_streams.keys().copied().collect();
         groups.sort_unstable();
         for pg in groups {
-            let now = self.placement.followed(pg);
-            let Some(follow) = self.replication.follows.get_mut(&pg) else { continue };
+            let now = self.placement.backup_role(pg);
+            let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else { continue };
             match now {
                 // The same primary continues its replication stream in the new epoch.
-                Some((epoch, leader, _)) if leader == follow.leader => follow.epoch = epoch,
-                _ => self.end_follow(pg),
+                Some((epoch, leader, _)) if leader == follow.primary => follow.epoch = epoch,
+                _ => self.end_incoming_stream(pg),
             }
         }
     }
 
     /// Ends the incoming replication stream of a placement group, and refuses its mutations that
     /// are not in the journal yet.
-    pub(super) fn end_follow(&mut self, pg: PgId) {
-        let Some(follow) = self.replication.follows.remove(&pg) else { return };
-        if let Some(last) = follow.last {
-            self.replication.last.insert(pg, last);
+    pub(super) fn end_incoming_stream(&mut self, pg: PgId) {
+        let Some(follow) = self.replication.incoming_streams.remove(&pg) else { return };
+        if let Some(last) = follow.last_ticket {
+            self.replication.last_tickets.insert(pg, last);
         }
         if let Some(copy) = follow.copy {
-            self.store.unstage(copy.staged, &copy.used);
+            self.store.unstage(copy.staged, &copy.used_staged_blocks);
         }
         for item in follow.queue {
             self.io.refuse(item.reply_to, Refusal::of(Status::StaleEpoch));
-            if item.outstanding > 0 {
-                self.replication.orphans.push(item);
+            if item.writes_in_flight > 0 {
+                self.replication.orphaned_writes.push(item);
             } else {
-                self.give_back(item);
+                self.free_mutation_blocks(item);
             }
         }
     }
 
-    fn give_back(&mut self, item: Item<B>) {
+    fn free_mutation_blocks(&mut self, item: QueuedMutation<B>) {
         match item.state {
             MutationState::Write(plan) => self.store.abort_write(plan.id),
             MutationState::Staged(staged) => self.store.unstage(vec![staged], &BTreeSet::new()),
@@ -272,50 +281,52 @@ impl<B: Buffer> Follower<'_, B> {
     }
 
     /// Handles a completed device write of a replicated mutation's data.
-    pub(crate) fn shipped_written(&mut self, reply_to: ReplyTo) {
-        let same = |i: &Item<B>| {
+    pub(crate) fn on_mutation_written(&mut self, reply_to: ReplyTo) {
+        let same = |i: &QueuedMutation<B>| {
             i.reply_to.conn == reply_to.conn
                 && i.reply_to.header.request_id == reply_to.header.request_id
         };
-        if let Some(at) = self.replication.orphans.iter().position(same) {
-            self.replication.orphans[at].outstanding -= 1;
-            if self.replication.orphans[at].outstanding == 0 {
-                let item = self.replication.orphans.swap_remove(at);
-                self.give_back(item);
+        if let Some(at) = self.replication.orphaned_writes.iter().position(same) {
+            self.replication.orphaned_writes[at].writes_in_flight -= 1;
+            if self.replication.orphaned_writes[at].writes_in_flight == 0 {
+                let item = self.replication.orphaned_writes.swap_remove(at);
+                self.free_mutation_blocks(item);
             }
             return;
         }
         let pg = reply_to.header.pg;
-        if let Some(follow) = self.replication.follows.get_mut(&pg)
+        if let Some(follow) = self.replication.incoming_streams.get_mut(&pg)
             && let Some(item) = follow.queue.iter_mut().find(|i| same(i))
         {
-            item.outstanding -= 1;
-            self.pump(pg);
+            item.writes_in_flight -= 1;
+            self.advance_stream(pg);
         }
     }
 
     /// Advances each incoming replication stream that has queued mutations.
-    pub(crate) fn pump_all(&mut self) {
-        let follows = self.replication.follows.iter();
+    pub(crate) fn advance_all_streams(&mut self) {
+        let follows = self.replication.incoming_streams.iter();
         let waiting = follows.filter(|(_, f)| !f.queue.is_empty());
         let mut groups: Vec<PgId> = waiting.map(|(pg, _)| *pg).collect();
         groups.sort_unstable();
-        groups.into_iter().for_each(|pg| self.pump(pg));
+        groups.into_iter().for_each(|pg| self.advance_stream(pg));
     }
 
-    fn pump(&mut self, pg: PgId) {
-        self.start_items(pg);
+    fn advance_stream(&mut self, pg: PgId) {
+        self.start_data_writes(pg);
         if self.refuse_for_space(pg) {
             return;
         }
         loop {
-            let Some(follow) = self.replication.follows.get_mut(&pg) else { return };
-            let ready = |i: &Item<B>| i.outstanding == 0 && !matches!(i.state, MutationState::New);
+            let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else { return };
+            let ready = |i: &QueuedMutation<B>| {
+                i.writes_in_flight == 0 && !matches!(i.state, MutationState::New)
+            };
             if !follow.queue.front().is_some_and(ready) {
                 return;
             }
             let Some(mut item) = follow.queue.pop_front() else { return };
-            match self.append(pg, &mut item) {
+            match self.append_mutation(pg, &mut item) {
                 Ok(ticket) => {
                     self.stats.followed += 1;
                     self.reply_when_durable(pg, item.reply_to, ticket);
@@ -323,7 +334,7 @@ impl<B: Buffer> Follower<'_, B> {
                 Err(Some(())) => {
                     // The store can't append the mutation yet. Put it back; the next turn of the
                     // event loop tries again.
-                    if let Some(follow) = self.replication.follows.get_mut(&pg) {
+                    if let Some(follow) = self.replication.incoming_streams.get_mut(&pg) {
                         follow.queue.push_front(item);
                     }
                     return;
@@ -334,8 +345,8 @@ impl<B: Buffer> Follower<'_, B> {
                     let (position, reply_to) = (item.position, item.reply_to);
                     let ship = &item.ship;
                     tracing::warn!(%pg, position, ?ship, "a shipped mutation was refused");
-                    self.give_back(item);
-                    self.end_follow(pg);
+                    self.free_mutation_blocks(item);
+                    self.end_incoming_stream(pg);
                     return self.io.refuse(reply_to, Refusal::of(Status::Internal));
                 }
             }
@@ -344,8 +355,8 @@ impl<B: Buffer> Follower<'_, B> {
 
     /// Starts the device writes of a placement group's queued mutations, in order, up to the first
     /// mutation that the store cannot accept yet.
-    fn start_items(&mut self, pg: PgId) {
-        let Some(mut follow) = self.replication.follows.remove(&pg) else { return };
+    fn start_data_writes(&mut self, pg: PgId) {
+        let Some(mut follow) = self.replication.incoming_streams.remove(&pg) else { return };
         let mut no_space = false;
         for item in follow.queue.iter_mut().filter(|i| matches!(i.state, MutationState::New)) {
             let begun = match &item.ship {
@@ -359,7 +370,7 @@ impl<B: Buffer> Follower<'_, B> {
                 Ok(state) => item.state = state,
                 Err(WriteError::NoSpace { needed, .. }) => {
                     no_space = true;
-                    self.space.evict_for(needed, self.store, self.io);
+                    self.space.evict_to_free(needed, self.store, self.io);
                     break;
                 }
                 Err(_) => break,
@@ -370,40 +381,45 @@ impl<B: Buffer> Follower<'_, B> {
                 _ => &[],
             };
             let Some(buf) = &item.buf else { continue };
-            item.outstanding = writes.len();
+            item.writes_in_flight = writes.len();
             for w in writes {
-                let token = self.io.expect(Pending::ShippedData(item.reply_to));
+                let token = self.io.register_pending(Pending::ShippedData(item.reply_to));
                 let (buf, range) = (Arc::clone(buf), w.range.clone());
-                self.io.out.push(Command::Write { token, offset: w.offset, buf, range });
+                self.io.commands.push(Command::Write { token, offset: w.offset, buf, range });
             }
         }
         let since_ms = follow.no_space_since_ms.unwrap_or(self.now_ms);
         follow.no_space_since_ms = no_space.then_some(since_ms);
-        self.replication.follows.insert(pg, follow);
+        self.replication.incoming_streams.insert(pg, follow);
     }
 
     /// Appends a replicated mutation to the journal. `Err(Some(()))`: try again later. `Err(None)`:
     /// the mutation can never be applied.
-    fn append(&mut self, pg: PgId, item: &mut Item<B>) -> Result<Option<Ticket>, Option<()>> {
+    fn append_mutation(
+        &mut self,
+        pg: PgId,
+        item: &mut QueuedMutation<B>,
+    ) -> Result<Option<Ticket>, Option<()>> {
         let wait = |e: ControlError| match e {
             ControlError::Wait(_) => Some(()),
             _ => None,
         };
         let scope = |inode: InodeId| Scope { inode, pg };
-        let epoch = self.replication.follows.get(&pg).map(|f| f.epoch).ok_or(None)?;
-        if let Some(scope) = touched(&item.ship).map(scope)
-            && let Some(copy) = self.replication.follows.get_mut(&pg).and_then(|f| f.copy.as_mut())
+        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.epoch).ok_or(None)?;
+        if let Some(scope) = changed_inode(&item.ship).map(scope)
+            && let Some(copy) =
+                self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.copy.as_mut())
         {
             // This core may still have an entry without data for the inode, which the primary has
             // already forgotten (R96). The copy won't include that inode, but both sides agree on
             // its data, so don't treat the entry as stale.
             if self.store.is_empty_scope(scope) {
-                copy.stale.remove(&scope);
+                copy.unconfirmed_scopes.remove(&scope);
             }
-            copy.touched.insert(scope);
+            copy.mutated_scopes.insert(scope);
         }
         if needs_known_inode(&item.ship)
-            && let Some(chunk) = self.copied(pg).and_then(|copy| copy.last_chunk)
+            && let Some(chunk) = self.incoming_copy(pg).and_then(|copy| copy.last_chunk_ticket)
             && !self.store.is_durable(chunk)
         {
             return Err(Some(()));
@@ -422,33 +438,38 @@ impl<B: Buffer> Follower<'_, B> {
             Ship::Begin => {
                 // Wait until the records of the previous replication stream are durable. Before
                 // that, the store's list of inodes would miss the inodes that those records add.
-                if self.replication.last.get(&pg).is_some_and(|t| !self.store.is_durable(*t)) {
+                if self
+                    .replication
+                    .last_tickets
+                    .get(&pg)
+                    .is_some_and(|t| !self.store.is_durable(*t))
+                {
                     return Err(Some(()));
                 }
                 let (here, _) = self.store.scopes_of_group(pg, None, usize::MAX);
-                self.copied(pg).ok_or(None)?.stale = here.into_iter().collect();
+                self.incoming_copy(pg).ok_or(None)?.unconfirmed_scopes = here.into_iter().collect();
                 Ok(None)
             }
             Ship::Inode(inode, chunks, more) => {
-                let copy = self.copied(pg).ok_or(None)?;
-                copy.named.extend(chunks);
+                let copy = self.incoming_copy(pg).ok_or(None)?;
+                copy.announced_chunks.extend(chunks);
                 if *more {
                     return Ok(None);
                 }
-                let named = copy.named.clone();
-                let last = self.drop_unnamed(scope(*inode), &named)?;
-                let copy = self.copied(pg).ok_or(None)?;
-                copy.named.clear();
-                copy.stale.remove(&scope(*inode));
+                let named = copy.announced_chunks.clone();
+                let last = self.drop_unannounced_chunks(scope(*inode), &named)?;
+                let copy = self.incoming_copy(pg).ok_or(None)?;
+                copy.announced_chunks.clear();
+                copy.unconfirmed_scopes.remove(&scope(*inode));
                 Ok(last)
             }
-            Ship::Windows(entries) if self.copied(pg).is_some() => {
-                let copy = self.copied(pg).ok_or(None)?;
-                if copy.entries.len() + entries.len() > ENTRIES_MAX {
+            Ship::Windows(entries) if self.incoming_copy(pg).is_some() => {
+                let copy = self.incoming_copy(pg).ok_or(None)?;
+                if copy.window_entries.len() + entries.len() > COPY_WINDOW_CHUNKS_MAX {
                     return Err(None);
                 }
                 for e in entries {
-                    copy.entries.entry((e.inode, e.chunk)).or_default().push(*e);
+                    copy.window_entries.entry((e.inode, e.chunk)).or_default().push(*e);
                 }
                 Ok(None)
             }
@@ -459,14 +480,14 @@ impl<B: Buffer> Follower<'_, B> {
                 else {
                     return Err(None);
                 };
-                let copy = self.copied(pg).ok_or(None)?;
+                let copy = self.incoming_copy(pg).ok_or(None)?;
                 copy.staged.push(staged);
                 copy.crcs.extend(crcs);
                 Ok(None)
             }
             Ship::Chunk(list) => {
                 let Some(mut copy) =
-                    self.replication.follows.get_mut(&pg).and_then(|f| f.copy.take())
+                    self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.copy.take())
                 else {
                     return Err(None);
                 };
@@ -474,22 +495,22 @@ impl<B: Buffer> Follower<'_, B> {
                 pins.extend(list.pin);
                 let left = list.last.then(|| pins.clone());
                 let key = (list.inode, list.chunk);
-                let entries = copy.entries.get(&key).cloned().unwrap_or_default();
+                let entries = copy.window_entries.get(&key).cloned().unwrap_or_default();
                 let done = self.store.copy_list(list, &copy.staged, &copy.crcs, left, entries);
                 if let Ok(ticket) = &done {
-                    copy.last_chunk = Some(*ticket);
+                    copy.last_chunk_ticket = Some(*ticket);
                     copy.pins = pins;
                     let numbers = |e: &CopiedExtent| e.staged..e.staged + e.blocks;
-                    copy.used.extend(list.extents.iter().flat_map(numbers));
+                    copy.used_staged_blocks.extend(list.extents.iter().flat_map(numbers));
                 }
                 if done.is_ok() && list.last {
-                    copy.entries.remove(&key);
+                    copy.window_entries.remove(&key);
                     self.store.staged_done(std::mem::take(&mut copy.staged));
                     copy.crcs.clear();
                     copy.pins.clear();
-                    copy.used.clear();
+                    copy.used_staged_blocks.clear();
                 }
-                if let Some(follow) = self.replication.follows.get_mut(&pg) {
+                if let Some(follow) = self.replication.incoming_streams.get_mut(&pg) {
                     follow.copy = Some(copy);
                 }
                 done.map(Some).map_err(wait)
@@ -512,8 +533,8 @@ impl<B: Buffer> Follower<'_, B> {
         }
     }
 
-    fn copied(&mut self, pg: PgId) -> Option<&mut Copied> {
-        self.replication.follows.get_mut(&pg)?.copy.as_mut()
+    fn incoming_copy(&mut self, pg: PgId) -> Option<&mut IncomingCopy> {
+        self.replication.incoming_streams.get_mut(&pg)?.copy.as_mut()
     }
 
     /// Finishes a received copy of a placement group: drops the inodes that the primary did not
@@ -523,26 +544,26 @@ impl<B: Buffer> Follower<'_, B> {
             ControlError::Wait(_) => Some(()),
             _ => None,
         };
-        let copy = self.copied(pg).ok_or(None)?;
+        let copy = self.incoming_copy(pg).ok_or(None)?;
         // This stream changed an inode that the primary then left out of the copy. Fail, because
         // only a new copy can make both sides agree.
-        if copy.stale.iter().any(|scope| copy.touched.contains(scope)) {
+        if copy.unconfirmed_scopes.iter().any(|scope| copy.mutated_scopes.contains(scope)) {
             return Err(None);
         }
         // If the store makes one of these drops wait, the whole function runs again later. That is
         // safe, because repeating a completed drop changes nothing.
         let mut last = None;
-        for scope in copy.stale.clone() {
-            last = last.max(self.drop_unnamed(scope, &BTreeSet::new())?);
+        for scope in copy.unconfirmed_scopes.clone() {
+            last = last.max(self.drop_unannounced_chunks(scope, &BTreeSet::new())?);
             last = last.max(self.store.drop_inode(scope).map_err(wait)?);
         }
-        let epoch = self.replication.follows.get(&pg).map(|f| f.epoch).ok_or(None)?;
-        let copy = self.copied(pg).ok_or(None)?;
-        let rest: Vec<WindowEntry> = copy.entries.values().flatten().copied().collect();
+        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.epoch).ok_or(None)?;
+        let copy = self.incoming_copy(pg).ok_or(None)?;
+        let rest: Vec<WindowEntry> = copy.window_entries.values().flatten().copied().collect();
         for page in rest.chunks(WINDOW_PAGE) {
             last = last.max(self.store.take_windows(pg, epoch, page).map_err(wait)?);
         }
-        if let Some(follow) = self.replication.follows.get_mut(&pg) {
+        if let Some(follow) = self.replication.incoming_streams.get_mut(&pg) {
             follow.copy = None;
         }
         Ok(last)
@@ -551,7 +572,7 @@ impl<B: Buffer> Follower<'_, B> {
     /// Drops the unflushed data of an inode's chunks that are not in `named`, the chunks that the
     /// primary announced. One journal record per chunk drops the data and replaces the chunk's
     /// deduplication entries.
-    fn drop_unnamed(
+    fn drop_unannounced_chunks(
         &mut self,
         scope: Scope,
         named: &BTreeSet<ChunkIndex>,
@@ -562,14 +583,14 @@ impl<B: Buffer> Follower<'_, B> {
                 continue;
             }
             let key = (scope.inode, chunk);
-            let copy = self.copied(scope.pg).ok_or(None)?;
-            let entries = copy.entries.get(&key).cloned().unwrap_or_default();
+            let copy = self.incoming_copy(scope.pg).ok_or(None)?;
+            let entries = copy.window_entries.get(&key).cloned().unwrap_or_default();
             let done = self.store.copy_nothing(scope.inode, chunk, entries);
             let ticket = done.map_err(|e| match e {
                 ControlError::Wait(_) => Some(()),
                 _ => None,
             })?;
-            self.copied(scope.pg).ok_or(None)?.entries.remove(&key);
+            self.incoming_copy(scope.pg).ok_or(None)?.window_entries.remove(&key);
             last = last.max(Some(ticket));
         }
         Ok(last)
@@ -578,11 +599,11 @@ impl<B: Buffer> Follower<'_, B> {
     /// Acks an appended mutation to the primary as soon as the mutation and all earlier ones of its
     /// stream are durable.
     fn reply_when_durable(&mut self, pg: PgId, reply_to: ReplyTo, ticket: Option<Ticket>) {
-        let Some(follow) = self.replication.follows.get_mut(&pg) else {
+        let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else {
             return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
         };
-        follow.last = follow.last.max(ticket);
-        match follow.last {
+        follow.last_ticket = follow.last_ticket.max(ticket);
+        match follow.last_ticket {
             Some(last) if !self.store.is_durable(last) => {
                 self.io.wait_ticket(last, Waiter::Shipped(reply_to));
             }
@@ -601,7 +622,7 @@ fn needs_known_inode(ship: &Ship) -> bool {
 
 /// Returns the inode that a replicated write, seal, flush result or file layout changes. `None` for
 /// all other messages.
-fn touched(ship: &Ship) -> Option<InodeId> {
+fn changed_inode(ship: &Ship) -> Option<InodeId> {
     match ship {
         Ship::Write(w) => Some(w.inode),
         Ship::Seal(inode, _) | Ship::FlushAborted(inode, _) | Ship::Layout { inode, .. } => {
@@ -627,7 +648,7 @@ fn write_op(w: &ShippedWrite) -> WriteOp {
 }
 
 /// Whether the payload matches the checksums in the body.
-fn payload_is_sound<B: Buffer>(ship: &Ship, payload: Option<&B>) -> bool {
+fn payload_matches_checksums<B: Buffer>(ship: &Ship, payload: Option<&B>) -> bool {
     let crcs = match ship {
         Ship::Write(w) => {
             let end = u64::from(w.offset) + u64::from(w.len);

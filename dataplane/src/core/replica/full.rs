@@ -17,39 +17,39 @@
 use super::Replication;
 use super::lead::Member;
 use crate::core::Buffer;
-use crate::core::parts::{Follower, Outcome, Primary};
+use crate::core::parts::{Follower, Primary, ReplicationOutcome};
 use crate::core::placement::Refusal;
 use ebb_dataplane_protocol::{CoreRef, PgId, Status};
 
 /// How long a backup waits for space for a replicated mutation before it answers `NoSpace`, in ms.
 /// This is well below the primary's timeout, which would close the connection with all its streams.
-const RETENTION_MS: u64 = 1_000;
+const NO_SPACE_WAIT_MS: u64 = 1_000;
 /// How long the primary waits before it sends a new copy to a member that had no space, in ms. The
 /// next constant applies instead if no request waits for that member.
-const AGAIN_MS: u64 = 1_000;
-const SYNCING_AGAIN_MS: u64 = 10_000;
+const FULL_MEMBER_RETRY_MS: u64 = 1_000;
+const FULL_SYNCING_MEMBER_RETRY_MS: u64 = 10_000;
 /// How long a member may lack space before the primary asks for its removal from the placement
 /// group, in ms. This is shorter than clients wait for space (30 s). It is long enough for a flush
 /// to free space, which is cheaper than the new copy that a removal causes.
-const FULL_MS: u64 = 5_000;
+const DROP_FULL_MEMBER_AFTER_MS: u64 = 5_000;
 
 impl<B: Buffer> Follower<'_, B> {
     /// Ends an incoming replication stream with `NoSpace` if its oldest mutation has lacked space
     /// for too long. Returns whether the stream was ended.
     pub(super) fn refuse_for_space(&mut self, pg: PgId) -> bool {
         let now_ms = self.now_ms;
-        let follow = self.replication.follows.get_mut(&pg);
-        let Some(item) = follow.and_then(|f| f.take_out_of_space(now_ms, RETENTION_MS)) else {
+        let follow = self.replication.incoming_streams.get_mut(&pg);
+        let Some(item) = follow.and_then(|f| f.take_out_of_space(now_ms, NO_SPACE_WAIT_MS)) else {
             return false;
         };
         tracing::warn!(%pg, "no space for the data from a group's primary");
         // Record the lack of space. The next heartbeat reports it to the metadata plane, which can
         // free space by flushing.
-        self.space.refused(self.now_ms);
+        self.space.record_refused_write(self.now_ms);
         // Send `NoSpace` before the later mutations are refused: the primary takes the first
         // refusal as the reason why the stream ended.
         self.io.refuse(item, Refusal::of(Status::NoSpace));
-        self.end_follow(pg);
+        self.end_incoming_stream(pg);
         true
     }
 }
@@ -57,7 +57,7 @@ impl<B: Buffer> Follower<'_, B> {
 impl<B: Buffer> Primary<'_, B> {
     /// Handles a member's answer `NoSpace`: ends its replication stream. If the placement group
     /// cannot do without that member, also fails the requests that wait for it.
-    pub(super) fn member_is_full(&mut self, pg: PgId, member: CoreRef) {
+    pub(super) fn on_member_full(&mut self, pg: PgId, member: CoreRef) {
         let now_ms = self.now_ms;
         let term = self.replication.terms.get_mut(&pg);
         let Some(m) = term.and_then(|term| term.members.get_mut(&member)) else { return };
@@ -65,8 +65,8 @@ impl<B: Buffer> Primary<'_, B> {
             tracing::info!(%pg, ?member, "a member of a group is full");
         }
         m.full_since_ms.get_or_insert(now_ms);
-        let again_ms = if m.required { AGAIN_MS } else { SYNCING_AGAIN_MS };
-        self.stream_broke(pg, member, again_ms);
+        let again_ms = if m.required { FULL_MEMBER_RETRY_MS } else { FULL_SYNCING_MEMBER_RETRY_MS };
+        self.end_stream(pg, member, again_ms);
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         let Some(m) = term.members.get(&member).filter(|m| m.required) else { return };
         let waits = if self.placement.can_spare_member(pg, m.in_sync) {
@@ -76,8 +76,8 @@ impl<B: Buffer> Primary<'_, B> {
         } else {
             term.ops.take_waiters()
         };
-        self.space.refused(self.now_ms);
-        self.wake(waits, Outcome::MemberFull);
+        self.space.record_refused_write(self.now_ms);
+        self.wake(waits, ReplicationOutcome::MemberFull);
     }
 }
 
@@ -93,6 +93,7 @@ impl<B> Member<B> {
     /// Whether the member has lacked space for so long that it should be removed from its placement
     /// group, if enough other members remain.
     pub(super) fn is_full_for_long(&self, now_ms: u64) -> bool {
-        self.full_since_ms.is_some_and(|since_ms| now_ms >= since_ms.saturating_add(FULL_MS))
+        self.full_since_ms
+            .is_some_and(|since_ms| now_ms >= since_ms.saturating_add(DROP_FULL_MEMBER_AFTER_MS))
     }
 }

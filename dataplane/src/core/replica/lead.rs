@@ -6,7 +6,7 @@
 use super::Replication;
 use super::ops::{Candidates, Ops, Touches};
 use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
-use crate::core::parts::{Outcome, Primary};
+use crate::core::parts::{Primary, ReplicationOutcome};
 use crate::core::placement::Placement;
 use crate::core::{Buffer, Command, Pending, Waiter};
 use ebb_dataplane_protocol::replica::{MembershipRequest, MembershipRequests, Ship, Shipped};
@@ -19,22 +19,22 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum number of unanswered requests in one replication stream; further requests are queued.
-const IN_FLIGHT_MAX: usize = 64;
+const STREAM_REQUESTS_MAX: usize = 64;
 /// Maximum number of unanswered requests of all streams to one core; below a connection's limit.
-const PEER_IN_FLIGHT_MAX: usize = 192;
+const PEER_REQUESTS_MAX: usize = 192;
 /// Limit of queued requests for a member that is not required yet. Beyond it the stream restarts,
 /// because queued requests hold clients' buffers.
-const QUEUE_MAX: usize = 256;
+const QUEUED_REQUESTS_MAX: usize = 256;
 /// How long a member may take to answer before its replication stream ends, in ms.
-const TIMEOUT_MS: u32 = 3_000;
+const REQUEST_TIMEOUT_MS: u32 = 3_000;
 /// When a stream has this many skipped mutations, the answered ones are pruned.
-const SKIPPED_PRUNE_AT: usize = 1024;
+const SKIPPED_MUTATIONS_PRUNE_AT: usize = 1024;
 /// The pause between two attempts to open a replication stream to a member, in ms.
-const AGAIN_MS: u64 = 100;
+const STREAM_RETRY_MS: u64 = 100;
 /// The pause before a member that was too slow gets a new copy.
-const SLOW_AGAIN_MS: u64 = 1_000;
+const SLOW_MEMBER_RETRY_MS: u64 = 1_000;
 /// How long a member may be unreachable before the primary asks for its removal, in ms.
-const UNREACHABLE_MS: u64 = 1_500;
+const DROP_UNREACHABLE_AFTER_MS: u64 = 1_500;
 
 /// A payload: parts of buffers that others may read too.
 pub(crate) type Payload<B> = Vec<(Arc<B>, Range<usize>)>;
@@ -44,13 +44,13 @@ pub(crate) struct PrimaryTerm<B> {
     /// Identifies the term. Each term numbers its mutations from the start.
     id: u64,
     /// The map version with which the term began.
-    since: MapVersion,
+    since_map_version: MapVersion,
     pub(crate) epoch: PgEpoch,
     /// The mutations of this term that the required members have not all acked yet.
     pub(super) ops: Ops,
     pub(crate) members: BTreeMap<CoreRef, Member<B>>,
     /// The journal ticket of the placement group's newest mutation.
-    pub(crate) last: Option<Ticket>,
+    pub(crate) last_ticket: Option<Ticket>,
 }
 
 pub(crate) struct Member<B> {
@@ -60,11 +60,11 @@ pub(crate) struct Member<B> {
     /// Whether the cluster map lists the member as in sync.
     pub(crate) in_sync: bool,
     /// Whether the final message of a copy was sent, after which replies wait for the member.
-    asked: bool,
+    end_mark_sent: bool,
     /// Whether the member acked the end of a copy, so that it may be proposed as in sync.
     copy_acked: bool,
     pub(crate) stream: Option<Stream<B>>,
-    again_ms: u64,
+    retry_at_ms: u64,
     /// Since when the member has had no stream with a complete copy.
     broken_since_ms: u64,
     /// A completed copy gave the member all mutations with a sequence number below this.
@@ -80,7 +80,7 @@ pub(crate) struct Stream<B> {
     /// Whether the member accepted the stream's `Begin` request, so that mutations can be sent.
     pub(crate) begun: bool,
     /// Sequence number of the stream's first mutation; the copy covers all earlier ones.
-    from: u64,
+    first_mutation: u64,
     /// Mutations that were not sent in the stream, because their chunk or inode had not been copied
     /// yet.
     skipped: BTreeSet<u64>,
@@ -89,11 +89,11 @@ pub(crate) struct Stream<B> {
     chunks: BTreeMap<(InodeId, ChunkIndex), u64>,
     scopes: BTreeMap<InodeId, u64>,
     /// Sequence number of the newest mutation that the member acked in this stream.
-    acked: Option<u64>,
+    last_acked: Option<u64>,
     /// Whether the whole copy of the placement group was sent.
-    pub(crate) copied: bool,
+    pub(crate) copy_sent: bool,
     /// Whether the member acked the whole copy of the placement group.
-    pub(crate) whole: bool,
+    pub(crate) copy_acked: bool,
     queue: VecDeque<(RequestKind, Ship, Payload<B>)>,
     pub(crate) in_flight: usize,
 }
@@ -151,10 +151,10 @@ impl<B> Member<B> {
         Self {
             required: in_sync,
             in_sync,
-            asked: false,
+            end_mark_sent: false,
             copy_acked: false,
             stream: None,
-            again_ms: 0,
+            retry_at_ms: 0,
             broken_since_ms: now_ms,
             copied_to: 0,
             full_since_ms: None,
@@ -169,8 +169,8 @@ impl<B> Member<B> {
 
 impl<B> Stream<B> {
     fn has(&self, number: u64, touches: Touches) -> bool {
-        let taken = number >= self.from
-            && self.acked.is_some_and(|acked| number <= acked)
+        let taken = number >= self.first_mutation
+            && self.last_acked.is_some_and(|acked| number <= acked)
             && !self.skipped.contains(&number);
         let copied = match touches {
             Touches::Chunk(inode, chunk) => {
@@ -188,7 +188,7 @@ impl<B> Replication<B> {
     /// Number of members without a complete copy.
     pub(crate) fn members_syncing(&self) -> u64 {
         let members = self.terms.values().flat_map(|l| l.members.values());
-        members.filter(|m| m.stream.as_ref().is_none_or(|s| !s.whole)).count() as u64
+        members.filter(|m| m.stream.as_ref().is_none_or(|s| !s.copy_acked)).count() as u64
     }
 
     /// The membership changes that this core requests.
@@ -201,12 +201,13 @@ impl<B> Replication<B> {
         for (pg, term) in &self.terms {
             for (member, m) in &term.members {
                 let request = MembershipRequest { pg: *pg, epoch: term.epoch, member: *member };
-                let whole = m.stream.as_ref().is_some_and(|s| s.whole);
-                if m.asked && !m.in_sync && whole {
+                let whole = m.stream.as_ref().is_some_and(|s| s.copy_acked);
+                if m.end_mark_sent && !m.in_sync && whole {
                     membership_requests.in_sync.push(request);
                 }
-                let long = |since_ms: u64| now_ms >= since_ms.saturating_add(UNREACHABLE_MS);
-                let silent = self.silent.get(member);
+                let long =
+                    |since_ms: u64| now_ms >= since_ms.saturating_add(DROP_UNREACHABLE_AFTER_MS);
+                let silent = self.unreachable.get(member);
                 let silent = silent.filter(|s| s.failed && long(s.since_ms));
                 let lost = match &m.stream {
                     // The member answers, but is full: enough members must remain if it is dropped.
@@ -244,7 +245,7 @@ impl<B> Replication<B> {
     /// chunk, because its blocks were merged with older data, acked or not. A flush's result builds
     /// upon the whole inode, because it says which of the *primary's* data is in S3. If that data
     /// is not copied yet, the mutation is not sent, and the copy includes it.
-    fn is_aligned(&self, pg: PgId, touches: Touches, member: CoreRef) -> bool {
+    fn has_base_data(&self, pg: PgId, touches: Touches, member: CoreRef) -> bool {
         let (inode, chunk) = match touches {
             Touches::Nothing | Touches::Everything => return true,
             Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
@@ -254,14 +255,14 @@ impl<B> Replication<B> {
         let Some(m) = term.and_then(|l| l.members.get(&member)) else { return true };
         let Some(stream) = &m.stream else { return false };
         let scope = Scope { inode, pg };
-        stream.copied || self.copies.iter().any(|c| c.is_past(stream.id, scope, chunk))
+        stream.copy_sent || self.copies.iter().any(|c| c.has_copied(stream.id, scope, chunk))
     }
 
     fn skip(&mut self, pg: PgId, member: CoreRef, number: u64, touches: Touches) {
         let Some(term) = self.terms.get_mut(&pg) else { return };
         let Some(m) = term.members.get_mut(&member) else { return };
         let Some(stream) = m.stream.as_mut().filter(|s| s.begun) else { return };
-        if stream.skipped.len() >= SKIPPED_PRUNE_AT {
+        if stream.skipped.len() >= SKIPPED_MUTATIONS_PRUNE_AT {
             stream.skipped.retain(|n| term.ops.is_open(*n));
         }
         stream.skipped.insert(number);
@@ -271,8 +272,8 @@ impl<B> Replication<B> {
             Touches::Scope(inode) => (inode, None),
             Touches::Nothing | Touches::Everything => return,
         };
-        for c in self.copies.iter_mut().filter(|c| c.is_of(id)) {
-            c.want(inode, chunk);
+        for c in self.copies.iter_mut().filter(|c| c.belongs_to_stream(id)) {
+            c.prioritize(inode, chunk);
         }
     }
 
@@ -285,12 +286,12 @@ impl<B> Replication<B> {
         let late: Vec<CoreRef> = term
             .members
             .iter()
-            .filter(|(member, m)| m.required && !self.is_aligned(scope.pg, whole, **member))
+            .filter(|(member, m)| m.required && !self.has_base_data(scope.pg, whole, **member))
             .map(|(member, _)| *member)
             .collect();
         for c in self.copies.iter_mut().filter(|c| c.pg == scope.pg) {
             if late.contains(&c.member) {
-                c.want(scope.inode, None);
+                c.prioritize(scope.inode, None);
             }
         }
         !late.is_empty() || self.copies.iter().any(|c| c.is_copying(scope))
@@ -306,13 +307,13 @@ impl<B> Replication<B> {
     /// Records that the final message of a copy is being sent. From now on replies wait for this
     /// member: once it acks the copy it may become in-sync, and must then have all acked data
     /// (R47).
-    pub(crate) fn stream_copied(&mut self, pg: PgId, member: CoreRef) {
+    pub(crate) fn record_copy_sent(&mut self, pg: PgId, member: CoreRef) {
         let term = self.terms.get_mut(&pg);
         if let Some(m) = term.and_then(|l| l.members.get_mut(&member))
             && let Some(stream) = &mut m.stream
         {
-            stream.copied = true;
-            m.asked = true;
+            stream.copy_sent = true;
+            m.end_mark_sent = true;
             m.required = true;
         }
     }
@@ -326,7 +327,7 @@ impl<B> Replication<B> {
     /// members. If that write predates this primary term, the chunk is copied next.
     pub(crate) fn open_op_of(&mut self, pg: PgId, key: (InodeId, ChunkIndex)) -> Option<u64> {
         let term = self.terms.get(&pg)?;
-        if let Some(number) = term.ops.newest_of(key.0, key.1) {
+        if let Some(number) = term.ops.newest_open_write(key.0, key.1) {
             return Some(number);
         }
         let touches = Touches::Chunk(key.0, key.1);
@@ -334,14 +335,14 @@ impl<B> Replication<B> {
             return None;
         }
         for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
-            c.want(key.0, Some(key.1));
+            c.prioritize(key.0, Some(key.1));
         }
         Some(0)
     }
 
     /// The id of the group's primary term, and the number of its newest mutation. A repeated
     /// request waits for all mutations up to that one.
-    pub(crate) fn op_newest(&self, pg: PgId) -> Option<(u64, u64)> {
+    pub(crate) fn newest_op(&self, pg: PgId) -> Option<(u64, u64)> {
         let term = self.terms.get(&pg)?;
         Some((term.id, term.ops.next().checked_sub(1)?))
     }
@@ -367,7 +368,7 @@ impl<B> Replication<B> {
         match term.ops.open_below(newest)? {
             0 if begun_with() => {
                 for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
-                    c.want(inode, None);
+                    c.prioritize(inode, None);
                 }
                 Some(0)
             }
@@ -392,20 +393,26 @@ impl<B: Buffer> Primary<'_, B> {
     pub(crate) fn update_terms(&mut self) {
         let mut over = Vec::new();
         for pg in self.placement.groups() {
-            let entry = self.placement.led(pg);
+            let entry = self.placement.entry_if_primary(pg);
             let since = entry.map(|e| e.since_map_version);
             let now_ms = self.now_ms;
             // The term also ends if another core was primary in between.
-            if self.replication.terms.get(&pg).is_some_and(|term| Some(term.since) != since)
+            if self
+                .replication
+                .terms
+                .get(&pg)
+                .is_some_and(|term| Some(term.since_map_version) != since)
                 && let Some(term) = self.replication.terms.remove(&pg)
             {
-                if let Some(last) = term.last {
-                    self.replication.last.insert(pg, last);
+                if let Some(last) = term.last_ticket {
+                    self.replication.last_tickets.insert(pg, last);
                 }
                 over.extend(term.ops.into_waiters());
                 self.abandon_copy(pg, None);
             }
-            let (Some(entry), Some(since)) = (self.placement.led(pg), since) else { continue };
+            let (Some(entry), Some(since)) = (self.placement.entry_if_primary(pg), since) else {
+                continue;
+            };
             let (epoch, in_sync, syncing) =
                 (entry.epoch, entry.members[1..].to_vec(), entry.syncing.clone());
             if in_sync.is_empty() && syncing.is_empty() && !self.replication.terms.contains_key(&pg)
@@ -419,11 +426,11 @@ impl<B: Buffer> Primary<'_, B> {
             let id = self.io.next_id();
             let term = self.replication.terms.entry(pg).or_insert_with(|| PrimaryTerm {
                 id,
-                since,
+                since_map_version: since,
                 epoch,
                 ops: Ops::new(),
                 members: BTreeMap::new(),
-                last: Some(before),
+                last_ticket: Some(before),
             });
             let (is_newer, unseen) = (epoch > term.epoch, epoch.0 > term.epoch.0 + 1);
             term.epoch = epoch;
@@ -443,10 +450,10 @@ impl<B: Buffer> Primary<'_, B> {
                 // A member that this core has proposed as in sync stays required until an epoch
                 // drops it or voids the proposal (R47). If its copy was sent to the end, the core
                 // repeats the proposal in the new epoch.
-                if is_newer && !counts && m.stream.as_ref().is_none_or(|s| !s.copied) {
-                    (m.asked, m.copy_acked) = (false, false);
+                if is_newer && !counts && m.stream.as_ref().is_none_or(|s| !s.copy_sent) {
+                    (m.end_mark_sent, m.copy_acked) = (false, false);
                 }
-                m.required = counts || m.asked;
+                m.required = counts || m.end_mark_sent;
             }
             for member in gone {
                 self.abandon_copy(pg, Some(member));
@@ -454,9 +461,11 @@ impl<B: Buffer> Primary<'_, B> {
             self.settle_ops(pg, &Candidates::All);
         }
         let terms = &self.replication.terms;
-        self.replication.silent.retain(|s, _| terms.values().any(|l| l.members.contains_key(s)));
+        self.replication
+            .unreachable
+            .retain(|s, _| terms.values().any(|l| l.members.contains_key(s)));
         // Fail the requests of ended primary terms: other members may lack their mutations.
-        self.wake(over, Outcome::TermEnded);
+        self.wake(over, ReplicationOutcome::TermEnded);
     }
 
     // --- shipping --------------------------------------------------------------------------------
@@ -467,10 +476,10 @@ impl<B: Buffer> Primary<'_, B> {
         // A repeated request appends nothing, and has the ticket of the first attempt. Giving it a
         // new number would replace the entry for that ticket, and the first attempt would wait for
         // ever.
-        if term.last.is_some_and(|last| ticket <= last) {
+        if term.last_ticket.is_some_and(|last| ticket <= last) {
             return;
         }
-        term.last = Some(ticket);
+        term.last_ticket = Some(ticket);
         let touches = match &ship {
             Ship::Write(w) => Touches::Chunk(w.inode, w.chunk),
             Ship::FlushDone(done) => Touches::Scope(done.inode),
@@ -483,11 +492,11 @@ impl<B: Buffer> Primary<'_, B> {
         let members: Vec<CoreRef> = term.members.keys().copied().collect();
         if let Ship::Write(w) = &ship {
             for c in self.replication.copies.iter_mut().filter(|c| c.pg == pg) {
-                c.applied(w.entry());
+                c.add_window_entry(w.entry());
             }
         }
         for member in members {
-            if self.replication.is_aligned(pg, touches, member) {
+            if self.replication.has_base_data(pg, touches, member) {
                 self.stats.replicated += 1;
                 self.stream_send(
                     pg,
@@ -534,10 +543,12 @@ impl<B: Buffer> Primary<'_, B> {
         for (pg, member) in waiting {
             self.stream_push(pg, member);
             let m = self.replication.terms.get(&pg).and_then(|l| l.members.get(&member));
-            let long = |m: &Member<B>| m.stream.as_ref().is_some_and(|s| s.queue.len() > QUEUE_MAX);
+            let long = |m: &Member<B>| {
+                m.stream.as_ref().is_some_and(|s| s.queue.len() > QUEUED_REQUESTS_MAX)
+            };
             if m.is_some_and(|m| !m.required && long(m)) {
                 tracing::debug!(%pg, ?member, "a member that is being copied to is too slow");
-                self.stream_broke(pg, member, SLOW_AGAIN_MS);
+                self.end_stream(pg, member, SLOW_MEMBER_RETRY_MS);
             }
         }
     }
@@ -553,8 +564,8 @@ impl<B: Buffer> Primary<'_, B> {
                 return;
             };
             // A new stream sends one request first: its answer names the connection for the rest.
-            let room = stream.in_flight < IN_FLIGHT_MAX
-                && to_peer < PEER_IN_FLIGHT_MAX
+            let room = stream.in_flight < STREAM_REQUESTS_MAX
+                && to_peer < PEER_REQUESTS_MAX
                 && (stream.link.is_some() || stream.position == 0);
             if !room {
                 return;
@@ -576,8 +587,8 @@ impl<B: Buffer> Primary<'_, B> {
             let header = Header { pg, ..Header::request(Opcode::Replicate, 0) };
             let header = header.with_payload(bytes as u32);
             let body = codec::encode(&shipped);
-            let token = self.io.expect(Pending::Ship(pg, member, id, what));
-            self.io.out.push(Command::Call(Call {
+            let token = self.io.register_pending(Pending::ReplicationCall(pg, member, id, what));
+            self.io.commands.push(Command::Call(Call {
                 token,
                 peer: member,
                 link,
@@ -586,13 +597,13 @@ impl<B: Buffer> Primary<'_, B> {
                 payload,
                 channel: Channel::Stream,
                 want: None,
-                timeout_ms: TIMEOUT_MS,
+                timeout_ms: REQUEST_TIMEOUT_MS,
             }));
         }
     }
 
     /// Handles a member's answer to a replication request.
-    pub(crate) fn ship_answered(
+    pub(crate) fn on_member_answer(
         &mut self,
         pg: PgId,
         member: CoreRef,
@@ -618,7 +629,7 @@ impl<B: Buffer> Primary<'_, B> {
                 if !soon {
                     let since_ms = self.now_ms;
                     let new = UnreachablePeer { link: LinkId(0), since_ms, failed: false };
-                    let silent = self.replication.silent.entry(member).or_insert(new);
+                    let silent = self.replication.unreachable.entry(member).or_insert(new);
                     silent.link = silent.link.max(stream.link.unwrap_or(LinkId(0)));
                     silent.failed |= !stream.begun;
                     if m.full_since_ms.take().is_some() {
@@ -626,21 +637,21 @@ impl<B: Buffer> Primary<'_, B> {
                     }
                 }
                 tracing::debug!(%pg, ?member, error = %e, "a member's stream ended");
-                return self.stream_broke(pg, member, if soon { 1 } else { AGAIN_MS });
+                return self.end_stream(pg, member, if soon { 1 } else { STREAM_RETRY_MS });
             }
         };
         if status == Status::NoSpace {
-            return self.member_is_full(pg, member);
+            return self.on_member_full(pg, member);
         }
         if status != Status::Ok {
             tracing::debug!(%pg, ?member, ?status, "a member refused its stream");
-            return self.stream_broke(pg, member, AGAIN_MS);
+            return self.end_stream(pg, member, STREAM_RETRY_MS);
         }
         stream.link.get_or_insert(answer.link);
         match what {
             RequestKind::Begin => {
-                (stream.begun, stream.from) = (true, next);
-                self.replication.silent.remove(&member);
+                (stream.begun, stream.first_mutation) = (true, next);
+                self.replication.unreachable.remove(&member);
             }
             RequestKind::Copy => {}
             RequestKind::Chunk(inode, chunk, next) => {
@@ -654,12 +665,12 @@ impl<B: Buffer> Primary<'_, B> {
                 self.wake_early(pg);
             }
             RequestKind::Op(number) => {
-                let first = stream.acked.map_or(stream.from, |acked| acked + 1);
-                stream.acked = stream.acked.max(Some(number));
+                let first = stream.last_acked.map_or(stream.first_mutation, |acked| acked + 1);
+                stream.last_acked = stream.last_acked.max(Some(number));
                 self.settle_ops(pg, &Candidates::Numbers(first..=number));
             }
             RequestKind::End(next) => {
-                stream.whole = true;
+                stream.copy_acked = true;
                 stream.skipped.clear();
                 stream.chunks.clear();
                 stream.scopes.clear();
@@ -669,7 +680,7 @@ impl<B: Buffer> Primary<'_, B> {
                 if !m.in_sync {
                     // Reports the complete copy at once: the metadata leader waits for it, usually
                     // to move the group.
-                    self.io.out.push(Command::RefreshMap);
+                    self.io.commands.push(Command::RefreshMap);
                 }
                 self.settle_ops(pg, &Candidates::All);
             }
@@ -678,18 +689,18 @@ impl<B: Buffer> Primary<'_, B> {
     }
 
     /// Ends the replication stream to a member. A new one begins with a copy after `again_ms`.
-    pub(crate) fn stream_broke(&mut self, pg: PgId, member: CoreRef, again_ms: u64) {
+    pub(crate) fn end_stream(&mut self, pg: PgId, member: CoreRef, again_ms: u64) {
         let now_ms = self.now_ms;
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         let Some(m) = term.members.get_mut(&member) else { return };
-        if m.stream.take().is_some_and(|s| s.whole) {
+        if m.stream.take().is_some_and(|s| s.copy_acked) {
             m.broken_since_ms = now_ms;
         } else {
             // The end of this copy was not acked, so it can't make the member in-sync.
-            m.asked &= m.copy_acked;
-            m.required = m.in_sync || m.asked;
+            m.end_mark_sent &= m.copy_acked;
+            m.required = m.in_sync || m.end_mark_sent;
         }
-        m.again_ms = now_ms + again_ms;
+        m.retry_at_ms = now_ms + again_ms;
         self.abandon_copy(pg, Some(member));
         self.settle_ops(pg, &Candidates::All);
     }
@@ -700,7 +711,7 @@ impl<B: Buffer> Primary<'_, B> {
         let mut due = Vec::new();
         for (pg, term) in &self.replication.terms {
             for (member, m) in &term.members {
-                if m.stream.is_none() && self.now_ms >= m.again_ms {
+                if m.stream.is_none() && self.now_ms >= m.retry_at_ms {
                     due.push((*pg, *member));
                 }
             }
@@ -715,13 +726,13 @@ impl<B: Buffer> Primary<'_, B> {
                 link: None,
                 position: 0,
                 begun: false,
-                from: u64::MAX,
+                first_mutation: u64::MAX,
                 skipped: BTreeSet::new(),
                 chunks: BTreeMap::new(),
                 scopes: BTreeMap::new(),
-                acked: None,
-                copied: false,
-                whole: false,
+                last_acked: None,
+                copy_sent: false,
+                copy_acked: false,
                 queue: VecDeque::new(),
                 in_flight: 0,
             });
@@ -732,13 +743,19 @@ impl<B: Buffer> Primary<'_, B> {
     // --- counting --------------------------------------------------------------------------------
 
     /// Records that a mutation is durable on this core; its waiters then wait for the members.
-    pub(crate) fn durable_here(&mut self, pg: PgId, id: u64, number: u64, waiters: Vec<Waiter>) {
+    pub(crate) fn on_locally_durable(
+        &mut self,
+        pg: PgId,
+        id: u64,
+        number: u64,
+        waiters: Vec<Waiter>,
+    ) {
         let term = self.replication.terms.get_mut(&pg).filter(|term| term.id == id);
         let Some(term) = term.filter(|term| term.ops.is_open(number)) else {
             // The primary term has ended, so it is unknown whether all members have the mutation.
-            return self.wake(waiters, Outcome::TermEnded);
+            return self.wake(waiters, ReplicationOutcome::TermEnded);
         };
-        term.ops.durable(number);
+        term.ops.mark_durable(number);
         drop(term.ops.wait(number, waiters));
         self.settle_ops(pg, &Candidates::Numbers(number..=number));
         let term = self.replication.terms.get(&pg);
@@ -751,8 +768,8 @@ impl<B: Buffer> Primary<'_, B> {
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         let parts =
             |w: &Waiter| matches!(w, Waiter::Read(_) | Waiter::Write(_) | Waiter::Control(_));
-        let early = term.ops.take_early(parts);
-        self.wake(early, Outcome::Ready);
+        let early = term.ops.take_pre_term_waiters(parts);
+        self.wake(early, ReplicationOutcome::Ready);
     }
 
     /// Resumes the waiters of those mutations in `candidates` that all required members have.
@@ -763,10 +780,10 @@ impl<B: Buffer> Primary<'_, B> {
             members.values().filter(|m| m.required).all(|m| m.has(number, touches))
         };
         let settled = term.ops.settle(candidates, everywhere);
-        self.wake(settled, Outcome::Ready);
+        self.wake(settled, ReplicationOutcome::Ready);
     }
 
-    pub(super) fn wake(&mut self, waiters: Vec<Waiter>, outcome: Outcome) {
-        self.woken.extend(waiters.into_iter().map(|waiter| (waiter, outcome)));
+    pub(super) fn wake(&mut self, waiters: Vec<Waiter>, outcome: ReplicationOutcome) {
+        self.woken_waiters.extend(waiters.into_iter().map(|waiter| (waiter, outcome)));
     }
 }

@@ -28,22 +28,22 @@ use std::collections::VecDeque;
 /// A core's replication state, both as a primary and as a backup.
 pub(crate) struct Replication<B> {
     pub(crate) terms: HashMap<PgId, lead::PrimaryTerm<B>>,
-    pub(crate) follows: HashMap<PgId, follow::Follow<B>>,
+    pub(crate) incoming_streams: HashMap<PgId, follow::IncomingStream<B>>,
     /// Replication requests that wait for a newer cluster map, and all requests that arrived after
     /// them.
-    pub(crate) early: VecDeque<follow::Early<B>>,
+    pub(crate) awaiting_map: VecDeque<follow::MutationAwaitingMap<B>>,
     /// Replicated writes whose stream ended while their data was being written to the device. Their
     /// blocks are freed when that I/O completes.
-    pub(crate) orphans: Vec<follow::Item<B>>,
+    pub(crate) orphaned_writes: Vec<follow::QueuedMutation<B>>,
     /// The copies of placement groups that this core is sending to other members.
-    pub(crate) copies: Vec<copy::Copying<B>>,
+    pub(crate) copies: Vec<copy::GroupCopy<B>>,
     /// Number of unanswered replication requests to each other core.
     pub(crate) in_flight: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
-    pub(crate) silent: HashMap<CoreRef, lead::UnreachablePeer>,
+    pub(crate) unreachable: HashMap<CoreRef, lead::UnreachablePeer>,
     /// For each placement group, the ticket of the newest journal record that this core appended in
     /// an earlier replication stream or primary term.
-    pub(crate) last: HashMap<PgId, ebb_store::Ticket>,
+    pub(crate) last_tickets: HashMap<PgId, ebb_store::Ticket>,
     /// Journal tickets of mutations that other members must have too: the placement group, the
     /// primary term's id, and the mutation's number.
     pub(crate) shipped: HashMap<ebb_store::Ticket, (PgId, u64, u64)>,
@@ -53,13 +53,13 @@ impl<B> Default for Replication<B> {
     fn default() -> Self {
         Self {
             terms: HashMap::default(),
-            follows: HashMap::default(),
-            early: VecDeque::new(),
-            orphans: Vec::new(),
+            incoming_streams: HashMap::default(),
+            awaiting_map: VecDeque::new(),
+            orphaned_writes: Vec::new(),
             copies: Vec::new(),
             in_flight: HashMap::default(),
-            silent: HashMap::default(),
-            last: HashMap::default(),
+            unreachable: HashMap::default(),
+            last_tickets: HashMap::default(),
             shipped: HashMap::default(),
         }
     }
@@ -71,8 +71,8 @@ impl<B> Replication<B> {
     pub(crate) fn has_work(&self) -> bool {
         let broken = |l: &lead::PrimaryTerm<B>| l.members.values().any(|m| m.stream.is_none());
         !self.copies.is_empty()
-            || !self.early.is_empty()
-            || self.follows.values().any(follow::Follow::waits)
+            || !self.awaiting_map.is_empty()
+            || self.incoming_streams.values().any(follow::IncomingStream::has_waiting_mutation)
             || self.terms.values().any(broken)
     }
 }

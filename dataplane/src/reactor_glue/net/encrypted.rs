@@ -12,50 +12,50 @@ use std::io::IoSlice;
 use std::ops::Range;
 
 /// The reactor token that marks sends and receives of encrypted TLS records.
-pub(super) const RECORDS: Token = Token(u64::MAX - 1);
+pub(super) const TLS_RECORDS_TOKEN: Token = Token(u64::MAX - 1);
 /// The error of a receive whose TLS records were changed in transit.
-pub(in crate::reactor_glue) const ALTERED: NetError = NetError::Os(Errno::EBADMSG);
+pub(in crate::reactor_glue) const TLS_TAMPERED_ERROR: NetError = NetError::Os(Errno::EBADMSG);
 /// Size in bytes of the buffer for TLS records while no large payload is being received. An idle
 /// connection holds no more than this.
-const IDLE_BYTES: usize = 16 << 10;
+const IDLE_RECEIVE_BYTES: usize = 16 << 10;
 
 /// A caller's request to receive decrypted bytes into `buf[range]`, which is not complete yet.
 #[derive(Debug)]
-struct Wanted {
+struct PendingReceive {
     buf: Buf,
     range: Range<usize>,
-    done: usize,
-    exact: bool,
+    received_bytes: usize,
+    must_fill_range: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Encrypted {
+pub(super) struct EncryptedConn {
     conn: ConnId,
     tls: Tls,
-    wanted: Option<Wanted>,
+    pending_receive: Option<PendingReceive>,
     /// The buffer for received TLS records. `None` before the first receive, and while a receive
     /// into it is in flight.
-    records: Option<Buf>,
-    unread: Range<usize>,
+    tls_records: Option<Buf>,
+    undecrypted_range: Range<usize>,
     /// Messages that are not sent completely.
-    queue: VecDeque<Segments>,
+    send_queue: VecDeque<Segments>,
     /// Number of bytes at the front of `send_queue` that are already encrypted.
-    encrypted: usize,
+    encrypted_bytes: usize,
     /// Whether a send of encrypted TLS records is in flight.
     is_sending: bool,
     close_when_sent: bool,
 }
 
-impl Encrypted {
+impl EncryptedConn {
     pub(super) fn new(conn: ConnId, tls: Tls) -> Self {
         Self {
             conn,
             tls,
-            wanted: None,
-            records: None,
-            unread: 0..0,
-            queue: VecDeque::new(),
-            encrypted: 0,
+            pending_receive: None,
+            tls_records: None,
+            undecrypted_range: 0..0,
+            send_queue: VecDeque::new(),
+            encrypted_bytes: 0,
             is_sending: false,
             close_when_sent: false,
         }
@@ -65,24 +65,24 @@ impl Encrypted {
         if self.close_when_sent {
             return Err(Refusal::ConnClosed);
         }
-        self.queue.push_back(segments);
+        self.send_queue.push_back(segments);
         Ok(())
     }
 
     pub(super) fn close_when_sent(&mut self, ring: &mut Reactor) {
         self.close_when_sent = true;
-        if self.queue.is_empty() {
+        if self.send_queue.is_empty() {
             ring.close_when_sent(self.conn);
         }
     }
 
     /// Encrypts the next bytes of the queue, and sends them. Small messages share their records.
     pub(super) fn send_batch(&mut self, ring: &mut Reactor) {
-        if self.is_sending || self.queue.is_empty() {
+        if self.is_sending || self.send_queue.is_empty() {
             return;
         }
-        let (mut skip, mut room, mut plain) = (self.encrypted, BATCH_BYTES, Vec::new());
-        for segment in self.queue.iter().flat_map(Segments::as_slice) {
+        let (mut skip, mut room, mut plain) = (self.encrypted_bytes, BATCH_BYTES, Vec::new());
+        for segment in self.send_queue.iter().flat_map(Segments::as_slice) {
             let rest = segment.bytes().get(skip..).unwrap_or_default();
             skip = skip.saturating_sub(segment.len());
             let piece = &rest[..rest.len().min(room)];
@@ -95,10 +95,10 @@ impl Encrypted {
             }
         }
         let mut records = Vec::new();
-        self.encrypted += BATCH_BYTES - room;
+        self.encrypted_bytes += BATCH_BYTES - room;
         self.is_sending = true;
         if self.tls.encrypt(&plain, &mut records).is_err()
-            || ring.send(self.conn, RECORDS, records).is_err()
+            || ring.send(self.conn, TLS_RECORDS_TOKEN, records).is_err()
         {
             ring.close(self.conn);
         }
@@ -106,7 +106,7 @@ impl Encrypted {
 
     /// Handles a completed send of TLS records: adds a `Sent` event to `events` for each message
     /// that is now sent completely.
-    pub(super) fn batch_sent(
+    pub(super) fn on_batch_sent(
         &mut self,
         ring: &mut Reactor,
         result: Result<(), NetError>,
@@ -116,9 +116,11 @@ impl Encrypted {
             return ring.close(self.conn);
         }
         self.is_sending = false;
-        while let Some(segments) = self.queue.pop_front_if(|m| m.total() <= self.encrypted) {
-            self.encrypted -= segments.total();
-            events.push_back(sent(self.conn, segments, Ok(())));
+        while let Some(segments) =
+            self.send_queue.pop_front_if(|m| m.total() <= self.encrypted_bytes)
+        {
+            self.encrypted_bytes -= segments.total();
+            events.push_back(sent_event(self.conn, segments, Ok(())));
         }
         if self.close_when_sent {
             self.close_when_sent(ring);
@@ -127,9 +129,9 @@ impl Encrypted {
 
     /// Returns a failed `Sent` event for each message that was still queued when the connection
     /// closed.
-    pub(super) fn unsent(self) -> impl Iterator<Item = NetEvent> {
-        debug_assert!(self.wanted.is_none(), "the ring has ended its receive");
-        self.queue.into_iter().map(move |m| sent(self.conn, m, Err(NetError::Closed)))
+    pub(super) fn into_unsent_events(self) -> impl Iterator<Item = NetEvent> {
+        debug_assert!(self.pending_receive.is_none(), "the ring has ended its receive");
+        self.send_queue.into_iter().map(move |m| sent_event(self.conn, m, Err(NetError::Closed)))
     }
 
     /// Starts receiving decrypted bytes into `buf[range]`. Returns the completion event at once if
@@ -141,25 +143,26 @@ impl Encrypted {
         range: Range<usize>,
         exact: bool,
     ) -> Result<Option<NetEvent>, Rejected<Buf>> {
-        if self.wanted.is_some() {
+        if self.pending_receive.is_some() {
             return Err(Rejected { why: Refusal::RecvBusy, back: buf });
         }
         if buf.get(range.clone()).is_none_or(<[u8]>::is_empty) {
             return Err(Rejected { why: Refusal::BadRange, back: buf });
         }
-        self.wanted = Some(Wanted { buf, range, done: 0, exact });
+        self.pending_receive =
+            Some(PendingReceive { buf, range, received_bytes: 0, must_fill_range: exact });
         Ok(self.decrypt(ring))
     }
 
     /// Decrypts TLS records that have arrived. Returns the completion event of the caller's receive
     /// if that receive is now complete or has failed.
-    pub(super) fn received(
+    pub(super) fn on_records_received(
         &mut self,
         ring: &mut Reactor,
         records: Buf,
         result: Result<usize, NetError>,
     ) -> Option<NetEvent> {
-        (self.records, self.unread) = (Some(records), 0..result.unwrap_or(0));
+        (self.tls_records, self.undecrypted_range) = (Some(records), 0..result.unwrap_or(0));
         match result {
             Ok(_) => self.decrypt(ring),
             Err(e) => self.end_receive(Some(e)),
@@ -167,36 +170,39 @@ impl Encrypted {
     }
 
     fn decrypt(&mut self, ring: &mut Reactor) -> Option<NetEvent> {
-        let wanted = self.wanted.as_mut()?;
-        let mut records = self.records.as_ref().map_or(&[][..], |buf| &buf[self.unread.clone()]);
-        let mut room = &mut wanted.buf[wanted.range.start + wanted.done..wanted.range.end];
+        let wanted = self.pending_receive.as_mut()?;
+        let mut records =
+            self.tls_records.as_ref().map_or(&[][..], |buf| &buf[self.undecrypted_range.clone()]);
+        let mut room =
+            &mut wanted.buf[wanted.range.start + wanted.received_bytes..wanted.range.end];
         if self.tls.decrypt(&mut records, &mut room).is_err() {
-            return self.end_receive(Some(ALTERED));
+            return self.end_receive(Some(TLS_TAMPERED_ERROR));
         }
-        self.unread.start = self.unread.end - records.len();
+        self.undecrypted_range.start = self.undecrypted_range.end - records.len();
         let missing = room.len();
-        wanted.done = wanted.range.len() - missing;
-        if missing == 0 || !wanted.exact && wanted.done > 0 {
+        wanted.received_bytes = wanted.range.len() - missing;
+        if missing == 0 || !wanted.must_fill_range && wanted.received_bytes > 0 {
             return self.end_receive(None);
         }
-        debug_assert!(self.unread.is_empty());
-        let is_large = wanted.exact && wanted.range.len() > IDLE_BYTES;
-        let bytes = if is_large { BATCH_BYTES } else { IDLE_BYTES };
-        let buf = self.records.take().filter(|buf| buf.len() == bytes);
+        debug_assert!(self.undecrypted_range.is_empty());
+        let is_large = wanted.must_fill_range && wanted.range.len() > IDLE_RECEIVE_BYTES;
+        let bytes = if is_large { BATCH_BYTES } else { IDLE_RECEIVE_BYTES };
+        let buf = self.tls_records.take().filter(|buf| buf.len() == bytes);
         let buf = buf.unwrap_or_else(|| Buf::unpooled(bytes));
-        match ring.recv_some(self.conn, RECORDS, buf, 0..bytes) {
+        match ring.recv_some(self.conn, TLS_RECORDS_TOKEN, buf, 0..bytes) {
             Ok(()) => None,
             Err(_) => self.end_receive(Some(NetError::Closed)),
         }
     }
 
     fn end_receive(&mut self, error: Option<NetError>) -> Option<NetEvent> {
-        let Wanted { buf, range, done, .. } = self.wanted.take()?;
+        let PendingReceive { buf, range, received_bytes: done, .. } =
+            self.pending_receive.take()?;
         let (conn, result) = (self.conn, error.map_or(Ok(done), Err));
         Some(NetEvent::Ring(Event::Received { conn, token: Token(0), buf, range, result }))
     }
 }
 
-fn sent(conn: ConnId, segments: Segments, result: Result<(), NetError>) -> NetEvent {
+fn sent_event(conn: ConnId, segments: Segments, result: Result<(), NetError>) -> NetEvent {
     NetEvent::Ring(Event::Sent { conn, token: Token(0), segments, result })
 }

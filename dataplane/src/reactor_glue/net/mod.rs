@@ -7,7 +7,8 @@
 //!
 //! A request on an encrypted connection takes this path:
 //!
-//! 1. [`Net::answer`] begins the handshake, and `share.rs` limits the CPU time of handshakes.
+//! 1. [`Net::start_server_handshake`] begins the handshake, and `share.rs` limits the CPU time of
+//!    handshakes.
 //! 2. [`Net::next_event`] reports the hello, and [`Net::welcome`] accepts it.
 //! 3. `encrypted.rs` receives TLS records, and decrypts the request into the caller's buffer.
 //! 4. [`Net::send`] queues the reply. In the next [`Net::turn`], `encrypted.rs` encrypts and sends
@@ -24,16 +25,16 @@ use ebb_rpc::handshake::{
     self, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Port, ServerHandshake,
 };
 use ebb_rpc::tls::Tls;
-pub(super) use encrypted::ALTERED;
-use encrypted::Encrypted;
+use encrypted::EncryptedConn;
+pub(super) use encrypted::TLS_TAMPERED_ERROR;
 use nix::time::{ClockId, clock_gettime};
-use share::Share;
+use share::HandshakeBudget;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
 /// The reactor token that marks the sends and receives of a TLS handshake.
-const HANDSHAKE: Token = Token(u64::MAX);
+const HANDSHAKE_TOKEN: Token = Token(u64::MAX);
 
 /// An event of the reactor or of a TLS handshake.
 #[derive(Debug)]
@@ -53,7 +54,7 @@ pub(super) enum NetEvent {
 enum TlsState {
     ClientHandshake(Box<ClientHandshake>),
     ServerHandshake(Box<ServerHandshake>),
-    Encrypted(Box<Encrypted>),
+    Encrypted(Box<EncryptedConn>),
 }
 
 /// Wraps a reactor, and adds TLS to its connections.
@@ -64,16 +65,16 @@ pub(super) struct Net {
     conns: HashMap<ConnId, TlsState>,
     /// The reactor's events of this turn that are not handled yet, in reverse order, so that `pop`
     /// returns the oldest.
-    from_ring: Vec<Event>,
+    ring_events: Vec<Event>,
     /// Events that the TLS layer produced. They are delivered before the reactor's remaining
     /// events, so that `Closed` stays a connection's last event.
-    ready: VecDeque<NetEvent>,
+    own_events: VecDeque<NetEvent>,
     /// Connections that may have queued messages to encrypt in the next turn.
-    senders: Vec<ConnId>,
+    conns_to_encrypt: Vec<ConnId>,
     /// Received handshake bytes that wait for CPU time (see `share.rs`): at most one receive per
     /// connection.
-    arrived: VecDeque<(ConnId, Buf, usize)>,
-    share: Share,
+    waiting_handshakes: VecDeque<(ConnId, Buf, usize)>,
+    handshake_budget: HandshakeBudget,
 }
 
 impl Net {
@@ -81,70 +82,76 @@ impl Net {
         Self {
             ring,
             conns: HashMap::default(),
-            from_ring: Vec::with_capacity(1024),
-            ready: VecDeque::new(),
-            senders: Vec::new(),
-            arrived: VecDeque::new(),
-            share: Share::default(),
+            ring_events: Vec::with_capacity(1024),
+            own_events: VecDeque::new(),
+            conns_to_encrypt: Vec::new(),
+            waiting_handshakes: VecDeque::new(),
+            handshake_budget: HandshakeBudget::default(),
         }
     }
 
     /// Encrypts the messages that were queued since the last turn, and runs one turn of the
     /// reactor. Afterwards, call [`Self::next_event`] until it returns `None`.
     pub(super) fn turn(&mut self, mut timeout: Duration) -> Result<(), ebb_ring::TurnError> {
-        debug_assert!(self.from_ring.is_empty());
-        for conn in self.senders.drain(..) {
+        debug_assert!(self.ring_events.is_empty());
+        for conn in self.conns_to_encrypt.drain(..) {
             if let Some(TlsState::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
                 encrypted.send_batch(&mut self.ring);
             }
         }
-        if !self.ready.is_empty() {
+        if !self.own_events.is_empty() {
             timeout = Duration::ZERO;
-        } else if !self.arrived.is_empty() {
+        } else if !self.waiting_handshakes.is_empty() {
             timeout = timeout.min(Duration::from_millis(1));
         }
-        self.ring.turn(Some(timeout), &mut self.from_ring)?;
-        self.from_ring.reverse();
+        self.ring.turn(Some(timeout), &mut self.ring_events)?;
+        self.ring_events.reverse();
         Ok(())
     }
 
     pub(super) fn next_event(&mut self) -> Option<NetEvent> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
+            if let Some(event) = self.own_events.pop_front() {
                 return Some(event);
             }
-            match self.from_ring.pop()? {
-                Event::Sent { token: HANDSHAKE, .. } => {}
-                Event::Received { conn, token: HANDSHAKE, buf, result, .. } => {
+            match self.ring_events.pop()? {
+                Event::Sent { token: HANDSHAKE_TOKEN, .. } => {}
+                Event::Received { conn, token: HANDSHAKE_TOKEN, buf, result, .. } => {
                     match (result, self.conns.get(&conn)) {
                         (Ok(n), Some(TlsState::ServerHandshake(_))) => {
-                            self.arrived.push_back((conn, buf, n))
+                            self.waiting_handshakes.push_back((conn, buf, n))
                         }
-                        (n, _) => self.handshake(conn, buf, n.unwrap_or(0)),
+                        (n, _) => self.continue_handshake(conn, buf, n.unwrap_or(0)),
                     }
                 }
-                Event::Sent { conn, token: encrypted::RECORDS, result, .. } => {
+                Event::Sent { conn, token: encrypted::TLS_RECORDS_TOKEN, result, .. } => {
                     if let Some(TlsState::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
-                        encrypted.batch_sent(&mut self.ring, result, &mut self.ready);
-                        self.senders.push(conn);
+                        encrypted.on_batch_sent(&mut self.ring, result, &mut self.own_events);
+                        self.conns_to_encrypt.push(conn);
                     }
                 }
-                Event::Received { conn, token: encrypted::RECORDS, buf, result, .. } => {
+                Event::Received {
+                    conn, token: encrypted::TLS_RECORDS_TOKEN, buf, result, ..
+                } => {
                     if let Some(TlsState::Encrypted(encrypted)) = self.conns.get_mut(&conn) {
-                        self.ready.extend(encrypted.received(&mut self.ring, buf, result));
+                        self.own_events.extend(encrypted.on_records_received(
+                            &mut self.ring,
+                            buf,
+                            result,
+                        ));
                     }
                 }
                 event @ Event::Closed { conn, .. } => {
                     match self.conns.remove(&conn) {
                         Some(TlsState::Encrypted(encrypted)) => {
-                            self.ready.extend(encrypted.unsent())
+                            self.own_events.extend(encrypted.into_unsent_events())
                         }
                         Some(TlsState::ServerHandshake(_)) => {
-                            self.arrived.retain(|(of, ..)| *of != conn)
+                            self.waiting_handshakes.retain(|(of, ..)| *of != conn)
                         }
                         Some(TlsState::ClientHandshake(_)) | None => {}
                     }
-                    self.ready.push_back(NetEvent::Ring(event));
+                    self.own_events.push_back(NetEvent::Ring(event));
                 }
                 event => return Some(NetEvent::Ring(event)),
             }
@@ -154,47 +161,47 @@ impl Net {
     // --- handshakes ------------------------------------------------------------------------------
 
     /// Begins the handshake of a connection that this side has made.
-    pub(super) fn call(&mut self, conn: ConnId, identity: &Identity) {
+    pub(super) fn start_client_handshake(&mut self, conn: ConnId, identity: &Identity) {
         let addresses = self.ring.local(conn).zip(self.ring.peer(conn));
         let addresses = addresses.ok_or(HandshakeError::Closed);
         match addresses.and_then(|(local, server)| ClientHandshake::new(identity, local, server)) {
             Ok(mut handshake) => {
-                self.say(conn, handshake.output());
+                self.send_handshake_bytes(conn, handshake.output());
                 self.conns.insert(conn, TlsState::ClientHandshake(Box::new(handshake)));
-                self.listen(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
+                self.receive_handshake_bytes(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
             }
-            Err(why) => self.fail(conn, why),
+            Err(why) => self.fail_handshake(conn, why),
         }
     }
 
     /// Begins the handshake of an accepted connection.
-    pub(super) fn answer(&mut self, conn: ConnId, port: &Port) {
+    pub(super) fn start_server_handshake(&mut self, conn: ConnId, port: &Port) {
         match port.answer() {
             Ok(handshake) => {
                 self.conns.insert(conn, TlsState::ServerHandshake(Box::new(handshake)));
-                self.listen(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
+                self.receive_handshake_bytes(conn, Buf::unpooled(HANDSHAKE_BYTES_MAX));
             }
-            Err(why) => self.fail(conn, why),
+            Err(why) => self.fail_handshake(conn, why),
         }
     }
 
     /// Continues the handshakes of incoming connections, oldest first. If `is_busy` (the core has
     /// requests to serve), stops when handshakes have used up their share of CPU time.
-    pub(super) fn answer_callers(&mut self, now_ms: u64, is_busy: bool) {
+    pub(super) fn run_waiting_handshakes(&mut self, now_ms: u64, is_busy: bool) {
         let used = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
         if !is_busy {
-            self.share = Share::default();
+            self.handshake_budget = HandshakeBudget::default();
         }
-        while self.share.has_time(now_ms) {
-            let Some((conn, buf, n)) = self.arrived.pop_front() else { return };
+        while self.handshake_budget.has_time(now_ms) {
+            let Some((conn, buf, n)) = self.waiting_handshakes.pop_front() else { return };
             let before = used().unwrap_or_default();
-            self.handshake(conn, buf, n);
-            self.share.spend(now_ms, used().unwrap_or_default().saturating_sub(before));
+            self.continue_handshake(conn, buf, n);
+            self.handshake_budget.spend(now_ms, used().unwrap_or_default().saturating_sub(before));
         }
     }
 
     /// Processes `n` received bytes of a handshake. `n` is 0 if the connection has ended.
-    fn handshake(&mut self, conn: ConnId, buf: Buf, n: usize) {
+    fn continue_handshake(&mut self, conn: ConnId, buf: Buf, n: usize) {
         let (step, output) = match self.conns.get_mut(&conn) {
             Some(TlsState::ServerHandshake(handshake)) => {
                 let hello = handshake.receive(&buf[..n]);
@@ -205,22 +212,22 @@ impl Net {
                 if let Ok(Some(welcome)) = &welcome
                     && let Some(TlsState::ClientHandshake(handshake)) = self.conns.remove(&conn)
                 {
-                    self.go_on(conn, handshake.finish(welcome));
+                    self.enable_encryption(conn, handshake.finish(welcome));
                 }
                 (welcome.map(|w| w.map(|_| NetEvent::Welcomed(conn))), output)
             }
             Some(TlsState::Encrypted(_)) | None => return,
         };
-        self.say(conn, output);
+        self.send_handshake_bytes(conn, output);
         match step {
-            Ok(Some(end)) => self.ready.push_back(end),
-            Ok(None) => self.listen(conn, buf),
-            Err(why) => self.fail(conn, why),
+            Ok(Some(end)) => self.own_events.push_back(end),
+            Ok(None) => self.receive_handshake_bytes(conn, buf),
+            Err(why) => self.fail_handshake(conn, why),
         }
     }
 
     /// Returns the addresses of both ends of an incoming connection, as this side sees them.
-    pub(super) fn ends(&self, conn: ConnId) -> Option<Ends> {
+    pub(super) fn endpoints(&self, conn: ConnId) -> Option<Ends> {
         Some(handshake::ends(self.ring.peer(conn)?, self.ring.local(conn)?))
     }
 
@@ -230,8 +237,8 @@ impl Net {
             return false;
         };
         let Ok((output, tls)) = handshake.welcome(clear) else { return false };
-        self.say(conn, output);
-        self.go_on(conn, tls);
+        self.send_handshake_bytes(conn, output);
+        self.enable_encryption(conn, tls);
         true
     }
 
@@ -240,33 +247,33 @@ impl Net {
         if let Some(TlsState::ServerHandshake(handshake)) = self.conns.get_mut(&conn) {
             handshake.refuse(why);
             let output = handshake.output();
-            self.say(conn, output);
+            self.send_handshake_bytes(conn, output);
         }
         self.ring.close_when_sent(conn);
     }
 
-    fn go_on(&mut self, conn: ConnId, tls: Option<Tls>) {
+    fn enable_encryption(&mut self, conn: ConnId, tls: Option<Tls>) {
         if let Some(tls) = tls {
-            self.conns.insert(conn, TlsState::Encrypted(Box::new(Encrypted::new(conn, tls))));
+            self.conns.insert(conn, TlsState::Encrypted(Box::new(EncryptedConn::new(conn, tls))));
         }
     }
 
-    fn say(&mut self, conn: ConnId, output: Vec<u8>) {
+    fn send_handshake_bytes(&mut self, conn: ConnId, output: Vec<u8>) {
         // The ring refuses the send only if the connection has ended, which the next receive
         // reports.
         if !output.is_empty() {
-            drop(self.ring.send(conn, HANDSHAKE, output));
+            drop(self.ring.send(conn, HANDSHAKE_TOKEN, output));
         }
     }
 
-    fn listen(&mut self, conn: ConnId, buf: Buf) {
-        if self.ring.recv_some(conn, HANDSHAKE, buf, 0..HANDSHAKE_BYTES_MAX).is_err() {
-            self.fail(conn, HandshakeError::Closed);
+    fn receive_handshake_bytes(&mut self, conn: ConnId, buf: Buf) {
+        if self.ring.recv_some(conn, HANDSHAKE_TOKEN, buf, 0..HANDSHAKE_BYTES_MAX).is_err() {
+            self.fail_handshake(conn, HandshakeError::Closed);
         }
     }
 
-    fn fail(&mut self, conn: ConnId, why: HandshakeError) {
-        self.ready.push_back(NetEvent::Failed(conn, why));
+    fn fail_handshake(&mut self, conn: ConnId, why: HandshakeError) {
+        self.own_events.push_back(NetEvent::Failed(conn, why));
         self.ring.close_when_sent(conn);
     }
 
@@ -278,7 +285,7 @@ impl Net {
         match self.conns.get_mut(&conn) {
             None => self.ring.send(conn, Token(0), segments).map_err(|r| r.why),
             Some(TlsState::Encrypted(encrypted)) => {
-                self.senders.push(conn);
+                self.conns_to_encrypt.push(conn);
                 encrypted.send(segments)
             }
             Some(_) => Err(Refusal::NotConnected),
@@ -316,7 +323,7 @@ impl Net {
             None if exact => self.ring.recv_exact(conn, Token(0), buf, range),
             None => self.ring.recv_some(conn, Token(0), buf, range),
             Some(TlsState::Encrypted(encrypted)) => {
-                self.ready.extend(encrypted.recv(&mut self.ring, buf, range, exact)?);
+                self.own_events.extend(encrypted.recv(&mut self.ring, buf, range, exact)?);
                 Ok(())
             }
             Some(_) => Err(Rejected { why: Refusal::NotConnected, back: buf }),

@@ -5,26 +5,26 @@
 use std::time::Duration;
 
 /// Handshakes may use at most a busy core's time divided by this number.
-const HANDSHAKE_SHARE: u64 = 10;
+const HANDSHAKE_TIME_DIVISOR: u64 = 10;
 /// Handshakes can save up their unused share of CPU time over at most this many microseconds. So
 /// one turn of the event loop spends at most 2 ms on handshakes.
-const SAVED_US: u64 = 20_000;
+const BUDGET_WINDOW_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Share {
+pub(super) struct HandshakeBudget {
     /// The time, in microseconds, up to which handshakes have used their share of the CPU. No
     /// handshake runs before then.
     used_until_us: u64,
 }
 
-impl Share {
+impl HandshakeBudget {
     pub(super) fn has_time(&self, now_ms: u64) -> bool {
         self.used_until_us <= now_ms * 1000
     }
 
     pub(super) fn spend(&mut self, now_ms: u64, used: Duration) {
-        let from_us = self.used_until_us.max((now_ms * 1000).saturating_sub(SAVED_US));
-        self.used_until_us = from_us + used.as_micros() as u64 * HANDSHAKE_SHARE;
+        let from_us = self.used_until_us.max((now_ms * 1000).saturating_sub(BUDGET_WINDOW_US));
+        self.used_until_us = from_us + used.as_micros() as u64 * HANDSHAKE_TIME_DIVISOR;
     }
 }
 
@@ -36,7 +36,7 @@ mod tests {
     fn endless_handshakes_get_a_tenth_of_the_time_and_little_at_once() {
         let each = Duration::from_micros(200);
         for turn_ms in [1, 7, 20] {
-            let (mut share, mut all) = (Share::default(), Duration::ZERO);
+            let (mut share, mut all) = (HandshakeBudget::default(), Duration::ZERO);
             for now_ms in (50_000..60_000).step_by(turn_ms) {
                 let before = all;
                 while share.has_time(now_ms) {
