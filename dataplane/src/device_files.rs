@@ -20,15 +20,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How many bytes at once are copied through an aligned buffer.
-const COPY_BYTES: usize = 1 << 20;
+/// Maximum size in bytes of the aligned buffer through which blocking reads and writes are copied
+/// for direct I/O.
+const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
 /// How long to wait for a device file that another process has locked.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long [`check`] waits for that lock: enough for a process that has just ended.
+/// How long [`check`] waits for a locked device file: long enough for the lock of a process that
+/// has just ended to be released.
 const CHECK_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// How many bytes of a new device file's data area have zeros before it serves.
-const READY_BYTES: u64 = 64 << 20;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of bytes at the start of a new device file's data area that are filled with zeros before
+/// the node starts serving.
+const INITIAL_ZEROED_BYTES: u64 = 64 << 20;
 
 /// Why a device file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +39,7 @@ pub enum DeviceFileError {
     /// The directory cannot be used.
     #[error("cannot use directory {dir}: {source}")]
     Directory {
-        /// The directory.
+        /// The path of the node's directory.
         dir: PathBuf,
         /// The system's error.
         source: io::Error,
@@ -44,20 +47,20 @@ pub enum DeviceFileError {
     /// The file cannot be opened.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The size is too small or odd.
+    /// The device's size is too small for a store, or otherwise not allowed.
     #[error("{path}: {source}")]
     Geometry {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The reason.
+        /// What is wrong with the size.
         source: GeometryError,
     },
     /// The device file could not be formatted.
     #[error("{path}: formatting failed: {source}")]
     Format {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The error.
+        /// Why formatting failed.
         source: FormatError,
     },
     /// The disk is too small for a new device file.
@@ -68,17 +71,17 @@ pub enum DeviceFileError {
         reserve_bytes >> 20
     )]
     NoCapacity {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The size of the file.
+        /// The size that the new device file would have, in bytes.
         bytes: u64,
-        /// The space that must stay free.
+        /// The number of bytes that must stay free on the disk.
         reserve_bytes: u64,
     },
     /// Another node uses the directory.
     #[error("{dir}: already in use by another process (locked); stop that one first")]
     DirectoryLocked {
-        /// The directory.
+        /// The path of the node's directory.
         dir: PathBuf,
     },
     /// An entry of `devices` is not a block device.
@@ -87,34 +90,35 @@ pub enum DeviceFileError {
          device files in `dir`"
     )]
     NotABlockDevice {
-        /// The path.
+        /// The path that the configuration gives.
         path: PathBuf,
     },
-    /// The device holds data.
+    /// A block device that should be formatted holds other data.
     #[error(
         "{path}: the device is not blank: {found}. It is left as it is: correct the path, or, if nothing \
          on it is needed any more, empty it yourself (`blkdiscard -z {path}`) and start again"
     )]
     NotBlank {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
         /// The data that was found on the device.
         found: NotBlank,
     },
-    /// Another cluster's device file, not a device file, damaged, or unreadable.
+    /// The store in the device file cannot be opened: it belongs to another cluster, is missing or
+    /// damaged, or cannot be read.
     #[error("{path}: {source}. It is left as it is: {}", source.advice())]
     Open {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The error.
+        /// Why the store cannot be opened.
         source: OpenError,
     },
-    /// A device file of this cluster, but of another node or core.
+    /// The device file belongs to this cluster, but to another node or core.
     #[error("{path}: {reason}. It is left as it is: was a directory copied or renamed?")]
     Mismatch {
-        /// The path.
+        /// The path of the device file.
         path: PathBuf,
-        /// The mismatch.
+        /// How the device file's identity differs from the expected one.
         reason: String,
     },
 }
@@ -138,8 +142,8 @@ impl DirectoryLock {
                 Ok(()) => return Ok(Self { _dir: file }),
                 Err(TryLockError::Error(source)) => return Err(fail(source)),
                 Err(TryLockError::WouldBlock) if waited < LOCK_TIMEOUT => {
-                    std::thread::sleep(LOCK_PAUSE);
-                    waited += LOCK_PAUSE;
+                    std::thread::sleep(LOCK_POLL_INTERVAL);
+                    waited += LOCK_POLL_INTERVAL;
                 }
                 Err(TryLockError::WouldBlock) => {
                     return Err(DeviceFileError::DirectoryLocked { dir: dir.to_owned() });
@@ -149,8 +153,9 @@ impl DirectoryLock {
     }
 }
 
-/// Opens a device file. The lock of a killed process lasts a little longer than the process,
-/// because the kernel closes its ring in the background.
+/// Opens a device file, and waits up to `timeout` if another process has locked it. The lock of a
+/// killed process lasts a little longer than the process, because the kernel closes its io_uring in
+/// the background.
 fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> {
     let mut waited = Duration::ZERO;
     loop {
@@ -159,8 +164,8 @@ fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> 
                 if waited.is_zero() {
                     tracing::info!(path = %path.display(), "in use; waiting for the other process");
                 }
-                std::thread::sleep(LOCK_PAUSE);
-                waited += LOCK_PAUSE;
+                std::thread::sleep(LOCK_POLL_INTERVAL);
+                waited += LOCK_POLL_INTERVAL;
             }
             other => return other,
         }
@@ -175,7 +180,8 @@ pub fn check(path: &Path) -> Result<ebb_store::Report, DeviceFileError> {
         .map_err(|source| DeviceFileError::Open { path: path.to_owned(), source })
 }
 
-/// A device file as a blocking device, to open or check a store, but not to run one.
+/// Gives the store blocking access to a device file, for formatting, recovery and checks. A running
+/// core uses io_uring instead.
 #[derive(Debug)]
 struct BlockingDevice<'a>(&'a DeviceFile);
 
@@ -191,10 +197,10 @@ impl OpenDevice for BlockingDevice<'_> {
         self.0.size().map_err(io_error)
     }
     fn read_at(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        let mut bounce = Buf::unpooled(buf.len().min(COPY_BYTES));
+        let mut bounce = Buf::unpooled(buf.len().min(BOUNCE_BUFFER_BYTES));
         let mut done = 0;
         while done < buf.len() {
-            let n = (buf.len() - done).min(COPY_BYTES);
+            let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
             let got = self.0.read_at(&mut bounce[..n], offset + done as u64).map_err(io_error)?;
             if got < n {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -205,10 +211,10 @@ impl OpenDevice for BlockingDevice<'_> {
         Ok(())
     }
     fn write_at(&mut self, offset: u64, buf: &[u8]) -> io::Result<()> {
-        let mut bounce = Buf::unpooled(buf.len().min(COPY_BYTES));
+        let mut bounce = Buf::unpooled(buf.len().min(BOUNCE_BUFFER_BYTES));
         let mut done = 0;
         while done < buf.len() {
-            let n = (buf.len() - done).min(COPY_BYTES);
+            let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
             bounce[..n].copy_from_slice(&buf[done..done + n]);
             self.0.write_at(&bounce[..n], offset + done as u64).map_err(io_error)?;
             done += n;
@@ -220,8 +226,9 @@ impl OpenDevice for BlockingDevice<'_> {
     }
 }
 
-/// Fills the part of a new device file with zeros that the store does not use yet, until it is done
-/// or the store is dropped. It works a quarter of the time, and far less while the store writes.
+/// Writes zeros to the regions of a new device file that the store does not use yet, until none is
+/// left or the store is dropped. Writes for a quarter of the time, and for far less while the store
+/// is busy.
 fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
     let (began, left) = (Instant::now(), unwritten.left());
     let mut last = began;
@@ -234,58 +241,61 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
             );
             return;
         };
-        let busy = last.elapsed() < BUSY * unwritten.batches();
+        let busy = last.elapsed() < BUSY_BATCH_INTERVAL * unwritten.batches();
         last = Instant::now();
-        for at in range.clone().step_by(PIECE_BYTES) {
+        for at in range.clone().step_by(ZERO_WRITE_BYTES) {
             let one = Instant::now();
-            let filled = filler.fill(at..(at + PIECE_BYTES as u64).min(range.end));
+            let filled = filler.fill(at..(at + ZERO_WRITE_BYTES as u64).min(range.end));
             if let Err(error) = filled {
                 unwritten.written();
-                // The core will see this error too, and handle it. Space without zeros is only
-                // slower.
+                // Just stop. The core will run into a real device error itself, and space without
+                // zeros is only slower to write.
                 tracing::warn!(%error, "stopped filling a new device file with zeros");
                 return;
             }
-            let rest = one.elapsed() * if busy { REST_BUSY } else { REST };
-            let until = Instant::now() + rest.min(REST_MAX);
-            // This thread holds the device file's lock, so it must not sleep longer than the store
-            // lives.
+            let rest =
+                one.elapsed() * if busy { BUSY_PAUSE_PER_WRITE_TIME } else { PAUSE_PER_WRITE_TIME };
+            let until = Instant::now() + rest.min(ZERO_WRITE_PAUSE_MAX);
+            // Sleep in short steps, and stop once the store is dropped: this thread holds the
+            // device file's lock, and would keep other processes out.
             while Instant::now() < until && Arc::strong_count(unwritten) > 1 {
-                std::thread::sleep(LOCK_PAUSE.min(rest));
+                std::thread::sleep(LOCK_POLL_INTERVAL.min(rest));
             }
         }
         unwritten.written();
     }
 }
 
-/// Zeros are written in small pieces: another process that syncs on the same disk, such as the
-/// metadata server, waits for the piece in flight.
-const PIECE_BYTES: usize = 128 << 10;
-/// The pause after each piece, as a multiple of the time it took.
-const REST: u32 = 3;
-/// That multiple while the store is busy.
-const REST_BUSY: u32 = 30;
-/// The longest pause, also after a write that was slow because the device was busy.
-const REST_MAX: Duration = Duration::from_secs(2);
-/// A store that writes a batch at least this often is busy; an idle one writes a few per second.
-const BUSY: Duration = Duration::from_millis(50);
+/// Number of zero bytes in one write to a new device file. It is small, because another process
+/// that syncs on the same disk, such as the metadata server, waits for the write in flight.
+const ZERO_WRITE_BYTES: usize = 128 << 10;
+/// The pause after each write of zeros, as a multiple of the time that the write took.
+const PAUSE_PER_WRITE_TIME: u32 = 3;
+/// The pause after each write of zeros while the store is busy, as a multiple of the time that the
+/// write took.
+const BUSY_PAUSE_PER_WRITE_TIME: u32 = 30;
+/// The longest pause between two writes of zeros, however slow the last write was.
+const ZERO_WRITE_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The store counts as busy if it writes journal batches at shorter intervals than this. An idle
+/// store writes a few batches per second.
+const BUSY_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The temporary name of a new device file. The file is removed when this is dropped, so that a
 /// start that fails leaves nothing on the disk.
 #[derive(Debug)]
-pub(crate) struct Temporary(PathBuf);
+pub(crate) struct TemporaryPath(PathBuf);
 
-impl Drop for Temporary {
+impl Drop for TemporaryPath {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }
 }
 
-/// Checks that a new file leaves the disk's reserve free: the metadata may be on this disk. A
-/// `fallocate` that fails would fill the disk for a moment.
-fn check_free_space(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
+/// Checks that a new device file of `bytes` leaves a reserve free on its disk, which may hold the
+/// metadata too. Relying on `fallocate` to fail would fill the disk for a moment.
+fn check_free_disk_space(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
     let disk = path.parent().and_then(|dir| nix::sys::statvfs::statvfs(dir).ok());
-    // Some file systems report no size.
+    // Skip the check on file systems that report no size.
     let Some(disk) = disk.filter(|disk| disk.blocks() > 0) else { return Ok(()) };
     let reserve_bytes =
         if is_memory { 0 } else { reserve_bytes(disk.blocks() * disk.fragment_size()) };
@@ -295,22 +305,23 @@ fn check_free_space(path: &Path, bytes: u64, is_memory: bool) -> Result<(), Devi
     Ok(())
 }
 
-/// A device file that doesn't serve yet.
-pub(crate) enum Unopened {
-    /// The device file existed before. Its store is recovered; its superblock names this node.
+/// A device file that is open and locked, but that no core uses yet.
+pub(crate) enum PreparedDeviceFile {
+    /// The device file already existed. Its store is recovered, and its superblock has this node
+    /// id.
     Existing(DeviceFile, Box<Store>, NodeId),
     /// A new file under its temporary name. It is formatted when the node's id is known.
-    Fresh(DeviceFile, Geometry, Temporary),
+    Fresh(DeviceFile, Geometry, TemporaryPath),
     /// A blank block device, not formatted.
     Blank(DeviceFile, Geometry),
 }
 
 /// The path of a core's device file.
-pub(crate) fn path_of(dir: &Path, core: u16) -> PathBuf {
+pub(crate) fn device_file_path(dir: &Path, core: u16) -> PathBuf {
     dir.join(format!("shard-{core}.ebb"))
 }
 
-impl Unopened {
+impl PreparedDeviceFile {
     /// Opens a core's device file, or prepares a new one of `bytes`. The caller has locked the
     /// directory.
     pub(crate) fn prepare(
@@ -320,7 +331,7 @@ impl Unopened {
         is_memory: bool,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
-        let path = path_of(dir, core);
+        let path = device_file_path(dir, core);
         let there = path
             .try_exists()
             .map_err(|source| DeviceFileError::Directory { dir: dir.to_owned(), source })?;
@@ -328,23 +339,23 @@ impl Unopened {
             let file = open_device(&path, LOCK_TIMEOUT)?;
             let found = identify(&mut BlockingDevice(&file))
                 .map_err(|source| DeviceFileError::Open { path, source })?;
-            return Self::existing(file, found, core, cluster);
+            return Self::recover_existing(file, found, core, cluster);
         }
         let geometry = Geometry::for_device(bytes)
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
-        let temporary = Temporary(path.with_extension("ebb.new"));
-        // Removes the leftover of a process that was killed while it formatted.
+        let temporary = TemporaryPath(path.with_extension("ebb.new"));
+        // Remove any temporary file that was left by a process that was killed while formatting.
         let _ = std::fs::remove_file(&temporary.0);
-        check_free_space(&path, geometry.device_bytes, is_memory)?;
+        check_free_disk_space(&path, geometry.device_bytes, is_memory)?;
         let file = DeviceFile::open(&temporary.0, OpenMode::CreateNew)?;
         if file.reserve(geometry.device_bytes)? {
             let filler = file.zero_filler();
             filler.fill(0..geometry.checkpoint_start(0))?;
             let data = geometry.data_start();
-            filler.fill(data..geometry.superblock_offsets()[2].min(data + READY_BYTES))?;
+            filler.fill(data..geometry.superblock_offsets()[2].min(data + INITIAL_ZEROED_BYTES))?;
         } else {
-            // Without a reservation, other writers could take the disk's space: fills the whole
-            // file now.
+            // The file system can't reserve space, so other writers could take it later. Write
+            // zeros to the whole file now.
             tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "zero-filling a new device file");
             file.zero_filler().fill(0..geometry.device_bytes)?;
         }
@@ -363,7 +374,7 @@ impl Unopened {
             return Err(DeviceFileError::NotABlockDevice { path });
         }
         match identify(&mut BlockingDevice(&file)) {
-            Ok(found) => return Self::existing(file, found, core, cluster),
+            Ok(found) => return Self::recover_existing(file, found, core, cluster),
             Err(OpenError::NotFormatted) => {}
             Err(source) => return Err(DeviceFileError::Open { path, source }),
         }
@@ -373,7 +384,7 @@ impl Unopened {
         }
         let geometry = Geometry::for_device(bytes.min(DEVICE_BYTES_MAX))
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
-        match blank::find_data(&mut BlockingDevice(&file), bytes) {
+        match blank::find_nonzero_byte(&mut BlockingDevice(&file), bytes) {
             Ok(None) => Ok(Self::Blank(file, geometry)),
             Ok(Some(found)) => Err(DeviceFileError::NotBlank { path, found }),
             Err(source) => {
@@ -385,7 +396,7 @@ impl Unopened {
 
     /// Checks that an existing device file belongs to this core and cluster, and recovers its
     /// store.
-    fn existing(
+    fn recover_existing(
         file: DeviceFile,
         found: Identity,
         core: u16,
@@ -405,7 +416,8 @@ impl Unopened {
         Ok(Self::Existing(file, Box::new(store), found.node))
     }
 
-    /// The identity of its store, if it has one.
+    /// Returns the identity of the device file's store, or `None` if the device file is not
+    /// formatted yet.
     pub(crate) fn identity(&self) -> Option<Identity> {
         match self {
             Self::Existing(_, store, _) => Some(store.identity()),
@@ -414,7 +426,7 @@ impl Unopened {
     }
 
     /// Checks that the device files of a node belong together.
-    pub(crate) fn check_one_store(files: &[Self]) -> Result<(), DeviceFileError> {
+    pub(crate) fn check_same_store(files: &[Self]) -> Result<(), DeviceFileError> {
         let first = files.iter().find_map(Self::identity).map(|identity| identity.store);
         for file in files {
             if let Self::Existing(file, store, _) = file
@@ -427,19 +439,20 @@ impl Unopened {
         Ok(())
     }
 
-    /// Whether S3 has all of its data.
+    /// Whether the device file has no dirty data, so that S3 has everything in it.
     pub(crate) fn is_clean(&self) -> bool {
         let Self::Existing(_, store, _) = self else { return true };
         let stats = store.stats();
         stats.dirty_bytes == 0 && stats.pinned_inodes == 0
     }
 
-    /// Deletes a device file, or makes a block device blank. Only if it [`Self::is_clean`].
+    /// Deletes a device file, or makes a block device blank. Any dirty data on it is lost: see
+    /// [`Self::is_clean`].
     pub(crate) fn erase(self) -> Result<(), DeviceFileError> {
         let Self::Existing(file, store, _) = self else { return Ok(()) };
         let path = file.path().to_owned();
         let erased = match file.is_block() {
-            true => blank::make(&mut BlockingDevice(&file), store.geometry().device_bytes),
+            true => blank::erase_store(&mut BlockingDevice(&file), store.geometry().device_bytes),
             false => std::fs::remove_file(&path),
         };
         let doing = "erasing the store of a removed node";
@@ -449,7 +462,7 @@ impl Unopened {
         })
     }
 
-    /// Bytes for chunks.
+    /// Returns the size in bytes of the device file's area for file data.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let data = |g: &Geometry| u64::from(g.data_blocks()) * ebb_store::BLOCK as u64;
         match self {
@@ -499,7 +512,7 @@ impl Unopened {
                 file.sync_all()?;
                 drop(file);
                 let dir = temporary.0.parent().unwrap_or(Path::new(".")).to_owned();
-                let path = path_of(&dir, identity.core.0);
+                let path = device_file_path(&dir, identity.core.0);
                 let renamed = std::fs::rename(&temporary.0, &path)
                     .and_then(|()| std::fs::File::open(&dir))
                     .and_then(|d| d.sync_all());
@@ -507,7 +520,8 @@ impl Unopened {
                 recover(open_device(&path, LOCK_TIMEOUT)?)?
             }
         };
-        // A new file, or one whose filling with zeros was interrupted.
+        // If the file has regions that were never written, start a thread that fills them with
+        // zeros. This is the case if the file is new, or if an earlier run was interrupted.
         let hole = file.first_hole(store.geometry().data_start());
         if let Some(unwritten) = hole.and_then(|at| store.leave_unwritten(at)) {
             let filler = file.zero_filler();

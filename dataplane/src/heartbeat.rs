@@ -2,7 +2,7 @@
 //!
 //! A lease counts from when its heartbeat was *sent*, on a clock that also runs while the machine
 //! sleeps. So a node that was paused finds that its lease is over before it answers anything. All
-//! cores get each new map. A heartbeat acks the oldest map that any core still uses.
+//! cores get each new cluster map. A heartbeat acks the oldest map that any core still uses.
 
 use crate::clock;
 use crate::core::Report;
@@ -26,30 +26,32 @@ use tokio::sync::Notify;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between two heartbeats.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// The timeout of a heartbeat; after it a new one is sent, with a new time.
+/// How long to wait for the reply to a heartbeat. After that, a new heartbeat is sent, whose lease
+/// counts from its own sending time.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of one attempt to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A leaving node stops when no leader has answered for so long: the cluster is stopping, too.
+/// A node that is leaving the cluster stops if no metadata leader answers for this long, since the
+/// whole cluster is then probably stopping.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two requests of a leaving node to be removed.
-const LEAVE_PAUSE: Duration = Duration::from_millis(100);
+/// The pause before a node that is leaving the cluster asks the metadata leader again to remove it.
+const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How this process registers with the metadata plane.
+/// What this process tells the metadata plane about itself when it registers as a data node.
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
-    pub(crate) store: u128,
-    pub(crate) known_as: Option<NodeId>,
+    pub(crate) store_id: u128,
+    pub(crate) known_node_id: Option<NodeId>,
     pub(crate) name: String,
     pub(crate) host: String,
     pub(crate) ports: Vec<u16>,
     pub(crate) capacity_bytes: u64,
-    pub(crate) boot: u128,
+    pub(crate) boot_id: u128,
 }
 
 /// The metadata plane's reply to a registration.
 #[derive(Clone, Debug)]
-pub(crate) struct Registered {
+pub(crate) struct RegistrationReply {
     pub(crate) node: NodeId,
     pub(crate) map: ClusterMap,
     pub(crate) bucket_config: String,
@@ -58,7 +60,8 @@ pub(crate) struct Registered {
 /// Why a node must not serve.
 #[derive(Debug, thiserror::Error)]
 pub enum HeartbeatError {
-    /// Retries do not help: the key is wrong, or the answer makes no sense.
+    /// The metadata plane refused the node for a reason that retries can't fix, such as a wrong
+    /// cluster key, or gave an unexpected answer.
     #[error("the metadata plane refuses this node: {0}")]
     Refused(String),
     /// The node's store is no part of the cluster any more.
@@ -66,7 +69,7 @@ pub enum HeartbeatError {
     Removed {
         /// The reason, and what to do.
         why: String,
-        /// The store's dirty data may exist nowhere else.
+        /// Whether the store's dirty data may exist nowhere else, so that it must not be erased.
         may_be_needed: bool,
     },
     /// Another process serves this store, or the node was removed from the cluster.
@@ -76,19 +79,20 @@ pub enum HeartbeatError {
     Superseded,
 }
 
-/// Registers, and retries until it succeeds or is refused.
+/// Registers this node with the metadata plane. Retries until the registration succeeds or is
+/// refused.
 pub(crate) async fn register(
     meta: &MetaClient,
     who: &Registration,
-) -> Result<Registered, HeartbeatError> {
+) -> Result<RegistrationReply, HeartbeatError> {
     let request = Request::Node(NodeCall::Register {
-        store: who.store,
-        known_as: who.known_as,
+        store: who.store_id,
+        known_as: who.known_node_id,
         name: who.name.clone(),
         host: who.host.clone(),
         ports: who.ports.clone(),
         capacity_bytes: who.capacity_bytes,
-        boot: who.boot,
+        boot: who.boot_id,
     });
     loop {
         match meta.call(&request, REGISTER_TIMEOUT).await {
@@ -98,15 +102,15 @@ pub(crate) async fn register(
                     tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                     continue;
                 }
-                return Ok(Registered { node, map, bucket_config });
+                return Ok(RegistrationReply { node, map, bucket_config });
             }
             Ok(Response::Node(Err(FsError::Again { .. }))) => {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await
             }
-            Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_as.is_some() => {
+            Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_node_id.is_some() => {
                 return Err(HeartbeatError::Removed { why, may_be_needed: true });
             }
-            Ok(Response::Node(Err(FsError::Stale))) if who.known_as.is_some() => {
+            Ok(Response::Node(Err(FsError::Stale))) if who.known_node_id.is_some() => {
                 let why = "it was removed, and other nodes have its groups".to_owned();
                 return Err(HeartbeatError::Removed { why, may_be_needed: false });
             }
@@ -123,9 +127,14 @@ pub(crate) async fn register(
     }
 }
 
-/// Asks the leader to move the node's groups away and to remove the node (R136). Returns after
-/// `seconds` at the latest. The node then keeps its remaining groups, as after a crash.
-pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, seconds: u64) {
+/// Asks the leader to move the node's placement groups away and to remove the node (R136). Returns
+/// after `seconds` at the latest. The node then keeps its remaining groups, as after a crash.
+pub(crate) async fn leave_cluster(
+    meta: MetaClient,
+    node: NodeId,
+    refresh: Arc<Notify>,
+    seconds: u64,
+) {
     if seconds == 0 {
         return;
     }
@@ -138,7 +147,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
         tracing::info!(seconds, "handing the groups over; a second signal stops at once");
         loop {
             match ask(AdminCall::Status).await? {
-                // `ebb down` has already flushed everything, so no group needs to move.
+                // `ebb down` has already flushed everything, so no placement group needs to move.
                 Some(AdminReply::Status(status)) if status.shutting_down => return Some(()),
                 _ => set(NodeState::Leaving).await?,
             };
@@ -146,7 +155,7 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
             if set(NodeState::Gone).await?.is_some() {
                 return Some(());
             }
-            tokio::time::sleep(LEAVE_PAUSE).await;
+            tokio::time::sleep(LEAVE_RETRY_INTERVAL).await;
         }
     };
     if tokio::time::timeout(Duration::from_secs(seconds), leaving).await != Ok(Some(())) {
@@ -154,18 +163,18 @@ pub(crate) async fn leave(meta: MetaClient, node: NodeId, refresh: Arc<Notify>, 
     }
 }
 
-/// Renews the node's lease.
+/// The task that sends heartbeats, and passes each renewed lease and new cluster map to the cores.
 pub(crate) struct Heartbeat {
     pub(crate) meta: MetaClient,
-    pub(crate) who: Registration,
+    pub(crate) registration: Registration,
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) sessions: Option<Arc<LiveSessions>>,
     pub(crate) reports: Vec<Arc<Mutex<Report>>>,
     pub(crate) mailboxes: Mailboxes,
-    /// The end of the last lease, for `/readyz`.
+    /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
     pub(crate) lease_until_ms: Arc<AtomicU64>,
-    pub(crate) refresh: Arc<Notify>,
+    pub(crate) heartbeat_now: Arc<Notify>,
     pub(crate) s3_error: Arc<LastS3Error>,
     pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_bucket::Bucket>>,
 }
@@ -173,11 +182,11 @@ pub(crate) struct Heartbeat {
 impl Heartbeat {
     /// Sends heartbeats until the metadata plane tells the node to stop.
     pub(crate) async fn run(mut self) -> HeartbeatError {
-        self.tell_cores(0);
+        self.send_lease_to_cores(0);
         loop {
             let known = self.map.version;
             let sent_ms = clock::now_ms();
-            let request = Request::Node(self.beat());
+            let request = Request::Node(self.build_request());
             match self.meta.call(&request, HEARTBEAT_TIMEOUT).await {
                 Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, stop, sessions }))) => {
                     if stop {
@@ -187,13 +196,15 @@ impl Heartbeat {
                         self.map = Arc::new(map);
                     }
                     self.sessions = sessions.map(Arc::new).or(self.sessions.take());
-                    // The lease counts from the sending, never from the answer.
-                    self.tell_cores(sent_ms.saturating_add(lease_ms));
+                    // Count the lease from when the heartbeat was sent. Counting from the reply
+                    // would let a delayed reply extend the lease past the time that the metadata
+                    // plane granted.
+                    self.send_lease_to_cores(sent_ms.saturating_add(lease_ms));
                 }
                 Ok(Response::Node(Err(FsError::NotFound))) => {
                     // The metadata plane lost its state and does not know this node: registers
                     // again.
-                    match register(&self.meta, &self.who).await {
+                    match register(&self.meta, &self.registration).await {
                         Ok(r) if r.node == self.node => {
                             if r.map.version > self.map.version {
                                 self.map = Arc::new(r.map);
@@ -212,22 +223,24 @@ impl Heartbeat {
                 }
                 Err(error) => tracing::warn!(%error, "no answer to a heartbeat"),
             }
-            // A core that saw a newer map asks for a heartbeat now; this pause limits their rate.
+            // Cores can ask for an immediate heartbeat to get a newer cluster map. This pause
+            // limits the rate of such heartbeats.
             tokio::time::sleep(HEARTBEAT_INTERVAL_MIN).await;
-            // The cluster waits until a leaving node has acked the map without it, so that node
-            // does not pause. If all nodes did this, there would be too many heartbeats.
+            // A node that is leaving the cluster acks a new cluster map at once, because its
+            // removal waits for that ack. Other nodes wait for the regular interval, or there would
+            // be too many heartbeats.
             let leaves = self.map.node(self.node).is_some_and(|n| n.state.drains());
             if !leaves || self.map.version == known {
                 let _ = tokio::time::timeout(
                     HEARTBEAT_INTERVAL - HEARTBEAT_INTERVAL_MIN,
-                    self.refresh.notified(),
+                    self.heartbeat_now.notified(),
                 )
                 .await;
             }
         }
     }
 
-    fn beat(&self) -> NodeCall {
+    fn build_request(&self) -> NodeCall {
         let mut groups = BTreeSet::<PgId>::new();
         let mut stats = Vec::with_capacity(self.reports.len());
         let mut version: Option<MapVersion> = None;
@@ -246,7 +259,7 @@ impl Heartbeat {
         let bucket = self.bucket.borrow();
         NodeCall::Heartbeat {
             node: self.node,
-            boot: self.who.boot,
+            boot: self.registration.boot_id,
             map_version: version.unwrap_or_default(),
             stats,
             dirty_groups: groups.into_iter().collect(),
@@ -255,12 +268,12 @@ impl Heartbeat {
             s3_requests: bucket.as_ref().map(ebb_bucket::Bucket::requests).unwrap_or_default(),
             s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),
             upload_steps: bucket.as_ref().map_or(0, ebb_bucket::Bucket::upload_steps),
-            day: clock::day(),
+            day: clock::wall_clock_time(),
             sessions: self.sessions.as_ref().map(|sessions| sessions.version),
         }
     }
 
-    fn tell_cores(&self, lease_until_ms: u64) {
+    fn send_lease_to_cores(&self, lease_until_ms: u64) {
         self.lease_until_ms.store(lease_until_ms, Ordering::Relaxed);
         for (core, mailbox) in self.mailboxes.get().into_iter().flatten().enumerate() {
             let me = CoreRef { node: self.node, core: CoreId(core as u16) };

@@ -22,8 +22,8 @@ use crate::error::FileError;
 use crate::layout::BLOCK;
 use crate::sys;
 
-/// Bytes written at a time when zero-filling.
-const FILL: usize = 4 << 20;
+/// Maximum number of bytes in one write when a file is filled with zeros.
+const ZERO_FILL_BYTES: usize = 4 << 20;
 
 /// How to open a device file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,9 +39,9 @@ pub enum OpenMode {
 /// Alignment that direct I/O needs, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DioAlign {
-    /// Of memory addresses.
+    /// The required alignment of buffer addresses, in bytes.
     pub mem: u32,
-    /// Of file offsets and lengths.
+    /// The required alignment of file offsets and lengths, in bytes.
     pub offset: u32,
 }
 
@@ -70,7 +70,7 @@ impl ZeroFiller {
     pub fn fill(&self, range: Range<u64>) -> Result<(), FileError> {
         let mut at = range.start;
         while at < range.end {
-            let n = (range.end - at).min(FILL as u64);
+            let n = (range.end - at).min(ZERO_FILL_BYTES as u64);
             let wrote = self.file.write_all_at(&self.zeros[..n as usize], at);
             wrote.map_err(|source| FileError::Os {
                 path: self.path.clone(),
@@ -84,7 +84,7 @@ impl ZeroFiller {
 }
 
 /// The kind of a file that is neither a regular file nor a block device.
-fn other_kind(t: FileType) -> Option<&'static str> {
+fn unsupported_file_kind(t: FileType) -> Option<&'static str> {
     if t.is_file() || t.is_block_device() {
         None
     } else if t.is_dir() {
@@ -105,7 +105,7 @@ impl DeviceFile {
         let os = |what, source| FileError::Os { path: path.to_owned(), what, source };
         // Checked before opening, because opening a pipe or a terminal has side effects.
         let kind = std::fs::metadata(path).map(|m| m.file_type()).ok();
-        if let Some(kind) = kind.and_then(other_kind) {
+        if let Some(kind) = kind.and_then(unsupported_file_kind) {
             return Err(FileError::NotADevice { path: path.to_owned(), kind });
         }
         let is_block = kind.is_some_and(|t| t.is_block_device());
@@ -139,14 +139,16 @@ impl DeviceFile {
         let align = match sys::dio_align(file.as_fd()).map_err(|e| os("statx", e.into()))? {
             Some((0, _) | (_, 0)) => return Err(FileError::NoDirectIo { path: path.to_owned() }),
             Some((mem, offset)) => DioAlign { mem, offset },
-            // The kernel doesn't report it: a block is enough for every supported device.
+            // The kernel doesn't report the alignment for direct I/O. Assume 4 KiB, which is enough
+            // for every supported device.
             None => DioAlign { mem: BLOCK as u32, offset: BLOCK as u32 },
         };
         let most = align.mem.max(align.offset);
         if most as usize > BLOCK {
             return Err(FileError::Alignment { path: path.to_owned(), align: most });
         }
-        // The name of a block device is on a tmpfs, too: /dev.
+        // Exclude block devices from the tmpfs check: their nodes in /dev are on a tmpfs too, but
+        // their data is not.
         let is_in_memory =
             !is_block && fstatfs(file.as_fd()).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
         Ok(DeviceFile {
@@ -206,7 +208,7 @@ impl DeviceFile {
     /// Returns a writer of zeros for this file, which may be used on another thread.
     pub fn zero_filler(&self) -> ZeroFiller {
         let file = Arc::clone(&self.file);
-        ZeroFiller { file, path: self.path.clone(), zeros: Buf::unpooled(FILL) }
+        ZeroFiller { file, path: self.path.clone(), zeros: Buf::unpooled(ZERO_FILL_BYTES) }
     }
 
     /// The first byte at or after `from` that was never written. `None` for a block device, or if

@@ -14,29 +14,31 @@ use crate::layout;
 use crate::ring::Ring;
 use crate::sys;
 
-/// One set of ring flags: `lost` names what is missing compared with the best set.
+/// One combination of io_uring setup flags to try. `missing_flags` names what it lacks compared
+/// with the best combination.
 struct FlagSet {
-    lost: &'static str,
+    missing_flags: &'static str,
     no_sqarray: bool,
-    defer: bool,
+    defer_taskrun: bool,
 }
 
 const FLAG_SETS: [FlagSet; 3] = [
-    FlagSet { lost: "", no_sqarray: true, defer: true },
+    FlagSet { missing_flags: "", no_sqarray: true, defer_taskrun: true },
     // NO_SQARRAY came with Linux 6.6.
-    FlagSet { lost: "NO_SQARRAY (Linux 6.6)", no_sqarray: false, defer: true },
+    FlagSet { missing_flags: "NO_SQARRAY (Linux 6.6)", no_sqarray: false, defer_taskrun: true },
     // SINGLE_ISSUER and DEFER_TASKRUN came with 6.0 and 6.1.
-    FlagSet { lost: "DEFER_TASKRUN (Linux 6.1)", no_sqarray: false, defer: false },
+    FlagSet { missing_flags: "DEFER_TASKRUN (Linux 6.1)", no_sqarray: false, defer_taskrun: false },
 ];
 
-pub(crate) struct Built {
+pub(crate) struct RingSetup {
     pub(crate) ring: Ring,
     pub(crate) arena: Arena,
     pub(crate) warnings: Vec<SetupWarning>,
 }
 
-/// Creates everything, starting with set `first` of the ladder (0: the best; others are for tests).
-pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
+/// Creates the io_uring and the buffer arena, and registers them. Tries the flag combinations in
+/// `FLAG_SETS` from index `first` on, which is 0 except in tests.
+pub(crate) fn build(cfg: &Config, first: usize) -> Result<RingSetup, SetupError> {
     cfg.check().map_err(SetupError::Config)?;
     let plan = layout::plan(cfg)
         .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
@@ -57,8 +59,9 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
     }
     let fixed_buffers = cfg.register_arena && register_arena(&uring, &arena, &mut warnings);
 
-    // Two kinds of kernel workers: bounded (regular files, fdatasync) and unbounded (sockets).
-    optional(
+    // Limit io_uring's kernel worker threads: four for regular files and fdatasync (bounded work),
+    // and one for sockets (unbounded work).
+    warn_if_failed(
         "bounding the io-wq workers",
         uring.submitter().register_iowq_max_workers(&mut [4, 1]),
         &mut warnings,
@@ -81,13 +84,14 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<Built, SetupError> {
         registered_fd,
         no_iowait: uring.params().is_feature_no_iowait(),
         has_writev_fixed: supports(opcode::WritevFixed::CODE),
-        fixed_buffers,
+        has_registered_arena: fixed_buffers,
         uring,
     };
-    Ok(Built { ring, arena, warnings })
+    Ok(RingSetup { ring, arena, warnings })
 }
 
-/// Checks that a reactor of this configuration could get its ring, without its buffers.
+/// Checks that the io_uring for this configuration can be created, without allocating the buffer
+/// arena.
 pub fn check_setup(cfg: &Config) -> Result<(), SetupError> {
     cfg.check().map_err(SetupError::Config)?;
     layout::plan(cfg).map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
@@ -99,7 +103,7 @@ fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static s
     for flag_set in flag_sets {
         let mut builder = builder(cfg);
         builder.setup_taskrun_flag();
-        if flag_set.defer {
+        if flag_set.defer_taskrun {
             builder.setup_single_issuer().setup_defer_taskrun();
         } else {
             builder.setup_coop_taskrun();
@@ -107,23 +111,23 @@ fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static s
         if flag_set.no_sqarray {
             builder.setup_no_sqarray();
         }
-        match finish(&builder, cfg) {
-            Ok(ring) => return Ok((ring, flag_set.lost)),
+        match build_ring(&builder, cfg) {
+            Ok(ring) => return Ok((ring, flag_set.missing_flags)),
             Err(Errno::EINVAL) => last = Errno::EINVAL,
-            Err(errno) => return Err(explain("setting up the ring", errno, cfg)),
+            Err(errno) => return Err(explain_setup_error("setting up the ring", errno, cfg)),
         }
     }
-    Err(explain("setting up the ring", last, cfg))
+    Err(explain_setup_error("setting up the ring", last, cfg))
 }
 
-/// The settings that every ring has.
+/// Returns an io_uring builder with the settings that all flag combinations share.
 fn builder(cfg: &Config) -> io_uring::Builder {
     let mut builder = IoUring::builder();
     builder.dontfork().setup_clamp().setup_submit_all().setup_cqsize(cfg.entries * 4);
     builder
 }
 
-fn finish(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errno> {
+fn build_ring(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errno> {
     match builder.build(cfg.entries) {
         // Without NODROP (5.5) completions could be lost; without EXT_ARG (5.11) a turn
         // could not time out.
@@ -137,13 +141,14 @@ fn finish(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errno> {
 
 fn register_files(uring: &IoUring, cfg: &Config) -> Result<(), SetupError> {
     let wanted = cfg.fixed_files();
-    // The open-files limit applies to the table, and each entry also has a descriptor here.
+    // Raise the open-files limit first: the kernel applies it to the size of the fixed-file table,
+    // and each entry also has an ordinary descriptor in this process.
     let limit = sys::raise_open_files(u64::from(wanted) + 128);
     match uring.submitter().register_files_sparse(wanted) {
         Ok(()) => Ok(()),
         Err(e) => Err(match errno_of(&e) {
             Errno::EMFILE => SetupError::OpenFiles { wanted, limit },
-            errno => explain("registering the file table", errno, cfg),
+            errno => explain_setup_error("registering the file table", errno, cfg),
         }),
     }
 }
@@ -152,7 +157,7 @@ fn register_files(uring: &IoUring, cfg: &Config) -> Result<(), SetupError> {
 fn register_arena(uring: &IoUring, arena: &Arena, warnings: &mut Vec<SetupWarning>) -> bool {
     // SAFETY: the entries cover exactly the arena's mapping. The reactor owns ring and arena, drops
     // the ring first, and the kernel pins the pages of a registered buffer until then.
-    let result = unsafe { uring.submitter().register_buffers(&arena.entries()) };
+    let result = unsafe { uring.submitter().register_buffers(&arena.registration_iovecs()) };
     match result {
         Ok(()) => true,
         Err(e) => {
@@ -166,7 +171,7 @@ fn register_arena(uring: &IoUring, arena: &Arena, warnings: &mut Vec<SetupWarnin
     }
 }
 
-fn optional(what: &'static str, result: io::Result<()>, warnings: &mut Vec<SetupWarning>) {
+fn warn_if_failed(what: &'static str, result: io::Result<()>, warnings: &mut Vec<SetupWarning>) {
     if let Err(e) = result {
         warnings.push(SetupWarning::Optional { what, errno: errno_of(&e) });
     }
@@ -183,10 +188,11 @@ fn errno_of(e: &io::Error) -> Errno {
 }
 
 /// Turns the kernel's error into a message that says what to do.
-pub(crate) fn explain(what: &'static str, errno: Errno, cfg: &Config) -> SetupError {
+pub(crate) fn explain_setup_error(what: &'static str, errno: Errno, cfg: &Config) -> SetupError {
     match errno {
         Errno::ENOMEM => {
-            // 64 bytes per submission entry, 16 per completion (four times as many), and the arena.
+            // Estimate the locked memory needed: 64 bytes per submission entry, 16 per completion
+            // entry (four times as many), and the buffer arena.
             let ring = u64::from(cfg.entries) * (64 + 4 * 16) + 8192;
             let arena = if cfg.register_arena { cfg.arena_bytes as u64 } else { 0 };
             let need = (ring + arena).div_ceil(1024);
@@ -209,7 +215,7 @@ mod tests {
     #[test]
     fn each_refusal_names_a_remedy() {
         let cfg = Config::default();
-        let text = |errno| explain("setting up the ring", errno, &cfg).to_string();
+        let text = |errno| explain_setup_error("setting up the ring", errno, &cfg).to_string();
         for word in ["memlock limit is", "KiB are needed", "ulimit -l", "LimitMEMLOCK=infinity"] {
             assert!(text(Errno::ENOMEM).contains(word), "{}", text(Errno::ENOMEM));
         }

@@ -1,10 +1,11 @@
 //! Decides which reads and writes the core may serve (PROTOCOL §2–6, §9).
 //!
-//! Placement is checked before grants (another node may know better), and grants before layouts (a
-//! layout without a grant means nothing). The store also checks the minimum generation, the freeze
-//! and the deduplication window.
+//! Placement is checked before the grant, because another node may be the right one to ask. The
+//! grant is checked before the file layout, because a layout without a grant permits nothing. The
+//! store itself checks the minimum write generation, whether the placement group is frozen, and
+//! whether the write is a duplicate.
 
-use super::placement::{Claim, Refusal};
+use super::placement::{PlacementClaim, Refusal};
 use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::{
@@ -12,22 +13,22 @@ use ebb_dataplane_protocol::{
 };
 use std::sync::Arc;
 
-/// A request that passed the checks.
-pub(crate) struct Admitted {
+/// A client's read or write that passed the checks of placement, grant and file layout.
+pub(crate) struct AdmittedRequest {
     pub(crate) context: DataContext,
-    pub(crate) claim: Claim,
+    pub(crate) claim: PlacementClaim,
     pub(crate) layout: Arc<FileLayout>,
 }
 
 impl<B: Buffer> Core<B> {
-    /// Checks all of a read or write that the store does not check.
+    /// Checks a client's read or write: its range, session, placement, grant and file layout.
     pub(crate) fn admit(
         &mut self,
         header: &Header,
         peer: PeerInfo,
         context: DataContext,
         write: bool,
-    ) -> Result<Admitted, Refusal> {
+    ) -> Result<AdmittedRequest, Refusal> {
         let end = header.chunk.start() + u64::from(header.offset) + u64::from(header.length);
         if header.length == 0
             || end > FILE_BYTES_MAX
@@ -39,7 +40,7 @@ impl<B: Buffer> Core<B> {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::Forbidden));
         }
-        let claim = Claim {
+        let claim = PlacementClaim {
             inode: header.inode,
             chunk: header.chunk,
             pg: header.pg,
@@ -47,14 +48,15 @@ impl<B: Buffer> Core<B> {
             map_version: context.map_version,
         };
         let since = self.placement.admit(&claim, write, self.now_ms)?;
-        if self.dropped.peek(&header.inode).is_some() {
+        if self.dropped_inodes.peek(&header.inode).is_some() {
             return Err(Refusal::of(Status::StaleLayout));
         }
         let Some(held) = self.grants.grant(header.inode, context.session) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        // A grant from before this primary term is refused here, because the store may lack the
-        // minimum generations that would refuse it (R26, R96).
+        // Refuse a grant that was issued before this core became the placement group's primary. The
+        // grant may have been revoked, and the store may lack the minimum write generation that
+        // would reveal this (R26, R96).
         if held.min_map_version < since {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleEpoch));
@@ -62,7 +64,8 @@ impl<B: Buffer> Core<B> {
         let Some(layout) = self.grants.layout(header.inode) else {
             return Err(Refusal::of(Status::NeedGrant));
         };
-        if context.layout_version < layout.version || !self.is_current(header.inode, &layout) {
+        if context.layout_version < layout.version || !self.is_layout_current(header.inode, &layout)
+        {
             return Err(Refusal::of(Status::StaleLayout));
         }
         if context.layout_version > layout.version {
@@ -73,7 +76,7 @@ impl<B: Buffer> Core<B> {
         } else if context.content != layout.content {
             return Err(Refusal::of(Status::StaleLayout));
         }
-        Ok(Admitted { context, claim, layout })
+        Ok(AdmittedRequest { context, claim, layout })
     }
 
     fn admit_write(
@@ -82,9 +85,9 @@ impl<B: Buffer> Core<B> {
         context: &DataContext,
         end: u64,
     ) -> Result<(), Refusal> {
-        // A generation below the grant's was fenced; one above it needs its own grant. A write past
-        // the limit needs a grant with a larger limit, because seals and truncates would not reach
-        // it (I2).
+        // A write generation below the grant's has been fenced off; a higher one needs its own
+        // grant. A write past the grant's allocation limit needs a grant with a larger limit,
+        // because seals and truncates reach only the data below the limit (I2).
         if context.generation < held.generation {
             self.stats.refused_grants += 1;
             return Err(Refusal::of(Status::StaleGeneration));

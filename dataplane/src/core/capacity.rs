@@ -7,30 +7,30 @@ use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
 use ebb_store::StoreStats;
 
 /// While there is clean data to evict, one part in this many of the capacity is kept free.
-const FREE_SHARE: u64 = 32;
+const FREE_SPACE_DIVISOR: u64 = 32;
 /// The upper limit of that free part.
-const FREE_BYTES_MAX: u64 = 256 << 20;
+const FREE_TARGET_BYTES_MAX: u64 = 256 << 20;
 /// The time between two checks of the free space, in ms.
-const SPACE_CHECK_MS: u64 = 20;
+const SPACE_CHECK_INTERVAL_MS: u64 = 20;
 
 impl<B: Buffer> Core<B> {
     /// Whether writes of jobs must wait for space (R90). The limit is lifted while other files fill
     /// the whole device, because a job would then wait until their writers are done.
     pub(crate) fn is_full_for_jobs(&self) -> bool {
-        self.now_ms >= self.space.refused_until_ms
+        self.now_ms >= self.space.pressure_until_ms
             && self.store.taken_permille() > JOBS_PERMILLE_MAX
     }
 
     /// See `CoreStats::pressure_permille`.
-    pub(crate) fn pressure(&self, s: &StoreStats) -> u16 {
-        if self.now_ms < self.space.refused_until_ms { 1000 } else { s.dirty_permille() }
+    pub(crate) fn pressure_permille(&self, s: &StoreStats) -> u16 {
+        if self.now_ms < self.space.pressure_until_ms { 1000 } else { s.dirty_permille() }
     }
 
     /// Each file that was written here leaves its minimum generation in the index, even after its
     /// data is evicted. If these entries fill the index, the core requests new primary terms for
     /// its groups. Then it can forget the entries.
     pub(crate) fn request_new_terms(&self) -> Option<(CoreRef, MapVersion)> {
-        let settled = self.space.forgetting.is_none_or(|ticket| self.store.is_durable(ticket));
+        let settled = self.space.forget_scopes_ticket.is_none_or(|ticket| self.store.is_durable(ticket));
         let me = self.placement.me().filter(|_| settled && self.store.has_many_empty_scopes())?;
         Some((me, self.placement.version()))
     }
@@ -46,26 +46,26 @@ impl<B: Buffer> Core<B> {
         if self.placement.all_terms_began_after(before.version)
             && let Ok(Some(ticket)) = self.store.forget_empty_scopes()
         {
-            self.space.forgetting = Some(ticket);
+            self.space.forget_scopes_ticket = Some(ticket);
         }
     }
 
-    pub(crate) fn space_freed(&mut self) {
-        self.space.evicting = false;
-        self.retry_waiting = true;
+    pub(crate) fn on_eviction_durable(&mut self) {
+        self.space.is_evicting = false;
+        self.retry_waiting_writes = true;
     }
 
     /// Evicts before the space is needed.
-    pub(crate) fn keep_space(&mut self) {
-        if self.space.evicting || self.store.failed() || self.now_ms < self.space.check_at_ms {
+    pub(crate) fn evict_in_advance(&mut self) {
+        if self.space.is_evicting || self.store.failed() || self.now_ms < self.space.next_check_at_ms {
             return;
         }
-        self.space.check_at_ms = self.now_ms + SPACE_CHECK_MS;
+        self.space.next_check_at_ms = self.now_ms + SPACE_CHECK_INTERVAL_MS;
         let s = self.store.stats();
-        let wanted = (s.capacity_bytes / FREE_SHARE).min(FREE_BYTES_MAX);
+        let wanted = (s.capacity_bytes / FREE_SPACE_DIVISOR).min(FREE_TARGET_BYTES_MAX);
         // Also counts freed bytes that still wait for readers or for the journal.
         if s.clean_bytes > 0 && s.free_bytes + s.waiting_bytes < wanted {
-            self.space.evict_for(wanted - s.free_bytes, &mut self.store, &mut self.io);
+            self.space.evict_to_free(wanted - s.free_bytes, &mut self.store, &mut self.io);
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Drives the store's journal and checkpoint, with one batch and one checkpoint step in flight.
 //!
-//! A batch has everything appended since the last one, so under load many writes share one sync and
-//! one journal write (group commit). The order for a batch: one fdatasync if data went to the
-//! device, the journal write with RWF_DSYNC, then the tickets in order (I1).
+//! A journal batch has all records appended since the previous batch, so under load many writes
+//! share one sync and one journal write (group commit). The order for a batch: one fdatasync if
+//! file data went to the device, the journal write with RWF_DSYNC, then the waiting requests are
+//! answered in order (I1).
 
 use super::batch_cache::BatchCache;
 use super::io::Io;
@@ -14,42 +15,46 @@ use ebb_store::{
 };
 use std::sync::Arc;
 
-/// Limit of the moves that are read at once. Reading all moves of a step would occupy the device
-/// for milliseconds, and delay the next journal batch, for which writers wait.
-const MOVES_READ_MAX: usize = 16;
+/// Maximum number of device reads in flight for moving file data from the journal to data blocks.
+/// Starting all reads at once would occupy the device for milliseconds, and delay the next journal
+/// batch, for which writers wait.
+const RELOCATION_READS_MAX: usize = 16;
 
 /// Moves with adjacent targets: they are read one by one and written together.
 #[derive(Debug)]
 struct MergedWrite {
-    to: u64,
+    target_offset: u64,
     bytes: AlignedBuf,
-    /// Moves not read yet.
-    unread: usize,
+    /// Number of ranges that must still be read from the journal before this write can start.
+    unread_moves: usize,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Driver {
-    /// The batch that waits for its sync.
-    syncing: Option<JournalBatch>,
-    in_flight: bool,
-    /// The batch that is durable, but whose mutations have not taken effect yet.
-    written: Option<BatchId>,
-    /// The batch in flight, to be kept in memory once it is durable.
-    to_cache: Option<(u64, Arc<AlignedBuf>)>,
+pub(crate) struct JournalDriver {
+    /// The journal batch that can be written only when the sync of its file data has completed.
+    batch_awaiting_sync: Option<JournalBatch>,
+    has_batch_in_flight: bool,
+    /// The journal batch that is durable, but whose mutations have not taken effect yet.
+    unapplied_batch: Option<BatchId>,
+    /// The device offset and bytes of the journal batch in flight, if it has file data. They go
+    /// into the batch cache once the batch is durable.
+    batch_to_cache: Option<(u64, Arc<AlignedBuf>)>,
     cache: BatchCache,
-    /// In-journal data is being moved.
-    relocating: bool,
-    step: Option<CheckpointToken>,
-    /// The merged writes of the step that have not started yet.
+    /// Whether file data is being moved from the journal to data blocks.
+    is_relocating: bool,
+    checkpoint_step: Option<CheckpointToken>,
+    /// The writes that move file data out of the journal in the current checkpoint step. An entry
+    /// becomes `None` when its write starts.
     merged_writes: Vec<Option<MergedWrite>>,
-    unwritten: usize,
-    /// Moves whose read has not started.
-    unread: Vec<MoveTo>,
-    reading: usize,
+    unfinished_writes: usize,
+    /// The ranges of file data in the journal whose read has not started yet.
+    unread_moves: Vec<RelocationRead>,
+    reads_in_flight: usize,
 }
 
-/// Merges the moves with adjacent targets into one write each.
-fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<MoveTo>) {
+/// Groups the relocation moves whose target blocks are adjacent into one write each. Returns the
+/// writes, and the reads that fill them.
+fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<RelocationRead>) {
     moves.sort_unstable_by_key(|m| m.to);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
     let mut parts = Vec::with_capacity(moves.len());
@@ -60,71 +65,84 @@ fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec
         }
         let merged = lengths.len() - 1;
         let (_, len, count) = &mut lengths[merged];
-        parts.push(MoveTo { from: m.from, bytes: m.bytes, merged, at: *len });
+        parts.push(RelocationRead {
+            from: m.from,
+            bytes: m.bytes,
+            merged_write_index: merged,
+            buffer_offset: *len,
+        });
         *len += m.bytes as usize;
         *count += 1;
     }
-    let merged =
-        |(to, len, unread)| Some(MergedWrite { to, bytes: AlignedBuf::zeroed(len), unread });
+    let merged = |(to, len, unread)| {
+        Some(MergedWrite {
+            target_offset: to,
+            bytes: AlignedBuf::zeroed(len),
+            unread_moves: unread,
+        })
+    };
     (lengths.into_iter().map(merged).collect(), parts)
 }
 
-/// Copies a move's bytes into its merged write, and returns that write when it is complete.
-fn place(
+/// Copies bytes that were read from the journal into the write that relocates them. Returns that
+/// write once it has all its bytes.
+fn copy_into_merged_write(
     merged_writes: &mut [Option<MergedWrite>],
-    m: MoveTo,
+    m: RelocationRead,
     bytes: &[u8],
 ) -> Option<MergedWrite> {
-    let slot = merged_writes.get_mut(m.merged)?;
+    let slot = merged_writes.get_mut(m.merged_write_index)?;
     let merged = slot.as_mut()?;
-    merged.bytes[m.at..m.at + bytes.len()].copy_from_slice(bytes);
-    merged.unread -= 1;
-    if merged.unread == 0 { slot.take() } else { None }
+    merged.bytes[m.buffer_offset..m.buffer_offset + bytes.len()].copy_from_slice(bytes);
+    merged.unread_moves -= 1;
+    if merged.unread_moves == 0 { slot.take() } else { None }
 }
 
-/// The error says why the store must stop.
+/// The result of a journal operation. An error is fatal for the store, and gives the reason.
 pub(super) type Result<T> = std::result::Result<T, &'static str>;
 
-fn out_of_order(error: impl std::fmt::Display) -> &'static str {
+fn log_out_of_order(error: impl std::fmt::Display) -> &'static str {
     let why = "steps of the journal or the checkpoint are out of order";
     tracing::error!(%error, "{why}");
     why
 }
 
-/// The parts of a core that the journal may touch. It knows no request: it returns the tickets that
-/// have become durable, and the core acts on them.
+/// Borrows the fields of a core that journal and checkpoint need. This code doesn't know about
+/// requests: it returns the tickets of the records that have become durable, and the core acts on
+/// them.
 pub(super) struct Journal<'a, B> {
-    pub(super) driver: &'a mut Driver,
+    pub(super) driver: &'a mut JournalDriver,
     pub(super) store: &'a mut Store,
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
-    /// Set when the store may have space for waiting writes.
-    pub(super) retry_waiting: &'a mut bool,
+    /// Set to true when the store may have freed space, so that the core retries its waiting
+    /// writes.
+    pub(super) retry_waiting_writes: &'a mut bool,
 }
 
 impl<B: Buffer> Journal<'_, B> {
-    fn expect(&mut self, step: JournalStep) -> Token {
-        self.io.expect(Pending::Journal(step))
+    fn register_step(&mut self, step: JournalStep) -> Token {
+        self.io.register_pending(Pending::Journal(step))
     }
 
     /// If the completed write was a journal batch, starts the next batch. Returns whether a batch
     /// was started.
     pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
-        match self.io.pending.get(&token) {
+        match self.io.pending_by_token.get(&token) {
             Some(&Pending::Journal(JournalStep::Batch(id))) if !self.store.failed() => {
-                self.next_batch(id).map(|()| self.driver.in_flight)
+                self.advance_to_next_batch(id).map(|()| self.driver.has_batch_in_flight)
             }
             _ => Ok(false),
         }
     }
 
-    /// The batch is durable: starts the next one.
-    fn next_batch(&mut self, id: BatchId) -> Result<()> {
-        self.store.batch_written(id).map_err(out_of_order)?;
-        self.driver.in_flight = false;
-        self.driver.written = Some(id);
-        if let Some((offset, bytes)) = self.driver.to_cache.take() {
-            self.driver.cache.keep(offset, bytes);
+    /// Records that journal batch `id` is durable, and starts writing the next batch.
+    fn advance_to_next_batch(&mut self, id: BatchId) -> Result<()> {
+        self.store.batch_written(id).map_err(log_out_of_order)?;
+        self.driver.has_batch_in_flight = false;
+        self.driver.unapplied_batch = Some(id);
+        if let Some((offset, bytes)) = self.driver.batch_to_cache.take() {
+            self.driver.cache.insert_batch(offset, bytes);
         }
         self.begin_batch();
         Ok(())
@@ -139,16 +157,17 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     fn begin_batch(&mut self) {
-        if !self.driver.in_flight
+        if !self.driver.has_batch_in_flight
             && let Some(batch) = self.store.take_batch()
         {
-            self.driver.in_flight = true;
-            // Taking a batch makes room in the backlog.
-            *self.retry_waiting = true;
+            self.driver.has_batch_in_flight = true;
+            // Closing a batch shortens the queue of unwritten records, so writes that found the
+            // queue full may go on.
+            *self.retry_waiting_writes = true;
             if batch.sync_data_first {
-                self.driver.syncing = Some(batch);
-                let token = self.expect(JournalStep::Synced);
-                self.io.out.push(Command::Sync { token });
+                self.driver.batch_awaiting_sync = Some(batch);
+                let token = self.register_step(JournalStep::Synced);
+                self.io.commands.push(Command::Sync { token });
             } else {
                 self.write_batch(batch);
             }
@@ -158,9 +177,9 @@ impl<B: Buffer> Journal<'_, B> {
     fn write_batch(&mut self, batch: JournalBatch) {
         let JournalBatch { id, offset, in_journal, .. } = batch;
         let bytes = Arc::new(batch.bytes);
-        self.driver.to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
-        let token = self.expect(JournalStep::Batch(id));
-        self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
+        self.driver.batch_to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
+        let token = self.register_step(JournalStep::Batch(id));
+        self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: true });
     }
 
     fn drive_checkpoint(&mut self) -> Result<()> {
@@ -169,131 +188,140 @@ impl<B: Buffer> Journal<'_, B> {
         } else if self.driver.cache.needs_relocation() {
             self.store.begin_relocation();
         }
-        if self.store.is_relocating() && !self.driver.relocating {
-            self.driver.relocating = true;
-            self.driver.cache.relocation_began();
+        if self.store.is_relocating() && !self.driver.is_relocating {
+            self.driver.is_relocating = true;
+            self.driver.cache.begin_relocation();
         }
-        self.read_moves();
-        if self.driver.step.is_some() {
+        self.start_relocation_reads();
+        if self.driver.checkpoint_step.is_some() {
             return Ok(());
         }
         let step = self.store.checkpoint_step();
-        if self.driver.relocating && !self.store.is_relocating() {
-            self.driver.relocating = false;
-            self.driver.cache.relocation_ended();
+        if self.driver.is_relocating && !self.store.is_relocating() {
+            self.driver.is_relocating = false;
+            self.driver.cache.end_relocation();
         }
         match step {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
-                self.driver.step = Some(token);
-                (self.driver.merged_writes, self.driver.unread) = merge_moves(moves);
-                self.driver.unwritten = self.driver.merged_writes.len();
-                if self.driver.unwritten == 0 {
+                self.driver.checkpoint_step = Some(token);
+                (self.driver.merged_writes, self.driver.unread_moves) = merge_moves(moves);
+                self.driver.unfinished_writes = self.driver.merged_writes.len();
+                if self.driver.unfinished_writes == 0 {
                     self.checkpoint_step_done(token)?;
                 } else {
-                    self.read_moves();
+                    self.start_relocation_reads();
                 }
             }
             CheckpointStep::Write { token, offset, bytes } => {
-                self.driver.step = Some(token);
-                let token = self.expect(JournalStep::Checkpoint(token));
+                self.driver.checkpoint_step = Some(token);
+                let token = self.register_step(JournalStep::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: false });
+                self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: false });
             }
             CheckpointStep::Sync { token } => {
-                self.driver.step = Some(token);
-                let token = self.expect(JournalStep::Checkpoint(token));
-                self.io.out.push(Command::Sync { token });
+                self.driver.checkpoint_step = Some(token);
+                let token = self.register_step(JournalStep::Checkpoint(token));
+                self.io.commands.push(Command::Sync { token });
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
-                self.driver.step = Some(token);
-                let token = self.expect(JournalStep::Checkpoint(token));
+                self.driver.checkpoint_step = Some(token);
+                let token = self.register_step(JournalStep::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.io.out.push(Command::WriteMeta { token, offset, bytes, durable: true });
+                self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: true });
             }
         }
         Ok(())
     }
 
-    fn read_moves(&mut self) {
-        while self.driver.reading < MOVES_READ_MAX
-            && let Some(m) = self.driver.unread.pop()
+    fn start_relocation_reads(&mut self) {
+        while self.driver.reads_in_flight < RELOCATION_READS_MAX
+            && let Some(m) = self.driver.unread_moves.pop()
         {
-            let Driver { cache, merged_writes, .. } = &mut *self.driver;
+            let JournalDriver { cache, merged_writes, .. } = &mut *self.driver;
             if let Some(bytes) = cache.get(m.from, m.bytes as usize) {
-                if let Some(merged) = place(merged_writes, m, bytes) {
+                if let Some(merged) = copy_into_merged_write(merged_writes, m, bytes) {
                     self.write_merged(merged);
                 }
                 continue;
             }
             let Some(buf) = self.buffers.take(m.bytes as usize, Purpose::Flush) else {
-                self.driver.unread.push(m);
+                self.driver.unread_moves.push(m);
                 return;
             };
-            self.driver.reading += 1;
-            let token = self.expect(JournalStep::MoveRead(m));
+            self.driver.reads_in_flight += 1;
+            let token = self.register_step(JournalStep::MoveRead(m));
             let range = 0..m.bytes as usize;
-            self.io.out.push(Command::Read { token, offset: m.from, buf, range });
+            self.io.commands.push(Command::Read { token, offset: m.from, buf, range });
         }
     }
 
     fn write_merged(&mut self, merged: MergedWrite) {
-        let token = self.expect(JournalStep::MergedWriteDone);
+        let token = self.register_step(JournalStep::MergedWriteDone);
         let bytes = Arc::new(merged.bytes);
-        self.io.out.push(Command::WriteMeta { token, offset: merged.to, bytes, durable: false });
+        self.io.commands.push(Command::WriteMeta {
+            token,
+            offset: merged.target_offset,
+            bytes,
+            durable: false,
+        });
     }
 
-    /// The data of a move was read. Its checksum moves with it, so readers will find damaged data.
-    /// But if the device cannot be read at all, the core stops.
+    /// Handles a completed read of file data that is being moved out of the journal. The data is
+    /// not verified here: it keeps its checksum, so later readers will detect damage. A failed read
+    /// stops the core.
     pub(super) fn read_done(&mut self, step: JournalStep, buf: B, ok: bool) -> Result<()> {
         let JournalStep::MoveRead(m) = step else {
             debug_assert!(false, "only moves are read");
             return Ok(());
         };
-        self.driver.reading -= 1;
+        self.driver.reads_in_flight -= 1;
         if !ok {
             return Err("a device read failed during a checkpoint");
         }
-        if let Some(merged) =
-            place(&mut self.driver.merged_writes, m, &buf.bytes()[..m.bytes as usize])
-        {
+        if let Some(merged) = copy_into_merged_write(
+            &mut self.driver.merged_writes,
+            m,
+            &buf.bytes()[..m.bytes as usize],
+        ) {
             self.write_merged(merged);
         }
         drop(buf);
-        self.read_moves();
+        self.start_relocation_reads();
         Ok(())
     }
 
-    /// A write or a sync has ended. Returns the tickets that are durable now, in order.
+    /// Handles a completed write or sync of the journal or the checkpoint. Returns the tickets of
+    /// the records that are durable now, in order.
     pub(super) fn step_done(&mut self, step: JournalStep) -> Result<Vec<Ticket>> {
-        // A failed write has stopped the store.
+        // Ignore the completion: after a failed device write, nothing may be reported as durable.
         if self.store.failed() {
             return Ok(Vec::new());
         }
         match step {
             JournalStep::Synced => {
-                if let Some(batch) = self.driver.syncing.take() {
+                if let Some(batch) = self.driver.batch_awaiting_sync.take() {
                     self.write_batch(batch);
                 }
             }
             JournalStep::Batch(id) => {
-                if self.driver.written != Some(id) {
-                    self.next_batch(id)?;
+                if self.driver.unapplied_batch != Some(id) {
+                    self.advance_to_next_batch(id)?;
                 }
-                self.driver.written = None;
-                *self.retry_waiting = true;
-                return self.store.batch_durable(id).map_err(out_of_order);
+                self.driver.unapplied_batch = None;
+                *self.retry_waiting_writes = true;
+                return self.store.batch_durable(id).map_err(log_out_of_order);
             }
             JournalStep::Checkpoint(token) => self.checkpoint_step_done(token)?,
             JournalStep::MergedWriteDone => {
-                self.driver.unwritten -= 1;
-                if self.driver.unwritten == 0
-                    && let Some(step) = self.driver.step
+                self.driver.unfinished_writes -= 1;
+                if self.driver.unfinished_writes == 0
+                    && let Some(step) = self.driver.checkpoint_step
                 {
-                    // The sync is here and not in the batch that records the moves: all writes of
-                    // that batch would wait for it.
-                    let token = self.expect(JournalStep::MovesSynced(step));
-                    self.io.out.push(Command::Sync { token });
+                    // Sync the relocated data now. If the sync were left to the journal batch that
+                    // records the relocation, all client writes in that batch would wait for it.
+                    let token = self.register_step(JournalStep::MovesSynced(step));
+                    self.io.commands.push(Command::Sync { token });
                 }
             }
             JournalStep::MovesSynced(token) => self.checkpoint_step_done(token)?,
@@ -303,8 +331,8 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     fn checkpoint_step_done(&mut self, token: CheckpointToken) -> Result<()> {
-        self.driver.step = None;
-        *self.retry_waiting = true;
-        self.store.checkpoint_done(token).map_err(out_of_order)
+        self.driver.checkpoint_step = None;
+        *self.retry_waiting_writes = true;
+        self.store.checkpoint_done(token).map_err(log_out_of_order)
     }
 }

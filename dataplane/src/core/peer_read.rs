@@ -1,20 +1,21 @@
-//! Peer reads: after a group moved, its new primary reads clean data from the former one before it
-//! asks S3.
+//! Peer reads: after a placement group moved, its new primary reads clean data from the former one
+//! before it asks S3.
 //!
-//! **The new primary** remembers for a while which cores led its groups before, by the maps that it
-//! saw. A fill in such a group first asks that core, once. After any answer without the bytes (not
-//! there, busy, no connection) the fill goes to S3 with the same buffer. A former primary that
-//! cannot be reached, or repeatedly has nothing, is forgotten.
+//! **The new primary** remembers for a while which cores led its placement groups before, by the
+//! cluster maps that it saw. A fill in such a group first asks that core, once. After any answer
+//! without the bytes (not there, busy, no connection) the fill goes to S3 with the same buffer. A
+//! former primary that cannot be reached, or repeatedly has nothing, is forgotten.
 //!
-//! **The former primary** keeps a released group's clean data in the store's handover cache, in
-//! space that counts as free. It also serves a group that it has not been ordered to release yet.
-//! It answers without lease or epoch: clean data is identified by its content id (R34), so it
-//! cannot be stale, and the request names the content and how many bytes of it count. As there is
-//! no grant in the request, only cores of other nodes may send it (I12).
+//! **The former primary** keeps a released placement group's clean data in the store's handover
+//! cache, in space that counts as free. It also serves a group that it has not been ordered to
+//! release yet. It answers without lease or epoch: clean data is identified by its content id
+//! (R34), so it cannot be stale, and the request names the content and how many bytes of it count.
+//! As there is no grant in the request, only cores of other nodes may send it (I12).
 //!
-//! Checksums travel with the blocks, from the sender's index to the comparison here (I10).
+//! Checksums travel with the blocks: they come from the former primary's index, and the new primary
+//! verifies them (I10).
 
-use super::assembly::{Assembled, Consumer, Wanted};
+use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
 use super::parts::Filler;
 use super::pending::{FillNo, Pending, ReplyTo};
 use super::placement::Refusal;
@@ -30,54 +31,60 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How long a former primary is asked, and how long it keeps the data.
-const RETENTION_MS: u64 = 600_000;
-/// Peer reads in flight at most; further fills go to S3 immediately.
+/// How long after a placement group has moved its former primary keeps the clean data, and the new
+/// primary asks for that data, in ms.
+const HANDOVER_RETENTION_MS: u64 = 600_000;
+/// Maximum number of reads from former primaries in flight. Further cache misses go directly to S3.
 const PEER_READS_MAX: usize = 64;
-/// The timeout, which breaks the link: much longer than a device read takes.
+/// The timeout of a read from a former primary, in ms. A timeout closes the connection, so it is
+/// much longer than a device read takes.
 const PEER_READ_TIMEOUT_MS: u32 = 5000;
-/// A former primary is forgotten after this many answers in a row without data.
+/// A placement group's former primary is no longer asked for blocks after this many answers in a
+/// row without data.
 const EMPTY_ANSWERS_MAX: u32 = 32;
 
 #[derive(Debug)]
 struct FormerPrimary {
     core: CoreRef,
-    until_ms: u64,
-    /// Answers without bytes, in a row.
+    expires_at_ms: u64,
+    /// Number of consecutive answers in which the former primary did not have the requested blocks.
     empty_answers: u32,
 }
 
-/// Former primaries of this core's groups, and groups that this core released.
+/// A core's state for reading cached data across a move of placement groups: the former primaries
+/// that it may ask, and the groups whose data it keeps for others.
 #[derive(Debug, Default)]
-pub(crate) struct Moved {
+pub(crate) struct PeerReadState {
     former_primaries: HashMap<PgId, FormerPrimary>,
-    asked: usize,
-    /// Released groups, with the time until which their data is kept, earliest first.
-    released: VecDeque<(u64, PgId)>,
+    reads_in_flight: usize,
+    /// The placement groups that moved away from this core, each with the time in ms until which
+    /// its clean data is kept, earliest first.
+    released_groups: VecDeque<(u64, PgId)>,
 }
 
-/// A peer read between its request and its reply.
+/// Another node's read of cached blocks that this core is serving.
 #[derive(Debug)]
-pub(crate) struct PeerServe {
+pub(crate) struct ServedPeerRead {
     reply_to: ReplyTo,
     blocks: Range<u32>,
 }
 
 impl<B: Buffer> Filler<'_, B> {
-    /// Asks the former primary of a fill's group. Returns the buffer if there is none.
-    pub(crate) fn ask_former_primary(&mut self, no: FillNo, buf: B) -> Option<B> {
+    /// Requests missing blocks from the former primary of their placement group. Returns `buf` if
+    /// no former primary can be asked; the caller then fetches from S3.
+    pub(crate) fn ask_former_primary(&mut self, no: FillTaskId, buf: B) -> Option<B> {
         let Some(fill) = self.fills.tasks.get_mut(&no) else { return Some(buf) };
         let (inode, chunk, content) = fill.key;
-        if fill.asked || self.moved.asked >= PEER_READS_MAX {
+        if fill.has_asked_former_primary || self.peer_read_state.reads_in_flight >= PEER_READS_MAX {
             return Some(buf);
         }
         let Some(pg) = self.placement.pg_of(inode, chunk) else { return Some(buf) };
-        let Some(former) = self.moved.former_primaries.get(&pg) else { return Some(buf) };
-        if self.now_ms >= former.until_ms {
-            self.moved.former_primaries.remove(&pg);
+        let Some(former) = self.peer_read_state.former_primaries.get(&pg) else { return Some(buf) };
+        if self.now_ms >= former.expires_at_ms {
+            self.peer_read_state.former_primaries.remove(&pg);
             return Some(buf);
         }
-        fill.asked = true;
+        fill.has_asked_former_primary = true;
         let peer = former.core;
         let bytes = fill.blocks.len() * BLOCK;
         let valid_bytes = fill.layout.backing.as_ref().map_or(0, Backing::valid_bytes);
@@ -90,9 +97,9 @@ impl<B: Buffer> Filler<'_, B> {
             ..Header::request(Opcode::PeerRead, 0)
         };
         let body = PeerRead { content, valid_bytes }.encode().to_vec();
-        self.moved.asked += 1;
-        let token = self.io.expect(Pending::Asked(no, pg));
-        self.io.out.push(Command::Call(Call {
+        self.peer_read_state.reads_in_flight += 1;
+        let token = self.io.register_pending(Pending::PeerRead(no, pg));
+        self.io.commands.push(Command::Call(Call {
             token,
             peer,
             channel: Channel::Bulk,
@@ -106,9 +113,10 @@ impl<B: Buffer> Filler<'_, B> {
         None
     }
 
-    /// The former primary answered, or the call failed.
-    pub(crate) fn former_primary_answered(&mut self, no: FillNo, pg: PgId, answer: Answer<B>) {
-        self.moved.asked -= 1;
+    /// Handles the result of a request for blocks to a placement group's former primary. Falls back
+    /// to S3 unless the reply has all blocks with matching checksums.
+    pub(crate) fn former_primary_answered(&mut self, no: FillTaskId, pg: PgId, answer: Answer<B>) {
+        self.peer_read_state.reads_in_flight -= 1;
         let Some(buf) = answer.buf else {
             debug_assert!(false, "an answer without the call's buffer");
             return;
@@ -128,60 +136,62 @@ impl<B: Buffer> Filler<'_, B> {
             Err(_) => true,
             Ok(_) => false,
         };
-        if let Some(former) = self.moved.former_primaries.get_mut(&pg) {
+        if let Some(former) = self.peer_read_state.former_primaries.get_mut(&pg) {
             former.empty_answers = if good { 0 } else { former.empty_answers + 1 };
             if gone || former.empty_answers >= EMPTY_ANSWERS_MAX {
-                self.moved.former_primaries.remove(&pg);
+                self.peer_read_state.former_primaries.remove(&pg);
             }
         }
         if good {
             self.stats.peer_reads += 1;
-            self.fetched(no, buf, Ok(()));
+            self.on_fetch_done(no, buf, Ok(()));
         } else {
-            self.fetch(no, buf);
+            self.fetch_from_s3(no, buf);
         }
     }
 }
 
 impl<B: Buffer> Core<B> {
-    /// A newer map came: notes the former primaries of groups that this core leads now.
-    pub(crate) fn note_moves(&mut self, before: Option<Arc<ClusterMap>>) {
+    /// Compares a new cluster map with the map `before`, and records the former primary of each
+    /// placement group that this core now leads.
+    pub(crate) fn record_former_primaries(&mut self, before: Option<Arc<ClusterMap>>) {
         let Some(before) = before.filter(|b| b.version < self.placement.version()) else { return };
         for (n, old) in before.pgs.iter().enumerate() {
             let pg = PgId(n as u16);
-            if self.placement.own_epoch(pg).is_none() {
-                self.moved.former_primaries.remove(&pg);
+            if self.placement.epoch_if_primary(pg).is_none() {
+                self.peer_read_state.former_primaries.remove(&pg);
                 continue;
             }
             if let Some(core) = old.primary().filter(|s| !self.placement.is_me(*s)) {
-                let until_ms = self.now_ms + RETENTION_MS;
-                self.moved
+                let until_ms = self.now_ms + HANDOVER_RETENTION_MS;
+                self.peer_read_state
                     .former_primaries
-                    .insert(pg, FormerPrimary { core, until_ms, empty_answers: 0 });
+                    .insert(pg, FormerPrimary { core, expires_at_ms: until_ms, empty_answers: 0 });
             }
         }
     }
 
-    /// Notes that this core released a group, whose clean data stays in the handover cache for a
-    /// while.
-    pub(crate) fn note_released(&mut self, pg: PgId) {
-        self.moved.released.retain(|(_, other)| *other != pg);
-        self.moved.released.push_back((self.now_ms + RETENTION_MS, pg));
+    /// Records that a placement group has moved away from this core. Its clean data stays readable
+    /// for the new primary for a limited time.
+    pub(crate) fn record_group_release(&mut self, pg: PgId) {
+        self.peer_read_state.released_groups.retain(|(_, other)| *other != pg);
+        self.peer_read_state.released_groups.push_back((self.now_ms + HANDOVER_RETENTION_MS, pg));
     }
 
-    /// Drops the data of groups that were released long enough ago.
+    /// Drops the cached data of placement groups that moved away from this core longer ago than the
+    /// retention time.
     pub(crate) fn expire_handover_cache(&mut self) {
-        while let Some(&(until_ms, pg)) = self.moved.released.front() {
+        while let Some(&(until_ms, pg)) = self.peer_read_state.released_groups.front() {
             if self.now_ms < until_ms {
                 return;
             }
-            self.moved.released.pop_front();
+            self.peer_read_state.released_groups.pop_front();
             self.store.drop_handover_group(pg);
         }
     }
 
-    /// Serves another core's read of a group that this core led before.
-    pub(crate) fn peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
+    /// Serves another core's read of a placement group that this core led before.
+    pub(crate) fn serve_peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let h = reply_to.header;
         let block = BLOCK as u32;
         let aligned =
@@ -200,22 +210,28 @@ impl<B: Buffer> Core<B> {
         let layout =
             FileLayout { content: ask.content, backing: Some(backing), ..FileLayout::default() };
         let id = self.io.next_id();
-        self.peer_serves.insert(id, PeerServe { reply_to, blocks: blocks.clone() });
-        let wanted = Wanted {
+        self.served_peer_reads.insert(id, ServedPeerRead { reply_to, blocks: blocks.clone() });
+        let wanted = BlockRangeRequest {
             inode: h.inode,
             chunk: h.chunk,
             blocks,
             layout: Arc::new(layout),
-            pinned: None,
+            sealed_generation: None,
             from_handover_cache: true,
             purpose: Purpose::Fill,
-            sequential: false,
+            is_sequential: false,
         };
-        self.assemble(wanted, Consumer::Peer(id));
+        self.assemble_blocks(wanted, AssemblyConsumer::Peer(id));
     }
 
-    pub(crate) fn peer_assembled(&mut self, id: u64, outcome: Result<Assembled<B>, Refusal>) {
-        let Some(PeerServe { reply_to, blocks }) = self.peer_serves.remove(&id) else { return };
+    pub(crate) fn reply_to_peer_read(
+        &mut self,
+        id: u64,
+        outcome: Result<AssembledBlocks<B>, Refusal>,
+    ) {
+        let Some(ServedPeerRead { reply_to, blocks }) = self.served_peer_reads.remove(&id) else {
+            return;
+        };
         let done = match outcome {
             Ok(done) => done,
             Err(refusal) if refusal.status == Status::Busy => {

@@ -12,7 +12,7 @@ pub(crate) const WAIT_TIMEOUT_MS: u64 = 1000;
 
 /// The id of an assembly (`assembly.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct AsmId(pub(crate) u64);
+pub(crate) struct AssemblyId(pub(crate) u64);
 
 /// The id of a request of the metadata leader (`control.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ pub(crate) struct ControlId(pub(crate) u64);
 
 /// The id of a fill (`fill.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct FillNo(pub(crate) u64);
+pub(crate) struct FillTaskId(pub(crate) u64);
 
 /// The id of an upload (`upload.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -41,25 +41,25 @@ pub(crate) struct ReplyTo {
 #[derive(Debug)]
 pub(crate) enum Pending {
     /// A device read into an assembly's target buffer.
-    Target(AsmId, DevicePiece),
+    TargetBufferRead(AssemblyId, DevicePiece),
     /// A device read into a temporary buffer of an assembly.
-    Temporary(AsmId, DevicePiece),
+    TemporaryBufferRead(AssemblyId, DevicePiece),
     /// A read of the old block at a write's edge.
-    Edge(WriteKey, usize),
+    EdgeRead(WriteKey, usize),
     /// One device write of a write.
     WriteData(WriteKey),
     /// One device write of a fill.
-    FillData(FillNo),
+    FillData(FillTaskId),
     /// A fill's GET from S3.
-    Fetch(FillNo),
+    Fetch(FillTaskId),
     /// A fill's request to the former primary of its group.
-    Asked(FillNo, PgId),
+    PeerRead(FillTaskId, PgId),
     /// An upload to S3.
     Upload(UploadId),
     /// A step of the journal or of a checkpoint.
     Journal(JournalStep),
     /// A message in the stream to a member.
-    Ship(PgId, CoreRef, u64, RequestKind),
+    ReplicationCall(PgId, CoreRef, u64, RequestKind),
     /// The device write of a mutation that another core sent.
     ShippedData(ReplyTo),
     /// A read of blocks that are copied to another core.
@@ -73,11 +73,11 @@ pub(crate) enum Pending {
 pub(crate) enum Waiter {
     Write(WriteKey),
     Control(ControlId),
-    Fill(FillNo),
+    Fill(FillTaskId),
     /// An eviction: writes that wait for space try again.
     Space,
     /// A read that found damaged clean data, which is now dropped.
-    Repair(AsmId),
+    Repair(AssemblyId),
     /// A write that found a damaged clean block at its edge, which is now dropped.
     RepairWrite(WriteKey),
     /// The reply to a mutation that the primary sent.
@@ -91,10 +91,10 @@ pub(crate) enum Waiter {
 pub(crate) struct DevicePiece {
     pub(crate) offset: u64,
     /// First block, relative to the assembly's range.
-    pub(crate) at: u32,
+    pub(crate) first_block: u32,
     pub(crate) crcs: Vec<u32>,
-    pub(crate) tail_valid: u32,
-    pub(crate) dirty: bool,
+    pub(crate) last_block_valid_bytes: u32,
+    pub(crate) is_dirty: bool,
 }
 
 impl DevicePiece {
@@ -102,7 +102,7 @@ impl DevicePiece {
         self.crcs.len() * BLOCK
     }
     pub(crate) fn range(&self) -> Range<usize> {
-        let start = self.at as usize * BLOCK;
+        let start = self.first_block as usize * BLOCK;
         start..start + self.bytes()
     }
 }
@@ -117,7 +117,7 @@ pub(crate) enum JournalStep {
     /// A step of the checkpoint is done.
     Checkpoint(CheckpointToken),
     /// The data of a move was read.
-    MoveRead(MoveTo),
+    MoveRead(RelocationRead),
     /// A merged write of moves is done.
     MergedWriteDone,
     /// All moves of the step are durable.
@@ -126,11 +126,11 @@ pub(crate) enum JournalStep {
 
 /// A move, and the position of its bytes in the buffer of its merged write.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MoveTo {
+pub(crate) struct RelocationRead {
     pub(crate) from: u64,
     pub(crate) bytes: u32,
-    pub(crate) merged: usize,
-    pub(crate) at: usize,
+    pub(crate) merged_write_index: usize,
+    pub(crate) buffer_offset: usize,
 }
 
 /// The kind of a stream's request.

@@ -6,51 +6,54 @@ use super::io::Io;
 use super::pending::Waiter;
 use ebb_store::{Store, Ticket};
 
-/// The minimum that one eviction frees, so that it makes space for several writes.
+/// Minimum number of bytes that one eviction frees, so that it makes space for several writes.
 const EVICT_BYTES_MIN: u64 = 8 << 20;
 /// How long a refused write counts as pressure, in ms: a few heartbeats.
-const REFUSED_MS: u64 = 2_000;
+const PRESSURE_AFTER_REFUSAL_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct Space {
     /// An eviction is in the journal.
-    pub(super) evicting: bool,
+    pub(super) is_evicting: bool,
     /// When to check the free space again. The check is too expensive for every turn.
-    pub(super) check_at_ms: u64,
+    pub(super) next_check_at_ms: u64,
     /// Until this time a refused write counts as pressure.
-    pub(super) refused_until_ms: u64,
+    pub(super) pressure_until_ms: u64,
     /// The last record that forgets empty scopes.
-    pub(super) forgetting: Option<Ticket>,
+    pub(super) forget_scopes_ticket: Option<Ticket>,
     pub(super) evicted_bytes: u64,
 }
 
 impl Space {
-    /// Makes space for a write. `false`: there is no clean data left.
-    pub(crate) fn evict_for<B: Buffer>(
+    /// Starts evicting clean data to free at least `needed` bytes. Returns `false` if nothing can
+    /// be evicted.
+    pub(crate) fn evict_to_free<B: Buffer>(
         &mut self,
         needed: u64,
         store: &mut Store,
         io: &mut Io<B>,
     ) -> bool {
-        if self.evicting {
+        if self.is_evicting {
             return true;
         }
         match store.evict(needed.max(EVICT_BYTES_MIN)) {
             Ok(Some((bytes, ticket))) => {
-                self.evicting = true;
+                self.is_evicting = true;
                 self.evicted_bytes += bytes;
                 io.wait_ticket(ticket, Waiter::Space);
                 true
             }
             Ok(None) => false,
-            // The eviction waits for a batch, like the write that needs it.
+            // The journal has no room for the eviction's records right now. Report that space is
+            // coming, so that the write waits and retries.
             Err(ebb_store::ControlError::Wait(_)) => true,
             Err(_) => false,
         }
     }
 
-    /// A write was refused: only flushes can make space now.
-    pub(crate) fn refused(&mut self, now_ms: u64) {
-        self.refused_until_ms = now_ms + REFUSED_MS;
+    /// Records that a write was refused for lack of space. The core then reports maximum space
+    /// pressure, since only flushes can free space now.
+    pub(crate) fn record_refused_write(&mut self, now_ms: u64) {
+        self.pressure_until_ms = now_ms + PRESSURE_AFTER_REFUSAL_MS;
     }
 }

@@ -1,11 +1,12 @@
-//! The S3 mover: runs the cores' S3 jobs on tokio threads, and returns the results by mailbox.
+//! Runs the cores' requests to S3 (*jobs*) on tokio threads, and returns the results through the
+//! cores' mailboxes.
 //!
 //! A fetch takes this path:
 //!
 //! 1. The core emits a [`Job`], and its [`JobSender`] puts it into the queue.
 //! 2. [`run`] takes the job, waits for a free slot, and starts a task.
 //! 3. `work.rs` calls S3, and translates the result for the core.
-//! 4. [`deliver`] puts the result into the core's mailbox, which wakes the core's ring.
+//! 4. [`deliver_result`] puts the result into the core's mailbox, which wakes the core's ring.
 //!
 //! Everything is bounded: the queue here, the requests in flight in the bucket's client, and the
 //! jobs of a core (by its fill buffers and uploads). The mover decides nothing: it returns what S3
@@ -25,40 +26,41 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-/// Jobs in the queue at most.
-const QUEUE_MAX: usize = 1024;
-/// Fetches in progress at most. Uploads don't count: each core bounds its own, and slow ones would
-/// hold up the queue (R146).
+/// Maximum number of S3 jobs that wait in the queue, from all cores together.
+const QUEUED_JOBS_MAX: usize = 1024;
+/// Maximum number of GETs from S3 in progress on a node. Uploads don't count: each core limits its
+/// own, and slow uploads would hold up the queue (R146).
 const FETCHES_MAX: usize = 256;
-/// The pause before a retry when a core's mailbox is full.
-const FULL_PAUSE: Duration = Duration::from_millis(2);
+/// How long to wait before trying again to deliver a result to a core whose mailbox is full.
+const MAILBOX_FULL_PAUSE: Duration = Duration::from_millis(2);
 /// The pause after a probe of S3 has failed.
-const PROBE_PAUSE: Duration = Duration::from_secs(5);
+const S3_PROBE_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
 /// shows operators why files are not in S3.
 #[derive(Debug, Default)]
 pub(crate) struct LastS3Error {
-    last: Mutex<Option<(String, u64)>>,
-    lines: LogLimiter,
+    error_and_time_ms: Mutex<Option<(String, u64)>>,
+    log_limiter: LogLimiter,
 }
 
 impl LastS3Error {
-    fn note(&self, error: String) {
-        if let Some(left_out) = self.lines.due() {
+    fn record_error(&self, error: String) {
+        if let Some(left_out) = self.log_limiter.due() {
             tracing::warn!(error, left_out, "an S3 request failed");
         }
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((error, clock::now_ms()));
+        *self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((error, clock::now_ms()));
     }
 
-    /// The error, and how many ms ago it happened.
+    /// Returns the message of the last S3 error, and how many ms ago the error happened.
     pub(crate) fn last(&self) -> Option<(String, u64)> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner);
         last.as_ref().map(|(what, at)| (what.clone(), clock::now_ms().saturating_sub(*at)))
     }
 }
 
-/// Sends a core's jobs to the mover.
+/// A core's handle for queuing S3 jobs, which tokio tasks then run.
 #[derive(Debug)]
 pub(crate) struct JobSender {
     core: usize,
@@ -72,28 +74,29 @@ impl JobSender {
     }
 }
 
-/// Jobs that wait for the mover.
+/// The receiving end of the queue of S3 jobs. Each job comes with the index of its core.
 pub(crate) type JobQueue = mpsc::Receiver<(usize, Job<Buf>)>;
 
-/// Makes the queue, with one sender per core.
+/// Creates the queue of S3 jobs, with one sender per core.
 pub(crate) fn queue(cores: usize) -> (Vec<JobSender>, JobQueue) {
-    let (tx, rx) = mpsc::channel(QUEUE_MAX);
+    let (tx, rx) = mpsc::channel(QUEUED_JOBS_MAX);
     let senders = (0..cores).map(|core| JobSender { core, queue: tx.clone() }).collect();
     (senders, rx)
 }
 
-/// Probes the server if the leader could not say which form of `If-Match` it takes (R147). Until
-/// then the server may refuse a PUT, which the leader repeats.
+/// Finds out which form of etag the S3 server accepts in `If-Match`, if the metadata leader could
+/// not say (R147). Until the probe succeeds, the server may refuse a PUT, which the leader then
+/// repeats.
 pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
     while bucket.config().etag_form == EtagForm::Untested
         && let Err(error) = ebb_bucket::probe::probe(&bucket, &format!("node-{}", node.0)).await
     {
         tracing::debug!(%error, "probing S3 failed; trying again");
-        tokio::time::sleep(PROBE_PAUSE).await;
+        tokio::time::sleep(S3_PROBE_RETRY_PAUSE).await;
     }
 }
 
-/// Runs jobs until every core has ended.
+/// Runs the queued S3 jobs, each in its own task, until every core has ended.
 pub(crate) async fn run(
     mut jobs: JobQueue,
     bucket: watch::Receiver<Option<Bucket>>,
@@ -109,18 +112,22 @@ pub(crate) async fn run(
         let bucket = bucket.borrow().clone();
         let (mailboxes, s3_error) = (Arc::clone(&mailboxes), Arc::clone(&s3_error));
         tokio::spawn(async move {
-            let done = execute(bucket, job, &s3_error).await;
+            let done = execute_job(bucket, job, &s3_error).await;
             drop(slot);
-            deliver(&mailboxes, core, done).await;
+            deliver_result(&mailboxes, core, done).await;
         });
     }
 }
 
-async fn execute(bucket: Option<Bucket>, job: Job<Buf>, s3_error: &LastS3Error) -> JobDone<Buf> {
+async fn execute_job(
+    bucket: Option<Bucket>,
+    job: Job<Buf>,
+    s3_error: &LastS3Error,
+) -> JobDone<Buf> {
     let Job { token, work } = job;
     match (bucket, work) {
         (Some(bucket), Work::Fetch { key, etag, size, range, mut buf, at }) => {
-            let object = work::Object { key: &key, etag: &etag, size };
+            let object = work::ExpectedObject { key: &key, etag: &etag, size };
             let result = work::fetch(&bucket, object, range, &mut buf, at, s3_error).await;
             JobDone::Fetched { token, buf, result }
         }
@@ -138,7 +145,7 @@ async fn execute(bucket: Option<Bucket>, job: Job<Buf>, s3_error: &LastS3Error) 
     }
 }
 
-async fn deliver(mailboxes: &Mailboxes, core: usize, done: JobDone<Buf>) {
+async fn deliver_result(mailboxes: &Mailboxes, core: usize, done: JobDone<Buf>) {
     let Some(mailbox) = mailboxes.get().and_then(|m| m.get(core)) else { return };
     let mut mail = Mail::Job(done);
     loop {
@@ -146,6 +153,6 @@ async fn deliver(mailboxes: &Mailboxes, core: usize, done: JobDone<Buf>) {
             Ok(()) | Err(SendRefused::Gone(_)) => return,
             Err(SendRefused::Full(back)) => mail = back,
         }
-        tokio::time::sleep(FULL_PAUSE).await;
+        tokio::time::sleep(MAILBOX_FULL_PAUSE).await;
     }
 }

@@ -10,13 +10,14 @@ use std::borrow::Borrow;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The timeout of a fetch with its retries: it holds a buffer, and a reader waits for it.
+/// The timeout of a GET from S3, including its retries. It is limited because the GET holds a
+/// buffer, and a reader waits for it.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A range of a buffer, in the form that `Bytes::from_owner` needs.
-struct Part<T>(T, Range<usize>);
+struct BufferRange<T>(T, Range<usize>);
 
-impl<T: Borrow<Buf>> AsRef<[u8]> for Part<T> {
+impl<T: Borrow<Buf>> AsRef<[u8]> for BufferRange<T> {
     fn as_ref(&self) -> &[u8] {
         &self.0.borrow()[self.1.clone()]
     }
@@ -25,12 +26,12 @@ impl<T: Borrow<Buf>> AsRef<[u8]> for Part<T> {
 /// A shared source of zeros, for holes in uploads.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
-fn body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
+fn upload_body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
     let mut body = Vec::with_capacity(pieces.len());
     for piece in pieces {
         match piece {
-            Piece::Buf(buf, range) => body.push(Bytes::from_owner(Part(buf, range))),
-            Piece::Shared(buf, range) => body.push(Bytes::from_owner(Part(buf, range))),
+            Piece::Buf(buf, range) => body.push(Bytes::from_owner(BufferRange(buf, range))),
+            Piece::Shared(buf, range) => body.push(Bytes::from_owner(BufferRange(buf, range))),
             Piece::Zeros(mut n) => {
                 while n > 0 {
                     let take = n.min(ZEROS.len());
@@ -44,7 +45,7 @@ fn body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
 }
 
 /// The object that a fetch expects to find in S3.
-pub(super) struct Object<'a> {
+pub(super) struct ExpectedObject<'a> {
     pub(super) key: &'a str,
     pub(super) etag: &'a str,
     pub(super) size: u64,
@@ -53,13 +54,13 @@ pub(super) struct Object<'a> {
 /// Fetches a range of an object into `buf[at..]`.
 pub(crate) async fn fetch(
     bucket: &Bucket,
-    object: Object<'_>,
+    object: ExpectedObject<'_>,
     range: Range<u64>,
     buf: &mut Buf,
     at: usize,
     s3_error: &LastS3Error,
 ) -> Result<(), FetchError> {
-    let Object { key, etag, size } = object;
+    let ExpectedObject { key, etag, size } = object;
     let etag = Etag::new(etag);
     let wanted = range.end - range.start;
     let fetching = bucket.fetch(key, Some(&etag), range.clone(), Some(size), |from, piece| {
@@ -71,7 +72,8 @@ pub(crate) async fn fetch(
         Ok(Ok(_)) => return Err(FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
-            s3_error.note(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
+            s3_error
+                .record_error(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
             return Err(FetchError::Unavailable);
         }
     };
@@ -79,7 +81,8 @@ pub(crate) async fn fetch(
         tracing::debug!(%error, "a fetch found another object");
         return Err(FetchError::Changed);
     }
-    // The object may be shorter than the range, or the server ignores If-Match.
+    // These errors may mean that the object was replaced: it is shorter than the range, or the
+    // server ignored If-Match. Find out with a HEAD request.
     if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
         match bucket.head(key).await {
             Ok(info) if info.etag != etag || info.size < range.end => {
@@ -90,7 +93,7 @@ pub(crate) async fn fetch(
             _ => {}
         }
     }
-    s3_error.note(error.to_string());
+    s3_error.record_error(error.to_string());
     Err(match error.kind {
         ErrorKind::Corrupt => FetchError::Damaged,
         ErrorKind::Archived => FetchError::Archived,
@@ -99,7 +102,8 @@ pub(crate) async fn fetch(
     })
 }
 
-/// Runs a mutation once, and returns exactly what is known about its result (I3).
+/// Sends a PUT or a part upload to S3 once, and returns exactly what is known about its result
+/// (I3).
 pub(crate) async fn store(
     bucket: &Bucket,
     work: Work<Buf>,
@@ -109,12 +113,12 @@ pub(crate) async fn store(
         Work::Put { key, body, metadata, condition, expires_s } => {
             let bucket = bucket.until(expires_s);
             let metadata = metadata.into_iter().collect();
-            let put = bucket.put(&key, body_of(body), &metadata, &(&condition).into()).await;
+            let put = bucket.put(&key, upload_body_of(body), &metadata, &(&condition).into()).await;
             put.map(|etag| (etag, Vec::new()))
         }
         Work::UploadPart { key, upload_id, part_number, body } => {
             let upload = UploadId::new(upload_id);
-            let part = bucket.upload_part(&key, &upload, part_number, body_of(body)).await;
+            let part = bucket.upload_part(&key, &upload, part_number, upload_body_of(body)).await;
             part.map(|p| (p.etag, p.crcs))
         }
         Work::Fetch { .. } => {
@@ -127,7 +131,7 @@ pub(crate) async fn store(
         Err(e) => {
             let outcome = e.outcome();
             if outcome != StoreOutcome::ConditionFailed && e.kind != ErrorKind::Late {
-                s3_error.note(e.to_string());
+                s3_error.record_error(e.to_string());
             }
             outcome
         }

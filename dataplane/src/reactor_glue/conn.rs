@@ -7,31 +7,34 @@ use ebb_ring::{Buf, Class, ConnId, Pool};
 use std::net::SocketAddr;
 use std::ops::Range;
 
-/// Bytes of one receive while frames are parsed.
+/// Size in bytes of a connection's receive buffer, from which frames are parsed.
 pub(super) const RECEIVE_BYTES: usize = 16 << 10;
-/// Requests of one connection that are in progress, or whose reply is not sent yet, at most.
-pub(super) const IN_FLIGHT_MAX: usize = 256;
-/// If fewer than this many connections are free, the oldest unauthenticated one is closed (R83). Up
-/// to half this many unauthenticated connections are spared, so that peers can finish their
-/// handshakes.
+/// Maximum number of requests of one connection whose reply is not sent yet. At this limit the
+/// connection is not read.
+pub(super) const REQUESTS_PER_CONN_MAX: usize = 256;
+/// When a core has room for fewer than this many further connections, it closes its oldest
+/// unauthenticated connection (R83). Up to half this many unauthenticated connections are spared,
+/// so that peers can finish their handshakes.
 const FREE_CONNS_MIN: usize = 64;
-/// A peer that has not authenticated itself by then is disconnected.
-const HANDSHAKE_MS: u64 = 5000;
-/// A frame must be complete by then, because it holds a buffer; otherwise its connection is closed.
-const FRAME_MS: u64 = 30_000;
-/// Bytes of a payload that one receive waits for. Each completed piece shows that the sender makes
-/// progress.
-pub(super) const PIECE_BYTES: usize = 256 << 10;
-/// While slots are short, a connection is closed if a piece of its payload takes this long (R103).
-const PIECE_MS: u64 = 2000;
-/// While slots are short, a connection is closed if its peer reads no reply for this long. Unsent
-/// replies hold slots, too.
-const REPLIES_MS: u64 = 10_000;
+/// How long a new connection may take to authenticate itself before it is closed, in ms.
+const HANDSHAKE_TIMEOUT_MS: u64 = 5000;
+/// How long a frame may take to arrive completely before its connection is closed, in ms. An
+/// incomplete frame holds a buffer.
+const FRAME_TIMEOUT_MS: u64 = 30_000;
+/// Maximum number of payload bytes that one receive waits for. Receiving a payload in such pieces
+/// shows whether the sender makes progress.
+pub(super) const PAYLOAD_PIECE_BYTES: usize = 256 << 10;
+/// While buffers are scarce, a connection is closed if one piece (256 KiB) of a payload takes this
+/// many ms to arrive (R103).
+const PAYLOAD_PIECE_TIMEOUT_MS: u64 = 2000;
+/// While buffers are scarce, a connection is closed if its peer reads no reply for this many ms,
+/// because unsent replies hold buffers.
+const UNREAD_REPLY_TIMEOUT_MS: u64 = 10_000;
 
 /// The state of a connection's handshake.
 #[derive(Debug)]
 pub(super) enum Stage {
-    /// `net` runs the handshake.
+    /// The TLS handshake and authentication are still in progress, in the module `net`.
     Handshake,
     /// The peer is authenticated.
     Ready(PeerInfo),
@@ -39,7 +42,7 @@ pub(super) enum Stage {
 
 /// A frame whose header was received.
 #[derive(Debug)]
-pub(super) struct Partial {
+pub(super) struct PartialFrame {
     pub(super) header: Header,
     pub(super) body: Vec<u8>,
     pub(super) payload: Payload,
@@ -52,20 +55,20 @@ pub(super) enum Payload {
     None,
     /// The payload has waited for a free buffer since `since_ms`.
     Waiting { since_ms: u64 },
-    /// The ring holds the payload's buffer, and has been receiving a piece into it since
-    /// `since_ms`.
+    /// The payload's next piece has been being received into its buffer since `since_ms`. The
+    /// reactor holds the buffer meanwhile.
     Receiving { since_ms: u64 },
     /// No buffer was free for too long: the payload is dropped, and then the reply is `Busy`.
     Discarding { left: usize },
 }
 
-/// The logical channel that a connection serves. A newer connection of the same lane closes the
-/// older one.
+/// Identifies one of the parallel connections of a client's session or of another core. A new
+/// connection with the same lane replaces the older one, which is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lane {
-    /// A connection of a client's session, by number.
+    /// A client's connection: the session, and the connection's number within the session.
     Session(SessionId, u32),
-    /// A channel of another node's core.
+    /// A connection from another node's core: that core, and the number of the channel.
     Core(CoreRef, u32),
 }
 
@@ -74,32 +77,34 @@ pub(super) struct Conn {
     pub(super) id: ConnId,
     pub(super) peer: SocketAddr,
     pub(super) stage: Stage,
-    /// The receive buffer, unless the ring has it, and the part of it that is not parsed.
+    /// The connection's receive buffer. `None` during the handshake, and while a receive into the
+    /// buffer is in flight.
     pub(super) buf: Option<Buf>,
     pub(super) unparsed: Range<usize>,
-    pub(super) partial: Option<Partial>,
-    /// Frames whose reply is not sent yet.
-    pub(super) in_flight: usize,
-    /// The number of replies in the ring's send queue, and the time of the last progress in
-    /// sending.
-    pub(super) sending: usize,
-    pub(super) sending_ms: u64,
-    pub(super) opened_ms: u64,
-    /// When the partial frame's header came.
-    pub(super) partial_ms: u64,
-    /// The connection's key in the table of lanes.
+    pub(super) partial_frame: Option<PartialFrame>,
+    /// Number of requests from this connection whose reply is not sent yet.
+    pub(super) requests_in_flight: usize,
+    /// Number of replies that are queued for sending on this connection.
+    pub(super) queued_replies: usize,
+    pub(super) send_progress_at_ms: u64,
+    pub(super) opened_at_ms: u64,
+    /// When the header of the partly received frame arrived, in ms.
+    pub(super) frame_started_at_ms: u64,
+    /// The key under which this connection is registered, so that a reconnect of the same peer can
+    /// replace it.
     pub(super) lane: Option<Lane>,
-    /// The user, if the peer authenticated with a pass. `None`: the peer has the cluster key.
+    /// The user, if the peer authenticated with a user's pass. `None`: the peer authenticated with
+    /// the cluster key.
     pub(super) user: Option<UserId>,
-    /// The connection's part of its user's requests in progress.
-    pub(super) requests: super::users::Requests,
-    pub(super) closing: bool,
+    /// This connection's requests in progress that count against its user's limits.
+    pub(super) requests: super::users::RequestCounts,
+    pub(super) is_closing: bool,
 }
 
 impl Conn {
     /// The number of replies that are not sent yet.
-    pub(super) fn unsent(&self) -> usize {
-        self.in_flight
+    pub(super) fn unsent_replies(&self) -> usize {
+        self.requests_in_flight
     }
 
     /// The buffer pool for the connection's current payload. Only other cores may use the
@@ -107,44 +112,46 @@ impl Conn {
     pub(super) fn pool(&self) -> Pool {
         let is_core = matches!(self.stage, Stage::Ready(PeerInfo { node: Some(_), .. }));
         let replicates =
-            self.partial.as_ref().is_some_and(|p| p.header.opcode == Opcode::Replicate);
+            self.partial_frame.as_ref().is_some_and(|p| p.header.opcode == Opcode::Replicate);
         if is_core && replicates { Pool::Replication } else { Pool::Clients }
     }
 
-    /// Whether the connection holds slots of the clients' pool while its peer has stopped sending
+    /// Whether the connection holds buffers of the clients' pool while its peer has stopped sending
     /// or reading.
     fn is_stalled(&self, now_ms: u64) -> bool {
-        let receives = match self.partial {
-            Some(Partial { payload: Payload::Receiving { since_ms }, .. }) => {
-                self.pool() == Pool::Clients && now_ms >= since_ms + PIECE_MS
+        let receives = match self.partial_frame {
+            Some(PartialFrame { payload: Payload::Receiving { since_ms }, .. }) => {
+                self.pool() == Pool::Clients && now_ms >= since_ms + PAYLOAD_PIECE_TIMEOUT_MS
             }
             _ => false,
         };
-        receives || self.sending > 0 && now_ms >= self.sending_ms + REPLIES_MS
+        receives
+            || self.queued_replies > 0
+                && now_ms >= self.send_progress_at_ms + UNREAD_REPLY_TIMEOUT_MS
     }
 }
 
 impl Glue {
-    pub(super) fn accepted(&mut self, id: ConnId, peer: SocketAddr) {
+    pub(super) fn on_conn_accepted(&mut self, id: ConnId, peer: SocketAddr) {
         let conn = Conn {
             id,
             peer,
             stage: Stage::Handshake,
             buf: None,
             unparsed: 0..0,
-            partial: None,
-            in_flight: 0,
-            sending: 0,
-            sending_ms: self.now_ms,
-            opened_ms: self.now_ms,
-            partial_ms: self.now_ms,
+            partial_frame: None,
+            requests_in_flight: 0,
+            queued_replies: 0,
+            send_progress_at_ms: self.now_ms,
+            opened_at_ms: self.now_ms,
+            frame_started_at_ms: self.now_ms,
             lane: None,
             user: None,
             requests: Default::default(),
-            closing: false,
+            is_closing: false,
         };
         self.conns.insert(Self::conn_ref(id), conn);
-        self.net.answer(id, &self.port);
+        self.net.start_server_handshake(id, &self.port);
         if self.net.ring.free_conn_slots() < FREE_CONNS_MIN {
             self.close_oldest_unauthenticated();
         }
@@ -152,34 +159,36 @@ impl Glue {
 
     fn close_oldest_unauthenticated(&mut self) {
         let unauthenticated =
-            self.conns.iter().filter(|(_, c)| !c.closing && !matches!(c.stage, Stage::Ready(_)));
+            self.conns.iter().filter(|(_, c)| !c.is_closing && !matches!(c.stage, Stage::Ready(_)));
         let (count, oldest) = unauthenticated.fold((0, None), |(n, oldest), (key, c)| {
-            let this = (c.opened_ms, key.0);
+            let this = (c.opened_at_ms, key.0);
             (n + 1, Some(oldest.map_or(this, |o: (u64, u64)| o.min(this))))
         });
         if let Some((_, key)) = oldest
             && count > FREE_CONNS_MIN / 2
         {
             self.core.stats.refused_handshakes += 1;
-            self.hang_up(ConnRef(key));
+            self.close_conn(ConnRef(key));
         }
     }
 
-    /// Starts the next receive, if possible.
-    pub(super) fn resume(&mut self, key: ConnRef) {
+    /// Starts the next receive on a connection, unless the connection is closing, is at its request
+    /// limit, or is busy with a payload.
+    pub(super) fn start_next_receive(&mut self, key: ConnRef) {
         let draining = self.draining_since_ms.is_some();
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        if conn.closing || draining || conn.in_flight >= IN_FLIGHT_MAX {
+        if conn.is_closing || draining || conn.requests_in_flight >= REQUESTS_PER_CONN_MAX {
             return;
         }
         if matches!(
-            conn.partial,
-            Some(Partial { payload: Payload::Waiting { .. } | Payload::Receiving { .. }, .. })
+            conn.partial_frame,
+            Some(PartialFrame { payload: Payload::Waiting { .. } | Payload::Receiving { .. }, .. })
         ) {
             return;
         }
         let Some(buf) = conn.buf.take() else { return };
-        // All complete frames are parsed before: moves the rest to the front.
+        // All complete frames were parsed already. Move the remaining bytes to the front of the
+        // buffer, to make room for the next receive.
         debug_assert!(conn.unparsed.end <= RECEIVE_BYTES);
         let mut buf = buf;
         let left = conn.unparsed.len();
@@ -190,56 +199,59 @@ impl Glue {
             if let Some(conn) = self.conns.get_mut(&key) {
                 conn.buf = Some(r.back);
             }
-            self.hang_up(key);
+            self.close_conn(key);
         }
     }
 
-    /// A reply was sent, or never will be: one frame less is in progress.
-    pub(super) fn sent(&mut self, id: ConnId) {
+    /// Updates a connection's counters after a reply was sent or dropped, and resumes the
+    /// connection if it was paused at its request limit.
+    pub(super) fn on_reply_sent(&mut self, id: ConnId) {
         let key = Self::conn_ref(id);
         self.end_request(key);
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        conn.in_flight = conn.in_flight.saturating_sub(1);
-        (conn.sending, conn.sending_ms) = (conn.sending.saturating_sub(1), self.now_ms);
-        if conn.in_flight + 1 == IN_FLIGHT_MAX {
-            // The connection was paused, maybe with unparsed bytes.
-            self.parse(key);
+        conn.requests_in_flight = conn.requests_in_flight.saturating_sub(1);
+        (conn.queued_replies, conn.send_progress_at_ms) =
+            (conn.queued_replies.saturating_sub(1), self.now_ms);
+        if conn.requests_in_flight + 1 == REQUESTS_PER_CONN_MAX {
+            // The connection was paused at its request limit and may have unparsed bytes, so resume
+            // parsing.
+            self.parse_frames(key);
         }
     }
 
-    pub(super) fn hang_up(&mut self, key: ConnRef) {
+    pub(super) fn close_conn(&mut self, key: ConnRef) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        if !std::mem::replace(&mut conn.closing, true) {
+        if !std::mem::replace(&mut conn.is_closing, true) {
             let id = conn.id;
             if let Some(lane) = conn.lane.take()
-                && self.lanes.get(&lane) == Some(&key)
+                && self.conn_by_lane.get(&lane) == Some(&key)
             {
-                self.lanes.remove(&lane);
+                self.conn_by_lane.remove(&lane);
             }
             self.net.ring.close(id);
         }
     }
 
-    pub(super) fn closed(&mut self, id: ConnId) {
+    pub(super) fn on_conn_closed(&mut self, id: ConnId) {
         let key = Self::conn_ref(id);
         if let Some(conn) = self.conns.remove(&key) {
             if let Some(user) = conn.user {
-                self.give_back(user, 1, conn.requests);
+                self.release_user_share(user, 1, conn.requests);
             }
             if let Some(lane) = conn.lane
-                && self.lanes.get(&lane) == Some(&key)
+                && self.conn_by_lane.get(&lane) == Some(&key)
             {
-                self.lanes.remove(&lane);
+                self.conn_by_lane.remove(&lane);
             }
-            if !matches!(conn.stage, Stage::Ready(_)) && !conn.closing {
+            if !matches!(conn.stage, Stage::Ready(_)) && !conn.is_closing {
                 self.core.stats.refused_handshakes += 1;
             }
         }
     }
 
-    /// Closes connections without authentication, with a frame that never completes, or that keep
-    /// slots from others.
-    pub(super) fn close_late(&mut self) {
+    /// Closes connections that took too long to authenticate or to complete a frame, and stalled
+    /// connections that hold scarce buffers.
+    pub(super) fn close_timed_out_conns(&mut self) {
         let now = self.now_ms;
         let arena = self.net.ring.arena();
         let is_short =
@@ -249,11 +261,13 @@ impl Glue {
             .iter()
             // Includes connections that are to close after their last reply, because the peer may
             // never read that reply.
-            .filter(|(_, c)| !c.closing || c.sending > 0)
+            .filter(|(_, c)| !c.is_closing || c.queued_replies > 0)
             .filter_map(|(key, c)| {
                 let ready = matches!(c.stage, Stage::Ready(_));
-                let silent = !ready && now >= c.opened_ms + HANDSHAKE_MS;
-                let stuck = ready && c.partial.is_some() && now >= c.partial_ms + FRAME_MS;
+                let silent = !ready && now >= c.opened_at_ms + HANDSHAKE_TIMEOUT_MS;
+                let stuck = ready
+                    && c.partial_frame.is_some()
+                    && now >= c.frame_started_at_ms + FRAME_TIMEOUT_MS;
                 let is_short = is_short || self.is_at_limit(c.user);
                 (silent || stuck || is_short && c.is_stalled(now)).then_some((*key, ready))
             })
@@ -264,7 +278,7 @@ impl Glue {
             } else {
                 self.core.stats.refused_handshakes += 1;
             }
-            self.hang_up(key);
+            self.close_conn(key);
             if let Some(conn) = self.conns.get(&key) {
                 self.net.ring.close(conn.id);
             }

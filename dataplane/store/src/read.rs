@@ -7,11 +7,12 @@ use crate::types::*;
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId};
 use std::ops::Range;
 
-/// The position of a scrub; the default is the beginning.
+/// How far a scrub (the background check of all checksums) has come in the index. The default value
+/// is the beginning.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScrubAt {
     key: ChunkKey,
-    /// Extent of the chunk, and the number of its blocks that are done.
+    /// The index of the extent, within the chunk, at which the scrub continues.
     extent: usize,
     block: u32,
 }
@@ -19,15 +20,15 @@ pub struct ScrubAt {
 /// Blocks that are contiguous on the device, and their expected checksums.
 #[derive(Debug)]
 pub struct ScrubPiece {
-    /// The inode.
+    /// The file's inode.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
-    /// Device offset, bytes.
+    /// The byte offset of the first block on the device.
     pub offset: u64,
     /// CRC-32C of each block.
     pub crcs: Vec<u32>,
-    /// Dirty: S3 doesn't have it.
+    /// Whether the blocks are dirty, so that S3 has no copy of them.
     pub dirty: bool,
     /// Where the scrub continues.
     pub next: ScrubAt,
@@ -51,17 +52,18 @@ impl Store {
                 let found = |p: &&ReadPiece| matches!(p.source, PieceSource::Device { .. });
                 if let (Some(a), Some(b)) = (pieces.iter().find(found), pieces.iter().rfind(found))
                 {
-                    self.index.cache.read(&mut c.residency, a.blocks.start, b.blocks.end);
+                    self.index.cache.record_read(&mut c.residency, a.blocks.start, b.blocks.end);
                 }
                 pieces
             }
             None => list_pieces(&ExtentList::default(), None, chunk, blocks, base),
         };
-        self.guarded(pieces)
+        self.plan_with_guard(pieces)
     }
 
-    /// Plans a read of a sealed generation: its pinned blocks, and clean data where it has none.
-    /// `None`: generation `g` is not sealed here (answer `NotSealed`).
+    /// Plans a read of a chunk as it was when a write generation was sealed: its pinned dirty
+    /// blocks, and clean data elsewhere. `None`: that generation is not sealed here (answer
+    /// `NotSealed`).
     pub fn plan_read_pinned(
         &mut self,
         inode: InodeId,
@@ -74,19 +76,20 @@ impl Store {
         known.seals().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
-            // Where newer dirty data has replaced clean data in the current list, the blocks are
-            // misses here.
+            // If a newer write has replaced clean blocks that the sealed state needs, these blocks
+            // are reported as misses, and come from S3.
             Some(c) => {
                 let pin = c.pin(generation).unwrap_or(&empty);
                 list_pieces(pin, Some(&c.extents), chunk, blocks, base)
             }
             None => list_pieces(&empty, None, chunk, blocks, base),
         };
-        Some(self.guarded(pieces))
+        Some(self.plan_with_guard(pieces))
     }
 
-    /// The next blocks to compare with their checksums, at most `blocks`, in the order of the
-    /// index. `None`: the scrub is complete. Release the guard when the blocks are read.
+    /// Returns the next blocks, at most `blocks`, that the scrub should read and compare with their
+    /// checksums. `None`: the pass over the index is complete. Release the returned guard when the
+    /// blocks are read.
     pub fn plan_scrub(&mut self, at: ScrubAt, blocks: u32) -> Option<ScrubPiece> {
         let (inode, chunk, extent, piece) =
             self.index.chunks.range(at.key..).find_map(|(key, c)| {
@@ -96,7 +99,7 @@ impl Store {
                     let end = e.blocks().min(first.saturating_add(blocks));
                     (first < end).then(|| {
                         let crcs = e.crcs[first as usize..end as usize].to_vec();
-                        let offset = u64::from(e.location + first) * BLOCK as u64;
+                        let offset = u64::from(e.device_block + first) * BLOCK as u64;
                         (n, (offset, crcs, e.origin.is_dirty(), end))
                     })
                 })?;
@@ -104,17 +107,18 @@ impl Store {
             })?;
         let (offset, crcs, dirty, block) = piece;
         let next = ScrubAt { key: (inode, chunk), extent, block };
-        Some(ScrubPiece { inode, chunk, offset, crcs, dirty, next, guard: self.guard() })
+        Some(ScrubPiece { inode, chunk, offset, crcs, dirty, next, guard: self.new_read_guard() })
     }
 
-    pub(crate) fn guarded(&mut self, pieces: Vec<ReadPiece>) -> ReadPlan {
+    pub(crate) fn plan_with_guard(&mut self, pieces: Vec<ReadPiece>) -> ReadPlan {
         let on_device = pieces.iter().any(|p| matches!(p.source, PieceSource::Device { .. }));
-        let guard = on_device.then(|| self.guard());
+        let guard = on_device.then(|| self.new_read_guard());
         ReadPlan { pieces, guard }
     }
 }
 
-/// Lists the pieces of a range: extents of `top`, clean extents of `under`, then holes and misses.
+/// Splits a range of a chunk's blocks into pieces by where their data is. Extents of `top` come
+/// first, then clean extents of `under`; the remaining blocks are holes or cache misses.
 pub(crate) fn list_pieces(
     top: &ExtentList,
     under: Option<&ExtentList>,
@@ -123,7 +127,8 @@ pub(crate) fn list_pieces(
     base: BaseLayout,
 ) -> Vec<ReadPiece> {
     let end = blocks.end.min(CHUNK_BLOCKS);
-    // Number of blocks of this chunk that the backing object has, and bytes of the last one.
+    // Compute how many blocks of this chunk the file's S3 object has, and how many bytes of the
+    // last one.
     let in_chunk = base.valid_bytes.saturating_sub(chunk.start());
     let valid_blocks = in_chunk.div_ceil(BLOCK as u64).min(u64::from(CHUNK_BLOCKS)) as u32;
     let valid_tail = |block: u32| -> u32 {
@@ -140,7 +145,8 @@ pub(crate) fn list_pieces(
             .find(at)
             .filter(|e| usable(e))
             .or_else(|| under?.find(at).filter(|e| !e.origin.is_dirty() && usable(e)));
-        // A usable extent of the lower list ends where an extent of the upper list begins.
+        // End the piece at the next extent boundary in either list, because the source of the data
+        // may change there.
         let mut stop = end;
         for list in std::iter::once(top).chain(under) {
             let next = list.0[list.position(at)..].iter().find(|e| e.first() > at);
@@ -161,7 +167,7 @@ pub(crate) fn list_pieces(
                     tail = tail.min(valid_tail(stop - 1));
                 }
                 PieceSource::Device {
-                    offset: u64::from(e.location + a as u32) * BLOCK as u64,
+                    offset: u64::from(e.device_block + a as u32) * BLOCK as u64,
                     crcs: e.crcs[a..b].to_vec(),
                     tail_valid: tail,
                     dirty: !clean,

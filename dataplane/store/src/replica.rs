@@ -8,31 +8,35 @@
 
 use crate::error::{ControlError, WaitFor, WriteError};
 use crate::extent::{BlockRun, Extent, Origin};
-use crate::record::{CopyList, ENTRIES_MAX, Record};
+use crate::record::{COPY_WINDOW_ENTRIES_MAX, CopyList, Record};
 use crate::store::Store;
 use crate::types::*;
-use crate::write::{RECORD_PAGES, planned};
+use crate::write::{RECORD_PAGES_MAX, device_writes_for};
 use ebb_dataplane_protocol::control::WindowEntry;
 use ebb_dataplane_protocol::replica::{CopiedExtent, CopiedList, CopiedScope};
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The copy of a chunk: the blocks to read, each once, and the lists that refer to them.
+/// The plan for copying a chunk to another core: the device blocks to read, each once, and the
+/// extent lists that refer to them.
 #[derive(Debug)]
 pub struct ChunkCopy {
-    /// Device offset and checksum of each block. The lists refer to a block by its index here.
+    /// The device offset and checksum of each block to read. The extent lists refer to a block by
+    /// its index in this vector.
     pub blocks: Vec<(u64, u32)>,
-    /// The chunk's lists; the last one is marked as the last.
+    /// The chunk's extent lists: one per sealed write generation, then the current dirty extents,
+    /// whose list is marked as the last.
     pub lists: Vec<CopiedList>,
-    /// Release it when the blocks were read.
+    /// Keeps the blocks from being reused. Pass it to [`Store::release`] once the blocks are read.
     pub guard: ReadGuard,
 }
 
-/// Blocks that were allocated for a copy and belong to no list yet.
+/// Device blocks that are allocated for data copied from another core, and that no extent refers to
+/// yet.
 #[derive(Debug)]
 pub struct Staged {
     runs: Vec<BlockRun>,
-    /// Device writes that fill them.
+    /// The device writes that store the copied data in these blocks.
     pub writes: Vec<PlannedWrite>,
     index_bytes: u64,
 }
@@ -40,8 +44,8 @@ pub struct Staged {
 impl Store {
     // --- the source of a copy --------------------------------------------------------------------
 
-    /// Returns scopes of a group after `after`. Scans at most `budget` scopes of all groups, and
-    /// also returns where to continue; `None`: there are no more.
+    /// Lists the inodes that have an entry in a placement group, starting after `after`. Scans at
+    /// most `budget` entries of all groups. Also returns where to continue, or `None` at the end.
     pub fn scopes_of_group(
         &self,
         pg: PgId,
@@ -64,14 +68,16 @@ impl Store {
         (found, None)
     }
 
-    /// Whether everything appended for a scope is durable, and no write to it is in flight.
+    /// Whether an inode has no write in flight in a placement group, and all its appended records
+    /// are durable.
     pub fn is_quiet(&self, scope: Scope) -> bool {
         !self.pending_controls.contains_key(&scope)
             && !self.pending_writes.contains_key(&scope)
             && !self.writes.values().any(|w| w.scope == scope)
     }
 
-    /// State of a scope that stays when its chunks are gone.
+    /// Returns an inode's state in a placement group apart from its chunks, to be copied to another
+    /// core.
     pub fn scope_state(&self, scope: Scope) -> CopiedScope {
         let Some(i) = self.index.inodes.get(&scope) else {
             return CopiedScope { inode: scope.inode, ..CopiedScope::default() };
@@ -86,7 +92,8 @@ impl Store {
         }
     }
 
-    /// Chunks of a scope with dirty or pinned data, which only members of the group have.
+    /// Returns an inode's chunks in one placement group that have dirty or pinned data, which S3
+    /// doesn't have yet.
     pub fn unflushed_chunks(&self, scope: Scope) -> Vec<ChunkIndex> {
         let holds = |key: &crate::index::ChunkKey| {
             let c = &self.index.chunks[key];
@@ -95,7 +102,8 @@ impl Store {
         self.index.chunk_keys(scope).into_iter().filter(holds).map(|k| k.1).collect()
     }
 
-    /// Plans the copy of a chunk.
+    /// Lists the blocks and extents that must be sent to copy a chunk's unflushed data to another
+    /// core.
     pub fn plan_copy(&mut self, inode: InodeId, chunk: ChunkIndex) -> ChunkCopy {
         let mut number: BTreeMap<u32, u16> = BTreeMap::new();
         let mut blocks: Vec<(u64, u32)> = Vec::new();
@@ -106,7 +114,7 @@ impl Store {
                 for e in extents {
                     let Origin::Dirty(generation) = e.origin else { continue };
                     for (k, crc) in e.crcs.iter().enumerate() {
-                        let at = e.location + k as u32;
+                        let at = e.device_block + k as u32;
                         let staged = *number.entry(at).or_insert_with(|| {
                             blocks.push((u64::from(at) * BLOCK as u64, *crc));
                             (blocks.len() - 1) as u16
@@ -138,14 +146,15 @@ impl Store {
                 }
                 lists.push(CopiedList { inode, chunk, pin, extents: out, last: false });
             };
-            // Pins come before the current list: the seal is sent only after all of its pins.
+            // List the pinned extents before the current ones. The seal that they belong to is sent
+            // only after all of them.
             for p in &c.pins {
                 copied(Some(p.generation), &p.extents.0);
             }
             copied(None, &c.extents.0);
         }
-        // A chunk that was just flushed gets an empty list, because the target may hold other data
-        // for it.
+        // A chunk with no data left still gets an empty extent list, so that the receiving core
+        // drops whatever it has of the chunk.
         match lists.last_mut() {
             Some(list) => list.last = true,
             None => {
@@ -153,14 +162,15 @@ impl Store {
                 lists.push(CopiedList { inode, chunk, pin: None, extents, last: true });
             }
         }
-        ChunkCopy { blocks, lists, guard: self.guard() }
+        ChunkCopy { blocks, lists, guard: self.new_read_guard() }
     }
 
-    /// A page of a group's windows after `after`. The last one has fewer than [`WINDOW_PAGE`].
+    /// Returns up to [`WINDOW_PAGE`] of a placement group's deduplication entries, starting after
+    /// the session and sequence number `after`. Fewer entries mean that there are no more.
     pub fn window_page(&self, pg: PgId, after: Option<(SessionId, Sequence)>) -> Vec<WindowEntry> {
         let from = after.map_or(SessionId(0), |a| a.0);
         let entries = self.index.sessions.range(from..).flat_map(|(id, w)| {
-            w.applied.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.below))
+            w.applied_writes.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.answered_below))
         });
         let past = |e: &WindowEntry| after.is_none_or(|a| (e.session, e.sequence) > a);
         entries.filter(past).take(WINDOW_PAGE).collect()
@@ -168,26 +178,27 @@ impl Store {
 
     // --- the target of a copy --------------------------------------------------------------------
 
-    /// Allocates blocks for a copy. Pass them to [`Store::copy_list`] or [`Store::unstage`].
+    /// Allocates device blocks for data that is copied from another core. Pass the result to
+    /// [`Store::copy_list`], or free it with [`Store::unstage`].
     pub fn stage(&mut self, blocks: u32) -> Result<Staged, WriteError> {
         if blocks == 0 || blocks > CHUNK_BLOCKS {
             return Err(WriteError::Malformed("blocks to stage"));
         }
-        self.check_journal_capacity(RECORD_PAGES)?;
+        self.check_journal_room(RECORD_PAGES_MAX)?;
         let index_bytes = u64::from(blocks) * 24;
-        self.check_index_capacity(index_bytes, u64::from(blocks), blocks)?;
+        self.check_index_room(index_bytes, u64::from(blocks), blocks)?;
         self.ensure_free_blocks(blocks)?;
-        let runs = self.alloc.alloc(blocks).ok_or_else(|| self.no_space(blocks))?;
-        self.reserved_index += index_bytes;
-        Ok(Staged { writes: planned(&runs), runs, index_bytes })
+        let runs = self.alloc.alloc(blocks).ok_or_else(|| self.no_space_error(blocks))?;
+        self.reserved_index_bytes += index_bytes;
+        Ok(Staged { writes: device_writes_for(&runs), runs, index_bytes })
     }
 
-    /// Frees staged blocks that no appended list uses; none of their device I/O may be in flight.
-    /// `used`: numbers of the blocks that a list uses.
+    /// Frees the blocks that were allocated for an aborted copy, except those whose index is in
+    /// `used`, which a journal record refers to. No device I/O on the blocks may be in flight.
     pub fn unstage(&mut self, staged: Vec<Staged>, used: &BTreeSet<u16>) {
         let mut number = 0u16;
         for s in staged {
-            self.reserved_index -= s.index_bytes;
+            self.reserved_index_bytes -= s.index_bytes;
             for start in s.runs.iter().flat_map(|r| r.start..r.end()) {
                 if !used.contains(&number) {
                     self.alloc.release(BlockRun { start, blocks: 1 });
@@ -197,11 +208,12 @@ impl Store {
         }
     }
 
-    /// Replaces a list of a chunk by one over staged blocks (`crcs`: one per staged block). The
-    /// blocks still count as staged: the caller calls [`Store::staged_done`] after the last list.
+    /// Journals one extent list of a chunk that was copied from another core, replacing the chunk's
+    /// own list. The data is in the `staged` blocks, with one checksum each in `crcs`. After the
+    /// chunk's last list, the caller must call [`Store::staged_done`].
     ///
-    /// With the last list (`pins_left`: the chunk's remaining pins), `entries` replace the window
-    /// entries of the chunk, in the same record.
+    /// With the chunk's last list, `pins_left` names the write generations that stay pinned, and
+    /// `entries` replace the chunk's deduplication entries in the same journal record.
     pub fn copy_list(
         &mut self,
         list: &CopiedList,
@@ -232,7 +244,7 @@ impl Store {
                 let origin = Origin::Dirty(e.generation);
                 let block = (first + k as u32) as u16;
                 let crcs = [crc].into();
-                extents.push(Extent { first: block, tail, location, origin, crcs });
+                extents.push(Extent { first: block, tail, device_block: location, origin, crcs });
             }
         }
         let mut merged = crate::extent::ExtentList(extents);
@@ -245,26 +257,30 @@ impl Store {
             windows: pins_left.is_some().then_some(entries),
             pins_left,
         });
-        let fits = entries_of(&record) <= ENTRIES_MAX;
+        let fits = window_entry_count(&record) <= COPY_WINDOW_ENTRIES_MAX;
         let Some(pages) = self.journal.pages_of(&record).filter(|_| fits) else {
             return Err(ControlError::Malformed(
                 "more writes of a chunk than a record has room for",
             ));
         };
-        if !self.journal.has_capacity(crate::journal::Share::Data, self.reserved_pages + pages) {
+        if !self
+            .journal
+            .has_capacity(crate::journal::JournalQuota::Data, self.reserved_journal_pages + pages)
+        {
             return Err(ControlError::Wait(WaitFor::Journal));
         }
         if self.failed {
             return Err(ControlError::Failed);
         }
-        if self.journal.backlogged() {
+        if self.journal.is_backlogged() {
             return Err(ControlError::Wait(WaitFor::Backlog));
         }
         // The data of the staged blocks must be durable before the record.
         Ok(self.journal.append(record, Vec::new(), true, !list.extents.is_empty()))
     }
 
-    /// Drops the dirty data and pins of a chunk that the copy doesn't include.
+    /// Drops the dirty and pinned data of a chunk that the primary's copy doesn't include, and
+    /// replaces the chunk's deduplication entries with `entries`.
     pub fn copy_nothing(
         &mut self,
         inode: InodeId,
@@ -275,35 +291,37 @@ impl Store {
         self.copy_list(&list, &[], &[], Some(Vec::new()), entries)
     }
 
-    /// The newest mutation that was appended, of all groups.
+    /// Returns the ticket of the journal record that was appended last, in any placement group.
     pub fn newest(&self) -> Ticket {
-        self.journal.newest()
+        self.journal.newest_ticket()
     }
 
-    /// Whether a mutation took effect.
+    /// Whether the journal record with this ticket is durable and applied to the index.
     pub fn is_durable(&self, ticket: Ticket) -> bool {
-        ticket <= self.durable
+        ticket <= self.durable_ticket
     }
 
-    /// Ends the staging, after every list over these blocks was appended.
+    /// Releases the index space that was reserved for a copied chunk's blocks, once all of the
+    /// chunk's extent lists are appended.
     pub fn staged_done(&mut self, staged: Vec<Staged>) {
-        self.reserved_index -= staged.iter().map(|s| s.index_bytes).sum::<u64>();
+        self.reserved_index_bytes -= staged.iter().map(|s| s.index_bytes).sum::<u64>();
     }
 
-    /// Installs an inode's state in a group that stays when its chunks are gone.
+    /// Journals an inode's state in a placement group (minimum write generation, layout version,
+    /// seals) that was copied from another core.
     pub fn copy_scope(&mut self, pg: PgId, state: &CopiedScope) -> Result<Ticket, ControlError> {
         if state.seals.len() > SEALS_MAX || state.marks.len() > 16 {
             return Err(ControlError::Malformed("more seals or marks than a scope has"));
         }
         let (min_generation, layout) = (state.min_generation, state.layout);
-        self.control(Record::CopyScope { pg, state: state.clone() }, true, |h| {
+        self.append_control_record(Record::CopyScope { pg, state: state.clone() }, true, |h| {
             h.min_generation = min_generation;
             h.layout = layout;
         })
     }
 }
 
-fn entries_of(record: &Record) -> usize {
+fn window_entry_count(record: &Record) -> usize {
     match record {
         Record::CopyList(c) => c.windows.as_ref().map_or(0, Vec::len),
         _ => 0,

@@ -15,25 +15,26 @@ use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId, PgCount, crc32c};
 const MAGIC: u64 = u64::from_le_bytes(*b"EBBSUPER");
 const BODY_BYTES: usize = 136;
 /// The checksum is the block's last four bytes, in every version.
-const CRC_AT: usize = BLOCK - 4;
-const _: () = assert!(BODY_BYTES <= CRC_AT);
+const CRC_OFFSET: usize = BLOCK - 4;
+const _: () = assert!(BODY_BYTES <= CRC_OFFSET);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Superblock {
     pub(crate) geometry: Geometry,
     pub(crate) identity: Identity,
-    /// Number of the checkpoint; area = number % 2.
+    /// The sequence number of the live checkpoint, which is stored in checkpoint area `number % 2`.
     pub(crate) number: u64,
     /// Bytes of the checkpoint; always whole pages.
     pub(crate) checkpoint_bytes: u64,
-    /// Ring page of the first batch after the checkpoint.
+    /// The journal page at which replay starts: that of the first batch after the checkpoint.
     pub(crate) replay_page: u32,
-    /// Ring pages before `replay_page` that may hold live in-journal data.
+    /// Number of journal pages before `replay_page` that may still hold live file data.
     pub(crate) live_pages: u32,
-    /// Sequence of the first batch after the checkpoint.
+    /// The sequence number of the first journal batch after the checkpoint.
     pub(crate) replay_sequence: u64,
-    /// Header checksum of the batch before that one.
-    pub(crate) replay_previous: u32,
+    /// The header checksum of the last journal batch before the checkpoint, to which the first
+    /// replayed batch must be chained.
+    pub(crate) replay_previous_crc: u32,
 }
 
 impl Superblock {
@@ -55,15 +56,15 @@ impl Superblock {
         b.u32(self.replay_page);
         b.u32(self.live_pages);
         b.u64(self.replay_sequence);
-        b.u32(self.replay_previous);
+        b.u32(self.replay_previous_crc);
         b.u32(0);
         b.u64(0); // feature bits: none yet; an unknown one must be refused
         b.u64(0);
         assert_eq!(b.len(), BODY_BYTES, "the layout of docs/change/FORMAT.md");
         let mut out = AlignedBuf::zeroed(BLOCK);
         out[..BODY_BYTES].copy_from_slice(&b);
-        let crc = crc32c(&out[..CRC_AT]);
-        out[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c(&out[..CRC_OFFSET]);
+        out[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
@@ -72,18 +73,18 @@ impl Superblock {
         if r.u64() != Some(MAGIC) {
             return Copy::Absent;
         }
-        let Some(stored) = block.get(CRC_AT..BLOCK) else { return Copy::Damaged };
-        if crc32c(&block[..CRC_AT]).to_le_bytes() != *stored {
+        let Some(stored) = block.get(CRC_OFFSET..BLOCK) else { return Copy::Damaged };
+        if crc32c(&block[..CRC_OFFSET]).to_le_bytes() != *stored {
             return Copy::Damaged;
         }
-        match Self::fields(&mut r) {
+        match Self::decode_fields(&mut r) {
             Some(Ok(sb)) => Copy::Valid(sb),
             Some(Err(other)) => other,
             None => Copy::Damaged,
         }
     }
 
-    fn fields(r: &mut Reader<'_>) -> Option<Result<Self, Copy>> {
+    fn decode_fields(r: &mut Reader<'_>) -> Option<Result<Self, Copy>> {
         let version = r.u32()?;
         if version != FORMAT_VERSION {
             return Some(Err(Copy::OtherVersion(version)));
@@ -109,7 +110,7 @@ impl Superblock {
             replay_page: r.u32()?,
             live_pages: r.u32()?,
             replay_sequence: r.u64()?,
-            replay_previous: r.u32()?,
+            replay_previous_crc: r.u32()?,
         };
         let zero = r.u32()?;
         let features = r.u64()?;
@@ -129,19 +130,20 @@ impl Superblock {
     }
 }
 
-/// One copy, as read.
+/// The result of reading one of the four copies of the superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Copy {
     Absent,
     Damaged,
     OtherVersion(u32),
-    /// This version, but with unknown feature bits.
+    /// The superblock has this program's format version, but feature bits that it doesn't know.
     UnknownFeatures(u64),
     Valid(Superblock),
 }
 
-/// Chooses the highest number that two identical copies have.
-pub(crate) fn choose(copies: &[Copy]) -> Result<Superblock, OpenError> {
+/// Chooses the superblock with the highest checkpoint number of which two identical valid copies
+/// exist.
+pub(crate) fn choose_superblock(copies: &[Copy]) -> Result<Superblock, OpenError> {
     let valid: Vec<&Superblock> = copies
         .iter()
         .filter_map(|c| if let Copy::Valid(sb) = c { Some(sb) } else { None })
@@ -188,7 +190,7 @@ mod tests {
             replay_page: 7,
             live_pages: 3,
             replay_sequence: 9,
-            replay_previous: 10,
+            replay_previous_crc: 10,
         }
     }
 
@@ -206,12 +208,15 @@ mod tests {
     #[test]
     fn two_identical_copies_decide() {
         let v = |n| Copy::Valid(sb(n));
-        assert_eq!(choose(&[v(2), v(1), v(1), v(1)]).expect("old ones").number, 1);
-        assert_eq!(choose(&[v(2), v(2), Copy::Damaged, v(1)]).expect("new ones").number, 2);
+        assert_eq!(choose_superblock(&[v(2), v(1), v(1), v(1)]).expect("old ones").number, 1);
+        assert_eq!(
+            choose_superblock(&[v(2), v(2), Copy::Damaged, v(1)]).expect("new ones").number,
+            2
+        );
         assert!(matches!(
-            choose(&[v(2), Copy::Damaged, Copy::Damaged, v(1)]),
+            choose_superblock(&[v(2), Copy::Damaged, Copy::Damaged, v(1)]),
             Err(OpenError::Superblocks { valid: 2 })
         ));
-        assert!(matches!(choose(&[Copy::Absent; 4]), Err(OpenError::NotFormatted)));
+        assert!(matches!(choose_superblock(&[Copy::Absent; 4]), Err(OpenError::NotFormatted)));
     }
 }

@@ -1,4 +1,5 @@
-//! Replication of placement groups (PROTOCOL R41–R48): primary-backup, one stream per member.
+//! Replication of placement groups (PROTOCOL R41–R48): primary-backup, one replication stream per
+//! member.
 //!
 //! A write takes this path:
 //!
@@ -8,8 +9,8 @@
 //! 3. At the member, [`follow`] appends it in the same order, and replies when it is durable.
 //! 4. When all required members have replied, [`lead`] lets the primary answer the client.
 //!
-//! Each stream begins with a [`copy`], which brings the member up to date. [`full`] has both sides
-//! of the case that a member has no space.
+//! Each replication stream begins with a [`copy`], which brings the member up to date. [`full`] has
+//! both sides of the case that a member has no space.
 //!
 //! The cluster map names the members, and says which of them are in sync. This core only requests
 //! changes, in its report.
@@ -31,24 +32,27 @@ use ebb_dataplane_protocol::{CoreRef, PgId};
 use ebb_store::Store;
 use std::collections::VecDeque;
 
-/// The state of both sides.
+/// A core's replication state, both as a primary and as a backup.
 pub(crate) struct Replication<B> {
     pub(crate) terms: HashMap<PgId, lead::PrimaryTerm<B>>,
-    pub(crate) follows: HashMap<PgId, follow::Follow<B>>,
-    /// Requests that name a newer map than this core has, and all requests after them.
-    pub(crate) early: VecDeque<follow::Early<B>>,
-    /// Writes whose stream ended while their data was being written to the device.
-    pub(crate) orphans: Vec<follow::Item<B>>,
-    /// Copies in progress.
-    pub(crate) copies: Vec<copy::Copying<B>>,
-    /// Unanswered requests of streams, by core.
+    pub(crate) incoming_streams: HashMap<PgId, follow::IncomingStream<B>>,
+    /// Replication requests that wait for a newer cluster map, and all requests that arrived after
+    /// them.
+    pub(crate) awaiting_map: VecDeque<follow::MutationAwaitingMap<B>>,
+    /// Replicated writes whose stream ended while their data was being written to the device. Their
+    /// blocks are freed when that I/O completes.
+    pub(crate) orphaned_writes: Vec<follow::QueuedMutation<B>>,
+    /// The copies of placement groups that this core is sending to other members.
+    pub(crate) copies: Vec<copy::GroupCopy<B>>,
+    /// Number of unanswered replication requests to each other core.
     pub(crate) in_flight: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
-    pub(crate) silent: HashMap<CoreRef, lead::UnreachablePeer>,
-    /// The newest record of each group that this core appended in a role that it no longer has.
-    pub(crate) last: HashMap<PgId, ebb_store::Ticket>,
-    /// Tickets of mutations that other members must have too: the group, the primary term's id, and
-    /// the mutation's number.
+    pub(crate) unreachable: HashMap<CoreRef, lead::UnreachablePeer>,
+    /// For each placement group, the ticket of the newest journal record that this core appended in
+    /// an earlier replication stream or primary term.
+    pub(crate) last_tickets: HashMap<PgId, ebb_store::Ticket>,
+    /// Journal tickets of mutations that other members must have too: the placement group, the
+    /// primary term's id, and the mutation's number.
     pub(crate) shipped: HashMap<ebb_store::Ticket, (PgId, u64, u64)>,
 }
 
@@ -92,25 +96,26 @@ impl<B> Default for Replication<B> {
     fn default() -> Self {
         Self {
             terms: HashMap::default(),
-            follows: HashMap::default(),
-            early: VecDeque::new(),
-            orphans: Vec::new(),
+            incoming_streams: HashMap::default(),
+            awaiting_map: VecDeque::new(),
+            orphaned_writes: Vec::new(),
             copies: Vec::new(),
             in_flight: HashMap::default(),
-            silent: HashMap::default(),
-            last: HashMap::default(),
+            unreachable: HashMap::default(),
+            last_tickets: HashMap::default(),
             shipped: HashMap::default(),
         }
     }
 }
 
 impl<B> Replication<B> {
-    /// Whether there is work that no completion will start.
+    /// Whether replication has work that no I/O completion will trigger, so that the event loop
+    /// must poll.
     pub(crate) fn has_work(&self) -> bool {
         let broken = |l: &lead::PrimaryTerm<B>| l.members.values().any(|m| m.stream.is_none());
         !self.copies.is_empty()
-            || !self.early.is_empty()
-            || self.follows.values().any(follow::Follow::waits)
+            || !self.awaiting_map.is_empty()
+            || self.incoming_streams.values().any(follow::IncomingStream::has_waiting_mutation)
             || self.terms.values().any(broken)
     }
 }
