@@ -10,13 +10,14 @@ use std::io;
 use std::thread::available_parallelism;
 use tokio::runtime::{Builder, Runtime};
 
-/// The threads' niceness (nice(2), which on Linux applies to the calling thread). Beside a busy
-/// thread they get a quarter of the processor, which is enough to flush a thousand small files a
-/// second.
+/// The nice value of the background threads (nice(2), which on Linux applies to the calling
+/// thread). Beside a busy thread they get a quarter of the processor, which is enough to flush a
+/// thousand small files a second.
 const NICENESS: i32 = 5;
 const THREADS_MAX: usize = 4;
 
-/// The runtime of these threads. Dropping it stops them, whatever their tasks do.
+/// The Tokio runtime for low-priority background work. Dropping this value stops the runtime's
+/// threads without waiting for their tasks.
 #[derive(Debug)]
 pub(crate) struct Background(Option<Runtime>);
 
@@ -26,7 +27,7 @@ impl Background {
         let runtime = Builder::new_multi_thread()
             .worker_threads((cores / 2).clamp(1, THREADS_MAX))
             .thread_name("background")
-            // If this fails, the threads have normal priority.
+            // An error of `nice` is ignored: the thread then runs at normal priority.
             .on_thread_start(|| {
                 let _ = nice(NICENESS);
             })

@@ -17,10 +17,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The name under which the status reports [`Counts::upload_steps`].
+/// The name under which the cluster status reports the counter [`Counts::upload_steps`].
 pub(crate) const UPLOAD_STEPS: &str = "upload_steps";
 
-/// Counters of this process.
+/// The event counters of one metadata shard in this process, for the cluster status and metrics.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) queries: AtomicU64,
@@ -52,7 +52,7 @@ pub(crate) fn count(counter: &AtomicU64) {
 }
 
 impl Counts {
-    /// Name and value of each counter.
+    /// Returns each counter's reported name and present value.
     pub(crate) fn named(&self) -> Vec<(String, u64)> {
         let get = |name: &str, c: &AtomicU64| (name.to_owned(), c.load(Ordering::Relaxed));
         vec![
@@ -87,26 +87,28 @@ impl Counts {
 pub(crate) struct Wakes {
     pub(crate) flush: Notify,
     pub(crate) notices: Notify,
-    /// Every primary acknowledged some notices. Wakes all tasks that wait for acknowledgements.
+    /// Signalled when every primary has acknowledged more notices (the leader's instructions to
+    /// data nodes, such as to truncate a file). Wakes all tasks that wait for acknowledgements.
     pub(crate) acked: Notify,
     pub(crate) keys: Notify,
     pub(crate) moves: Notify,
     pub(crate) groups: Notify,
-    /// A primary has a request about its group's members.
+    /// Signalled when a primary asks to change the members of its placement group.
     pub(crate) members: Notify,
     pub(crate) owner: Notify,
-    /// The user table has changed.
+    /// Signalled when the user table has changed.
     pub(crate) user_table: Notify,
-    /// A user may have lost a right.
+    /// Signalled when a user may have lost an access right.
     pub(crate) rights: Notify,
-    /// A command was applied, and may have left work for the loops. `run_loop_waker` finds out for
-    /// which.
+    /// Signalled when a Raft command was applied, which may have made work for the leader's
+    /// background loops. `run_loop_waker` finds out which loops have work, and wakes them.
     pub(crate) applied: Notify,
-    /// A lock ended. Wakes all tasks that wait for a lock.
+    /// Signalled when a file lock was released. Wakes all tasks that wait for a file lock.
     pub(crate) unlocked: Notify,
-    /// A file lost its last name while a session may have it open under a lease (R59).
+    /// Signalled when a file lost its last name while a session may have the file open under a
+    /// lease (R59).
     pub(crate) open_leases: Notify,
-    /// There is a message for another metadata shard.
+    /// Signalled when a message waits to be sent to another metadata shard.
     pub(crate) transfers: Notify,
 }
 
@@ -115,14 +117,16 @@ pub(crate) struct Wakes {
 pub(crate) struct Stop(pub(crate) CancellationToken);
 
 impl Stop {
-    /// Sleeps. Returns `true` if the loop must end.
+    /// Sleeps for `pause`. Returns `true` if the calling loop must end, because this voter no
+    /// longer leads.
     pub(crate) async fn sleep(&self, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
             () = tokio::time::sleep(pause) => self.0.is_cancelled(),
         }
     }
-    /// Sleeps until woken. Returns `true` if the loop must end.
+    /// Sleeps until `wake` is signalled, or for `pause` at most. Returns `true` if the calling loop
+    /// must end, because this voter no longer leads.
     pub(crate) async fn wait(&self, wake: &Notify, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
@@ -130,13 +134,13 @@ impl Stop {
             () = tokio::time::sleep(pause) => self.0.is_cancelled(),
         }
     }
-    /// Whether the loop must end.
+    /// Whether the leader's loops have been told to end.
     pub(crate) fn is_set(&self) -> bool {
         self.0.is_cancelled()
     }
 }
 
-/// The error that a client gets for a failed proposal.
+/// Converts the failure to commit a Raft command into the error that the client gets.
 pub(crate) fn fs_error(e: ProposeError) -> FsError {
     match e {
         ProposeError::NotLeader(hint) => FsError::NotLeader(hint),
@@ -145,13 +149,13 @@ pub(crate) fn fs_error(e: ProposeError) -> FsError {
     }
 }
 
-/// An error that makes the caller retry after half a second.
+/// Returns an error that tells the client to retry after half a second.
 pub(crate) fn again(why: &str) -> FsError {
     FsError::Again { retry_after_ms: 500, why: why.to_owned() }
 }
 
-/// The state that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of them dereferences to
-/// it.
+/// The state of one metadata shard that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of
+/// those four types dereferences to this struct.
 pub(crate) struct Base {
     pub(crate) config: MetaConfig,
     pub(crate) cluster: ClusterId,
@@ -166,15 +170,16 @@ pub(crate) struct Base {
 }
 
 impl Base {
-    /// Commits a command and wakes the loops that may have to act on it.
+    /// Commits a command through Raft, and wakes the leader's loops that may have new work.
     pub(crate) async fn submit(&self, command: Command) -> FsResult<CommandReply> {
         let reply = self.voter.submit(command).await.map_err(fs_error)?;
         self.wakes.applied.notify_one();
         Ok(reply)
     }
 
-    /// Commits a command that the server itself has made, and turns a refusal into an error. A
-    /// refusal means a bug, or a race after which the caller retries.
+    /// Commits a command that comes from the server itself, not from a client. If the state machine
+    /// refuses the command, returns `FsError::Invalid`: that means a bug, or a race after which the
+    /// caller retries.
     pub(crate) async fn submit_internal(&self, command: Command) -> FsResult<CommandReply> {
         match self.submit(command).await? {
             CommandReply::Refused(why) => Err(FsError::Invalid(why)),
@@ -182,7 +187,7 @@ impl Base {
         }
     }
 
-    /// The cluster map as applied on this server.
+    /// Returns the cluster map from this server's state machine, which may lag behind the Raft log.
     pub(crate) fn map(&self) -> FsResult<ClusterMap> {
         self.voter.peek(|_, r| r.map()).map_err(fs_error)?
     }

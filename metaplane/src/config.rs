@@ -16,76 +16,85 @@ use std::time::Duration;
 /// Decides the next admin calls for the data nodes. A pure function of the cluster's status.
 pub type Planner = fn(&ClusterStatus) -> Vec<AdminCall>;
 
-/// The least memory limit for each metadata shard of a server. A quarter is for the cache.
+/// Minimum memory in bytes that a server needs for each of its metadata shards. A quarter of a
+/// shard's memory is for the cache of its state store.
 const SHARD_BYTES_MIN: u64 = 256 << 20;
 
 /// The configuration of one metadata server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaConfig {
-    /// The directory of the log, the state and the snapshots.
+    /// The directory of the Raft log, the state store and the snapshots.
     pub dir: PathBuf,
     /// host:port to listen on; port 0 takes a free one.
     pub listen: String,
     /// host:port at which others reach this server. Default: the address it listens on.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// This voter's id.
+    /// The id of this server's voter in the Raft group.
     #[serde(default = "one")]
     pub node_id: u64,
-    /// The voters that found the Raft group, id to host:port. Empty: only this server. Only a new
-    /// group uses this setting: afterwards its membership is in its log.
+    /// The voters that form the initial Raft group, as a map from id to host:port. Empty means only
+    /// this server. Only a new Raft group uses this setting: afterwards the membership is in the
+    /// Raft log.
     #[serde(default)]
     pub members: BTreeMap<String, String>,
-    /// This voter joins an existing group (`ebb meta add`) and founds none.
+    /// If set, this voter joins an existing Raft group (`ebb meta add`) instead of creating a new
+    /// one.
     #[serde(default)]
     pub join: bool,
-    /// In place of `node_id`, `members` and `join`: host:port of all metadata servers, in the same
-    /// order everywhere. A server with an empty directory then replaces the voter at its address.
+    /// The host:port of all metadata servers, in the same order on every server. This is an
+    /// alternative to `node_id`, `members` and `join`. A server with an empty directory then
+    /// replaces the voter at its address.
     #[serde(default)]
     pub servers: Vec<String>,
-    /// The cluster's id, 32 hexadecimal digits. Empty: the id that belongs to the key.
+    /// The cluster's id, 32 hexadecimal digits. If empty, the id is derived from the cluster key.
     #[serde(default)]
     pub cluster: String,
     /// The file with the cluster key.
     pub key_file: PathBuf,
-    /// Metadata shards, each a Raft group of its own. Fixed when the cluster is formatted.
+    /// The number of metadata shards, each a Raft group of its own. Fixed when the cluster is
+    /// formatted.
     #[serde(default = "one_shard")]
     pub shards: u8,
-    /// Voters of each metadata shard, if there are several shards: these are spread evenly over the
-    /// members. 0: all members vote in all shards. Must be the same on every server.
+    /// The number of voters of each metadata shard, if there are several shards. The voters are
+    /// spread evenly over the servers in `members`. With 0, all servers vote in all shards. Must be
+    /// the same on every server.
     #[serde(default)]
     pub voters: u8,
     /// The metadata shard that this copy of the configuration is for.
     #[serde(skip)]
     pub shard: u8,
-    /// Placement groups. Fixed when the cluster is formatted.
+    /// The number of placement groups. Fixed when the cluster is formatted.
     #[serde(default = "pg_count_default")]
     pub pg_count: u16,
-    /// Members of each placement group. Each has a copy of the dirty data, on a node of its own.
+    /// The number of members of each placement group. Each member is on a different data node, and
+    /// has a copy of the group's dirty data.
     #[serde(default = "one_copy")]
     pub replicas: u8,
-    /// With fewer in-sync members than this, a group refuses writes.
+    /// A placement group with fewer in-sync members than this refuses writes.
     #[serde(default = "one_copy")]
     pub min_in_sync: u8,
-    /// Data nodes of a new cluster that runs without a controller: the leader itself then adds and
-    /// removes nodes that register. 0: a controller does that (`ebb up`).
+    /// The number of data nodes of a new cluster that runs without a controller. The leader itself
+    /// then adds and removes the nodes that register. With 0, a controller does that (`ebb up`).
     #[serde(default)]
     pub nodes: u32,
-    /// The planner that the leader uses for that.
+    /// The function with which the leader decides to add or remove data nodes, in a cluster without
+    /// a controller.
     #[serde(skip)]
     pub planner: Option<Planner>,
     /// Take ownership of a bucket even if its last cluster was not shut down.
     #[serde(default)]
     pub steal_bucket: bool,
-    /// Use the size and time of S3's listing, and send no HEAD for attributes. A directory can
-    /// override this (R108).
+    /// If set, files get their size and time from S3's listing, and no HEAD is sent for their
+    /// attributes. A directory can override this (R108).
     #[serde(default)]
     pub listing_is_enough: bool,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<std::net::SocketAddr>,
-    /// A file that is written when the server serves: its address and process id, as JSON.
+    /// The path of a file that the server writes once it is ready for requests. The file has the
+    /// server's address and process id, as JSON.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
     /// How long the server waits at its start for an S3 that is unavailable, in seconds.
@@ -94,18 +103,18 @@ pub struct MetaConfig {
     /// Bytes of the state store's cache.
     #[serde(default = "cache_default")]
     pub cache_bytes: usize,
-    /// Least bytes of log between two snapshots. If the last snapshot is larger, its size is the
-    /// limit.
+    /// Minimum number of bytes appended to the Raft log between two snapshots. If the last snapshot
+    /// is larger than this, the snapshot's size applies instead.
     #[serde(default = "snapshot_default")]
     pub snapshot_log_bytes: u64,
-    /// Durations.
+    /// The server's intervals and timeouts.
     #[serde(default)]
     pub timings: Timings,
-    /// The bucket.
+    /// The S3 bucket that backs the file system, and how to reach it.
     pub bucket: BucketConfig,
 }
 
-/// Durations, all in milliseconds.
+/// The intervals and timeouts of a metadata server, all in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timings {
@@ -114,11 +123,12 @@ pub struct Timings {
     /// A file that is still open for writing, or keeps changing, is flushed after this time at the
     /// latest.
     pub flush_after_max_ms: u64,
-    /// Greatest age of the last comparison with the bucket, for metadata in use. Mounts add 1 s.
+    /// Maximum age of the last check for other programs' changes in the bucket, for metadata that
+    /// clients use. The cache of a mount adds up to 1 s.
     pub outside_ms: u64,
-    /// Time between two usage scans of the data nodes, for the bill.
+    /// Time between two scans of the data nodes' storage usage, which is the basis for billing.
     pub usage_scan_ms: u64,
-    /// A data node's lease, counted from when it sent the heartbeat.
+    /// The duration of a data node's lease, counted from when the node sent its heartbeat.
     pub lease_ms: u64,
     /// Pause of the leader's loops when nothing wakes them.
     pub tick_ms: u64,
@@ -149,7 +159,7 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// The pause of the leader's loops.
+    /// Returns how long the leader's background loops sleep when nothing wakes them.
     pub fn tick(&self) -> Duration {
         Duration::from_millis(self.tick_ms.max(10))
     }
@@ -178,7 +188,7 @@ fn snapshot_default() -> u64 {
 }
 
 impl MetaConfig {
-    /// A configuration with defaults for everything else.
+    /// Creates a configuration from the required settings. All other settings get their defaults.
     pub fn new(
         dir: impl Into<PathBuf>,
         listen: impl Into<String>,
@@ -216,7 +226,7 @@ impl MetaConfig {
         }
     }
 
-    /// The voter's part of the configuration.
+    /// Returns the settings that the Raft voter needs.
     pub(crate) fn voter(&self) -> VoterConfig {
         VoterConfig {
             dir: self.dir.clone(),
@@ -229,8 +239,8 @@ impl MetaConfig {
         }
     }
 
-    /// The configuration of one metadata shard's voter. The other shards' directories are inside
-    /// that of the first one.
+    /// Returns the configuration for one metadata shard of this server. Shard 0 uses `dir` itself;
+    /// each other shard uses `dir/shards/<number>`.
     pub(crate) fn of_shard(&self, shard: u8) -> Self {
         let dir = match shard {
             0 => self.dir.clone(),
@@ -244,7 +254,8 @@ impl MetaConfig {
             if founders.contains(&self.node_id) {
                 own.members.retain(|id, _| founders.contains(&number(id)));
             } else {
-                // Other servers found this shard. This one may join it later.
+                // This server isn't among the shard's initial voters, so it must not create the
+                // shard's Raft group. It may join the group later.
                 own.join = true;
             }
         }
@@ -282,14 +293,15 @@ impl MetaConfig {
             .ok_or_else(|| MetaError::Config("cluster: 32 hexadecimal digits, not zero".into()))
     }
 
-    /// The cluster key from its file.
+    /// Reads the cluster key from `key_file`.
     pub fn key(&self) -> Result<ClusterKey, MetaError> {
         let failed = |why: String| MetaError::Key { path: self.key_file.clone(), why };
         let text = std::fs::read_to_string(&self.key_file).map_err(|e| failed(e.to_string()))?;
         ClusterKey::from_hex(&text).map_err(|e| failed(e.to_string()))
     }
 
-    /// Checks rules that serde can't check.
+    /// Checks the ranges of the settings and their consistency, which deserialization doesn't
+    /// check.
     pub fn validate(&self) -> Result<(), MetaError> {
         self.cluster_id()?;
         self.bucket.validate().map_err(MetaError::Config)?;

@@ -1,10 +1,11 @@
-//! Free space on the disk that has the log and the state.
+//! Watches the free space on the disk that has the Raft log and the state store.
 //!
 //! A voter that can't write its log stops. If a majority stops, the whole cluster does, not only
-//! the client that filled the disk. So the leader keeps a reserve. While less is free, new names
-//! are refused (ENOSPC, in `prepare` and where the bucket is listed). All else continues: writes to
-//! existing files, removals, renames, flushes. Each voter meanwhile gives back the space that its
-//! log, snapshot and state don't need (`ebb_voter::raft::compaction`).
+//! the client that filled the disk. So the leader keeps a reserve of free space. While less than
+//! the reserve is free, new names are refused (ENOSPC, in `prepare` and where the bucket is
+//! listed). All else continues: writes to existing files, removals, renames, flushes. Each voter
+//! meanwhile gives back the space that its log, snapshot and state don't need
+//! (`ebb_voter::raft::compaction`).
 
 use crate::base::Base;
 use ebb_dataplane_protocol::disk::reserve_bytes;
@@ -15,10 +16,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Longest pause between two checks.
+/// Maximum time between two checks of the free disk space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A request checks at once if the log has grown by this many bytes since the last check. Clients
-/// with small files could write the whole reserve in a second.
+/// A request checks the free disk space at once if the Raft log has grown by this many bytes since
+/// the last check. Otherwise clients with small files could fill the whole reserve between two
+/// periodic checks.
 const EVERY_LOG_BYTES: u64 = 4 << 20;
 
 /// The free space on the disk, as of the last check.
@@ -26,18 +28,20 @@ const EVERY_LOG_BYTES: u64 = 4 << 20;
 pub(crate) struct DiskSpace {
     short: AtomicBool,
     free: AtomicU64,
-    /// The bytes that had been appended to the log at that check.
+    /// The total number of bytes that had been appended to the Raft log at the last check of the
+    /// free space.
     appended: AtomicU64,
 }
 
 impl DiskSpace {
-    /// Records the free bytes of a disk. Returns `Some` if the shortage began or ended.
+    /// Records the disk's free bytes. Returns `Some(true)` if a shortage of space has just begun,
+    /// `Some(false)` if it has just ended, and otherwise `None`.
     fn note(&self, free: u64, total: u64) -> Option<bool> {
         self.free.store(free, Ordering::Relaxed);
         let reserve = reserve_bytes(total);
         let was = self.short.load(Ordering::Relaxed);
-        // Hysteresis: the shortage ends only above the reserve, so that one removed file doesn't
-        // end it.
+        // Hysteresis: a shortage ends only when an eighth more than the reserve is free, so that
+        // the state doesn't flap with each removed file.
         let short = free < if was { reserve + reserve / 8 } else { reserve };
         self.short.store(short, Ordering::Relaxed);
         (short != was).then_some(short)
@@ -53,7 +57,7 @@ impl DiskSpace {
 }
 
 impl Base {
-    /// Checks the disk periodically until `stop`.
+    /// Checks the free disk space periodically, until `stop` is cancelled.
     pub(crate) async fn watch_disk_space(self: Arc<Self>, stop: CancellationToken) {
         loop {
             self.check_disk_space();
@@ -81,12 +85,13 @@ impl Base {
         )
     }
 
-    /// The warning for `ebb status`, if space is short.
+    /// Returns the warning for `ebb status` if the metadata disk is nearly full.
     pub(crate) fn disk_space_warning(&self) -> Option<String> {
         self.disk_space.is_short().then(|| self.low_space_text())
     }
 
-    /// Refuses an operation that would make the namespace grow, if space is short.
+    /// Fails with `NoSpace` if the metadata disk is nearly full. Called before each operation that
+    /// adds names.
     pub(crate) fn check_may_grow(&self) -> FsResult<()> {
         let checked = self.disk_space.appended.load(Ordering::Relaxed);
         if self.voter.log.appended_bytes().abs_diff(checked) >= EVERY_LOG_BYTES {

@@ -5,7 +5,7 @@ use ebb_voter::VoterError;
 use std::io;
 use std::path::PathBuf;
 
-/// Why the server ended.
+/// The reason why the metadata server failed to start, or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     /// The configuration is invalid.
@@ -14,41 +14,41 @@ pub enum MetaError {
     /// The key file is missing or has no valid key.
     #[error("cluster key file {}: {why}", path.display())]
     Key {
-        /// The file.
+        /// The path of the key file.
         path: PathBuf,
-        /// The reason.
+        /// Why the key couldn't be read.
         why: String,
     },
     /// An I/O error on a directory or file of this server.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The path.
+        /// The file or directory that couldn't be accessed.
         path: PathBuf,
-        /// The error.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The system allows no more threads.
     #[error("cannot start threads: {0}; see `ulimit -u` and the limits of the control group")]
     Threads(io::Error),
-    /// Another process uses the directory.
+    /// Another metadata server has locked the data directory.
     #[error("{} is used by another metadata server; stop that one, or choose another directory", .0.display())]
     Locked(PathBuf),
     /// The server can't listen on its port.
     #[error("cannot listen on {address}: {source}; is another server running there?")]
     Listen {
-        /// host:port
+        /// The host:port on which the server tried to listen.
         address: String,
-        /// The error.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The bucket is missing.
+    /// The configured bucket doesn't exist.
     #[error(
         "the bucket '{bucket}' does not exist at {endpoint}: create it, or give another with --bucket"
     )]
     NoBucket {
-        /// The bucket.
+        /// The name of the missing bucket.
         bucket: String,
-        /// The S3 endpoint.
+        /// The S3 endpoint that was asked.
         endpoint: String,
     },
     /// S3 refuses this server's credentials.
@@ -58,9 +58,9 @@ pub enum MetaError {
          with `ebb up --read-only`"
     )]
     Denied {
-        /// The bucket.
+        /// The name of the bucket.
         bucket: String,
-        /// The S3 endpoint.
+        /// The S3 endpoint that refused access.
         endpoint: String,
         /// The text of S3's error.
         why: String,
@@ -68,24 +68,24 @@ pub enum MetaError {
     /// The port for metrics can't be opened.
     #[error(transparent)]
     Metrics(#[from] ebb_http::metrics::ListenError),
-    /// S3 refuses a request of the start, and would refuse it again.
+    /// S3 refuses a request that the server needs in order to start, and a retry wouldn't help.
     #[error("S3 at {endpoint} can't be used for the bucket '{bucket}': {why}")]
     Refused {
-        /// The bucket.
+        /// The name of the bucket.
         bucket: String,
-        /// The S3 endpoint.
+        /// The S3 endpoint that refused the request.
         endpoint: String,
-        /// S3's error, and what to do.
+        /// The text of S3's error, with advice on how to fix the cause.
         why: String,
     },
     /// S3 was unavailable for too long.
     #[error("S3 at {endpoint} does not answer ({why}); tried for {seconds} s")]
     S3Down {
-        /// The S3 endpoint.
+        /// The S3 endpoint that didn't answer.
         endpoint: String,
-        /// The last failure.
+        /// The error of the last request to S3.
         why: String,
-        /// How long the server tried.
+        /// For how many seconds the server tried to reach S3.
         seconds: u64,
     },
     /// Another cluster owns the bucket.
@@ -96,14 +96,15 @@ pub enum MetaError {
          flushed is lost)"
     )]
     Owned {
-        /// The bucket.
+        /// The name of the bucket.
         bucket: String,
-        /// The cluster that owns it.
+        /// The id of the cluster that owns the bucket.
         owner: String,
-        /// When that cluster last renewed its ownership.
+        /// How long ago, and on which host, the owning cluster last renewed its ownership.
         age: String,
     },
-    /// This cluster owns the bucket, but through another group of voters.
+    /// This cluster owns the bucket, but another Raft group took it: this server lacks that group's
+    /// state.
     #[error(
         "the bucket '{bucket}' belongs to this cluster, but {} lacks the metadata servers' state: was the \
          directory emptied? If other metadata servers still run, replace this one (`ebb meta replace`). If all are lost, \
@@ -111,17 +112,17 @@ pub enum MetaError {
         dir.display()
     )]
     LostGroup {
-        /// The bucket.
+        /// The name of the bucket.
         bucket: String,
-        /// The empty directory.
+        /// This server's data directory, which has no state.
         dir: PathBuf,
     },
-    /// The directory belongs to another cluster than the configured one.
+    /// The data directory has the state of another cluster than the configured one.
     #[error("{} holds the state of cluster {found}, not of {wanted}", dir.display())]
     OtherCluster {
-        /// The directory.
+        /// This server's data directory.
         dir: PathBuf,
-        /// The cluster that it belongs to.
+        /// The cluster whose state is in the directory.
         found: String,
         /// The configured cluster.
         wanted: String,
@@ -135,12 +136,13 @@ pub enum MetaError {
 }
 
 impl MetaError {
-    /// An I/O error on a path.
+    /// Wraps an I/O error with the path of the file or directory that it concerns.
     pub fn io(path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io { path: path.into(), source }
     }
 
-    /// The fatal error that an S3 failure at the start means. `None`: a retry may succeed.
+    /// Converts an S3 error during the server's start into a fatal error. Returns `None` if a retry
+    /// may succeed.
     pub(crate) fn of_s3(e: &S3Error, bucket: &ebb_bucket::BucketConfig) -> Option<Self> {
         let endpoint = endpoint(bucket);
         let bucket = bucket.bucket.clone();
@@ -155,7 +157,8 @@ impl MetaError {
         }
     }
 
-    /// The error for a request of the probe that S3 refused, although the bucket can be listed.
+    /// Builds the error for the case that S3 refused a request of the startup probe, although the
+    /// bucket can be listed. The text says which option to check.
     pub(crate) fn of_probe(e: &S3Error, bucket: &ebb_bucket::BucketConfig) -> Self {
         let advice = match (e.kind, e.op.is_mutation()) {
             (ErrorKind::Denied, true) => {

@@ -1,4 +1,5 @@
-//! The metrics and the readiness of a metadata server. The leader also shows the whole cluster.
+//! Reports the metrics and the readiness of a metadata server. The leader also reports metrics of
+//! the whole cluster.
 
 use crate::service::Service;
 use ebb_http::metrics::{BoxFuture, ClusterStats, MetricSet, MetricsSource, Value};
@@ -8,13 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub(crate) struct ServerMetrics {
-    /// Indexed by the number of the metadata shard, like `leaders`.
+    /// The service of each metadata shard, indexed by the shard's number, as `leaders` is.
     shards: Vec<Arc<Service>>,
     leaders: Vec<LeaderClient>,
 }
 
 impl ServerMetrics {
-    /// `servers`: the addresses of the metadata servers, as known at the start.
+    /// Creates the source of a server's metrics. `servers` has the addresses of the metadata
+    /// servers, as known at the start.
     pub(crate) fn new(shards: &[Arc<Service>], servers: &[String], identity: &Identity) -> Self {
         let leader = |service: &Arc<Service>| {
             let identity = Identity { lane: u32::from(service.shard.own), ..identity.clone() };
@@ -52,7 +54,8 @@ impl MetricsSource for ServerMetrics {
             .is(first.port.refused_handshakes.load(Ordering::Relaxed));
     }
 
-    /// A follower can't know how far behind it is, so it asks the leader of each shard.
+    /// Reports whether this server's voters have caught up. A follower can't know how far behind it
+    /// is, so this asks the leader of each metadata shard.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
             let asked = self.leaders.iter().map(ebb_http::metrics::voters);

@@ -1,8 +1,8 @@
 //! Lets a voter choose its own id (`servers` in the configuration, PROTOCOL R137).
 //!
-//! A founder's id is its position in the list. A server whose directory the group doesn't know
-//! takes a higher id with the same last digit, and has the leader replace the old voter at its
-//! address. The group's safety depends only on the directory's random name
+//! An initial voter's id is its position in `servers`. A server whose data directory the Raft group
+//! doesn't know takes a higher id with the same last digit, and has the leader replace the old
+//! voter at its address. The Raft group's safety depends only on the directory's random name
 //! (`ebb_voter::raft::identity`), so a wrong guess here costs no more than a restart.
 
 use crate::config::MetaConfig;
@@ -19,7 +19,8 @@ use std::time::Duration;
 
 /// The ids of successive voters at one address differ by a multiple of this.
 const STEP: u64 = 10;
-/// Time limit of a call. The other voters may first have to elect a leader.
+/// The timeout of a call to the Raft leader. It is long, because the other voters may first have to
+/// elect a leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -30,7 +31,8 @@ async fn voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
     }
 }
 
-/// Sets `node_id`, `members` and `join` from `servers` and the directory.
+/// Chooses this server's voter id: sets `node_id`, `members` and `join` in the configuration, from
+/// `servers` and from the identity stored in the data directory.
 pub(crate) async fn choose(config: &mut MetaConfig, identity: &Identity) -> Result<(), MetaError> {
     if config.servers.is_empty() {
         return Ok(());
@@ -66,8 +68,8 @@ pub(crate) async fn choose(config: &mut MetaConfig, identity: &Identity) -> Resu
     Ok(())
 }
 
-/// Has the leader remove older voters at this server's address, and add this server. Returns when
-/// it is the only voter there.
+/// Asks the leader to remove older voters at this server's address, and to add this server to the
+/// Raft group. Returns when this server is the only voter at its address.
 pub(crate) async fn join_group(leader: LeaderClient, id: u64, address: String) {
     loop {
         if let Some(voters) = voters(&leader).await {

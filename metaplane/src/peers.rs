@@ -11,21 +11,23 @@ use std::time::Duration;
 
 /// The timeout of a call to another metadata shard's leader. It is longer than an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of the call that fetches the records of a rename. 2 MiB take some seconds on a slow
-/// link.
+/// The timeout of the call that fetches the records of a rename from another metadata shard. The
+/// records may have 2 MiB, which take some seconds on a slow link.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout of calls that upload files or wait for a new voter.
+/// The timeout of slow calls to another metadata shard, such as those that upload files or wait for
+/// a new voter.
 const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The timeout of a call that a client waits for. It is short, because the client can ask other
 /// servers itself.
 const CLIENT_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The leaders of all metadata shards, by their number.
+/// An RPC client for the leader of each metadata shard, indexed by the shard's number.
 pub(crate) struct Peers(Vec<LeaderClient>);
 
 impl Peers {
-    /// `addresses` are those of the voters, as known at the start.
+    /// Creates the clients for all metadata shards. `addresses` has the voters' addresses, as known
+    /// at the start.
     pub(crate) fn new(shard: Shard, addresses: &[String], identity: &Identity) -> Self {
         let client = |shard| {
             let identity =
@@ -35,12 +37,13 @@ impl Peers {
         Self(if shard.has_others() { (0..shard.count).map(client).collect() } else { Vec::new() })
     }
 
-    /// The servers that may have the shard.
+    /// Returns the known addresses of the servers that may have a voter of the metadata shard.
     pub(crate) fn addresses(&self, shard: u8) -> Vec<String> {
         self.0.get(usize::from(shard)).map(LeaderClient::known_addresses).unwrap_or_default()
     }
 
-    /// The address of the shard's leader.
+    /// Finds the address of a metadata shard's leader by calling it. Returns `None` if no leader
+    /// answers in time.
     pub(crate) async fn leader(&self, shard: u8) -> Option<String> {
         let peer = self.0.get(usize::from(shard))?;
         peer.call(&Request::Shard(ShardCall::Sequence), CLIENT_CALL_TIMEOUT).await.ok()?;
@@ -89,7 +92,8 @@ impl Base {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// The other shard that has an inode. `None`: this one has it.
+    /// Returns the number of the metadata shard that has an inode, if that is another shard.
+    /// Otherwise returns `None`.
     pub(crate) fn shard_of(&self, inode: InodeId) -> Option<u8> {
         if !self.shard.has_others() {
             return None;

@@ -8,13 +8,14 @@ use ebb_bucket::S3Error;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Failures in a row that open the breaker.
+/// The number of consecutive failed S3 calls that open the circuit breaker.
 const FAILURES_TO_OPEN: u32 = 3;
 /// A request without a reply for this long counts as a failure, though the reply may still come.
 const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// If S3's last reply is younger than this, a timeout means that S3 is busy, not that it is down.
 const BUSY_WINDOW: Duration = Duration::from_millis(500);
-/// How long the breaker stays open before it lets one call through.
+/// How long the open circuit breaker blocks optional S3 calls before it lets one trial call
+/// through.
 const OPEN_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -25,7 +26,8 @@ struct BreakerState {
     answered: Option<Instant>,
 }
 
-/// The circuit breaker.
+/// A circuit breaker that tracks whether S3 answers, so that clients don't wait for optional S3
+/// calls during an outage.
 #[derive(Debug, Default)]
 pub(crate) struct S3Health(Mutex<BreakerState>);
 
@@ -47,7 +49,8 @@ impl S3Health {
         }
     }
 
-    /// Whether a client may wait for an optional call: the last calls succeeded.
+    /// Whether a client may be made to wait for an optional S3 call. That is so while the circuit
+    /// breaker is closed.
     pub(crate) fn may_wait(&self) -> bool {
         self.state().open_until.is_none()
     }
@@ -66,7 +69,7 @@ impl S3Health {
         self.failed(why);
     }
 
-    /// Records a call that failed.
+    /// Records a failed S3 call, and opens the circuit breaker after several failures in a row.
     pub(crate) fn failed(&self, why: &str) {
         let mut s = self.state();
         s.failures = s.failures.saturating_add(1);
@@ -79,7 +82,7 @@ impl S3Health {
         }
     }
 
-    /// Records a call that S3 replied to.
+    /// Records that S3 has replied to a call, which closes the circuit breaker.
     pub(crate) fn answered(&self) {
         let mut s = self.state();
         if s.open_until.take().is_some() {
@@ -101,7 +104,7 @@ impl S3Health {
         }
     }
 
-    /// Records the outcome of a call, and returns it.
+    /// Records the outcome of an S3 call in the circuit breaker, and returns the outcome unchanged.
     pub(crate) fn note<T>(&self, result: Result<T, S3Error>) -> Result<T, S3Error> {
         match &result {
             Err(e) if e.is_transient() || e.is_ambiguous() => self.failed(&e.to_string()),
@@ -115,7 +118,7 @@ impl S3Health {
         result
     }
 
-    /// The last failure and its age.
+    /// Returns the text of the last S3 failure, and the failure's age in ms.
     pub(crate) fn last_error(&self) -> Option<(String, u64)> {
         let s = self.state();
         s.last.as_ref().map(|(why, at)| (why.clone(), at.elapsed().as_millis() as u64))

@@ -8,24 +8,26 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// For each shard, by its number, the servers that vote in it.
+/// The ids of the servers that vote in each metadata shard, indexed by the shard's number.
 pub(crate) type Seats = Vec<BTreeSet<u64>>;
 
-/// The next change.
+/// The next change to the voters of a metadata shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Makes the server a voter of the shard.
+    /// Makes the server `id` a voter of the metadata shard.
     Add { shard: usize, id: u64 },
-    /// Removes the voter.
+    /// Removes the server `id` from the voters of the metadata shard.
     Remove { shard: usize, id: u64 },
 }
 
-/// The number of voters of each shard. 0 in the configuration means all servers.
+/// Returns how many voters each metadata shard should have. A configured `voters` of 0 means all
+/// servers.
 fn wanted(voters: usize, servers: usize) -> usize {
     if voters == 0 { servers } else { voters.min(servers) }
 }
 
-/// The founders of each shard, spread evenly: no server votes in two shards more than another.
+/// Returns the initial voters of each metadata shard. They are spread evenly: the numbers of shards
+/// in which the servers vote differ by one at most.
 pub(crate) fn founders(servers: &BTreeSet<u64>, shards: u8, voters: usize) -> Seats {
     let each = wanted(voters, servers.len());
     let seats = |shard| servers.iter().cycle().skip(shard * each).take(each).copied().collect();
@@ -60,7 +62,9 @@ pub(crate) fn next(seats: &Seats, servers: &BTreeSet<u64>, voters: usize) -> Opt
             return most.map(|&id| Step::Remove { shard, id });
         }
     }
-    // Moves a seat from the server with the most to the one with the fewest, if that helps.
+    // Every shard has the right number of voters. If the busiest server votes in at least two more
+    // shards than the idlest, adds the idlest to one of those shards. A later step removes the
+    // surplus voter.
     let most = servers.iter().max_by_key(|id| load(seats, **id))?;
     let least = servers.iter().min_by_key(|id| load(seats, **id))?;
     if load(seats, *most) < load(seats, *least) + 2 {
@@ -70,17 +74,19 @@ pub(crate) fn next(seats: &Seats, servers: &BTreeSet<u64>, voters: usize) -> Opt
     Some(Step::Add { shard, id: *least })
 }
 
-/// The next leadership transfer, as shard and new leader, so that no server leads two shards more
-/// than another. `leaders` has the leader of each shard, and `able` the servers that could lead it.
+/// Returns the next leadership transfer, as metadata shard and new leader, that evens out how many
+/// shards each server leads. `leaders` has the leader of each shard, and `able` has the servers
+/// that could lead each shard.
 pub(crate) fn next_leadership_transfer(leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
     leaders.iter().find_map(|busy| next_transfer_from(*busy, leaders, able))
 }
 
-/// The next leadership transfer that lets `busiest` lead one shard less in the end.
+/// Returns the next leadership transfer in a chain of transfers after which the server `busiest`
+/// leads one metadata shard less.
 fn next_transfer_from(busiest: u64, leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
     let leads = |id: u64| leaders.iter().filter(|l| **l == id).count();
-    // This may take a chain of transfers, found by a breadth-first search. The last one is done
-    // first.
+    // A breadth-first search finds a chain of transfers to a server that leads at least two shards
+    // fewer. The chain's last transfer is returned, to be done first.
     let mut transfer_to: BTreeMap<u64, Option<(usize, u64)>> = BTreeMap::from([(busiest, None)]);
     let mut queue = VecDeque::from([busiest]);
     while let Some(from) = queue.pop_front() {

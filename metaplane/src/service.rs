@@ -14,23 +14,27 @@ use crate::leader::sessions::SessionClock;
 use crate::nodes::Nodes;
 use std::sync::{Arc, Mutex};
 
-/// The parts, and the state of requests in progress.
+/// One metadata shard in this process: its parts for S3, the data nodes and flushes, and the state
+/// of requests in progress.
 pub(crate) struct Service {
     pub(crate) base: Arc<Base>,
     pub(crate) objects: Arc<Objects>,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) flusher: Arc<Flusher>,
-    /// One permit for each command of a client on its way through the log.
+    /// Limits the clients' commands that are proposed to Raft and not yet applied. Each command
+    /// takes one permit.
     pub(crate) commands: tokio::sync::Semaphore,
-    /// The requests that wait for a lock.
+    /// The requests that wait for a file lock.
     pub(crate) lock_waits: crate::server::lock_waits::LockWaits,
     pub(crate) sessions: SessionClock,
-    /// How much of this process's stall time was already added to the holds of jobs.
+    /// How much of this process's total stall time has already been added to the leases (holds)
+    /// that keep jobs alive.
     pub(crate) stall_time_added: tokio::sync::Mutex<std::time::Duration>,
     pub(crate) shutdown: crate::leader::shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.
     pub(crate) resize_reason: Mutex<String>,
-    /// The last hour, for the page and `ebb top`.
+    /// The cluster's status samples and sizing decisions of the last hour, for the web page and
+    /// `ebb top`.
     pub(crate) history: Mutex<ebb_metaplane_protocol::history::History>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,

@@ -1,10 +1,10 @@
-//! The life of a server process, from its configuration to its stop.
+//! Starts, runs and stops a metadata server process.
 //!
 //! The order: lock the directory, bind the port, start Raft (from here on voters communicate),
-//! found the group if it is new, reach S3 and probe its conditions. Then the leader takes ownership
-//! of the bucket and formats the state. Then clients are served and the ready file is written. A
-//! voter of an existing group is ready at once. Each failure has a text that says what to do
-//! ([`MetaError`]).
+//! create the Raft group if it is new, reach S3 and probe its features. Then the leader takes
+//! ownership of the bucket and formats the state. Then clients are served and the ready file is
+//! written. A voter of an existing Raft group is ready at once. Each failure has a text that says
+//! what to do ([`MetaError`]).
 
 use crate::background::Background;
 use crate::base::Base;
@@ -42,11 +42,12 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// How long requests in progress may take to end at a stop.
+/// How long the stopping server waits for its loops, and for requests in progress, to end.
 const DRAIN: Duration = Duration::from_millis(500);
 /// Pause between two checks whether a metadata shard is formatted.
 const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// A sole voter elects itself well within this time.
+/// How long a starting server waits for a Raft leader. A sole voter elects itself well within this
+/// time.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future on the heap. The server's future is made in this crate, so that its code is compiled
@@ -72,8 +73,8 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock(&config.dir)?;
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
-    // This comes before the port is bound. Otherwise servers that start together would wait for
-    // each other's greeting.
+    // The voter id is chosen before the port is bound, so that other servers' connections fail at
+    // once meanwhile. Otherwise servers that start together would wait for each other's replies.
     numbering::choose(&mut config, &identity).await?;
     let listener = TcpListener::bind(&config.listen)
         .await
@@ -108,7 +109,7 @@ struct Shared {
     cluster: ClusterId,
     key: ClusterKey,
     identity: Identity,
-    /// host:port at which other processes reach this one.
+    /// The host:port at which other processes reach this server.
     address: String,
     /// The addresses of all metadata servers, as known at the start.
     servers: Vec<String>,
@@ -169,7 +170,8 @@ impl Shared {
     }
 }
 
-/// The services of all metadata shards, from their start to their end.
+/// Runs the services of all metadata shards of this process, from their start until `shutdown` or a
+/// failure.
 async fn serve_shards(
     shards: Vec<Arc<Service>>,
     listener: TcpListener,
@@ -217,7 +219,8 @@ async fn serve_shards(
             let leading: Vec<_> = shards.iter().map(lead).collect();
             ready.store(true, Ordering::Release);
             if are_new {
-                // A caller that waits for the server needs all of its shards.
+                // In a new cluster, the server reports that it is ready only when all metadata
+                // shards are formatted, because callers will use all of them.
                 let _ = ending.run_until_cancelled(others_are_formatted(&shards)).await;
             }
             monitor.watch(ServerMetrics::new(&shards, &shared.servers, &shared.identity));
@@ -228,7 +231,8 @@ async fn serve_shards(
                 tokio::select! {
                     () = ending.cancelled() => {
                         tracing::info!("stopping");
-                        // Other voters take over the leads at once, instead of after an election.
+                        // Transfers each leadership to another voter, so that the Raft groups
+                        // needn't wait for an election timeout.
                         join_all(shards.iter().map(|s| s.voter.hand_over())).await;
                         Ok(())
                     }
@@ -257,7 +261,7 @@ async fn serve_shards(
 }
 
 /// Starts all metadata shards. The first shard's leader takes ownership of the bucket. Returns
-/// `true` if this server has just founded the other shards.
+/// `true` if the other shards' Raft groups have just been created.
 async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<bool, MetaError> {
     let found = shards.iter().skip(1).map(|s| s.found());
     let (begun, found) = tokio::join!(begin(&shards[0], stop.clone()), join_all(found));
@@ -277,7 +281,8 @@ async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<
     Ok(are_new)
 }
 
-/// Returns when the other metadata shards that this server founded are formatted, by any leader.
+/// Waits until the further metadata shards of which this server is an initial voter have been
+/// formatted, by any leader.
 async fn others_are_formatted(shards: &[Arc<Service>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
         while !matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true))) {
@@ -286,18 +291,19 @@ async fn others_are_formatted(shards: &[Arc<Service>]) {
     }
 }
 
-/// Founds the group if necessary, reaches S3, and waits for a leader. If this server is the leader,
-/// it takes ownership of the bucket.
+/// Starts the first metadata shard: creates its Raft group if necessary, probes S3, and waits for a
+/// leader. If this server is the leader, it takes ownership of the bucket.
 async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), MetaError> {
     let config = &service.config;
     let is_new = service.found().await?;
-    // A group that has never served may be configured with a wrong bucket. So its servers probe S3
-    // first, and exit if that fails.
+    // A Raft group that has never served may be configured with a wrong bucket. So its servers
+    // probe S3 first, and exit if that fails.
     let has_served = matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true)));
     let is_first_start = !config.servers.is_empty() && !config.join && !has_served;
     if (config.join || config.members.len() > 1) && !is_new && !is_first_start {
-        // The other voters of an existing group need this vote even if S3 is unavailable. So S3 is
-        // probed in the background, and the leader takes ownership of the bucket when S3 replies.
+        // The other voters of an existing Raft group need this server's vote even if S3 is
+        // unavailable. So S3 is probed in the background, and the leader takes ownership of the
+        // bucket when S3 replies.
         let service = Arc::clone(service);
         tokio::spawn(async move { service.probe_until_usable(stop).await });
         return Ok(());
@@ -307,7 +313,8 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         if config.members.len() <= 1 {
             return Err(e.into());
         }
-        // The other voters may return at any time. Until then this one votes and reports no leader.
+        // Having no leader isn't fatal, because the other voters may return at any time. Until then
+        // this server takes part in elections, and tells clients that there is no leader.
         tracing::warn!("no leader yet: too few other voters are in reach");
         return Ok(());
     }
@@ -316,7 +323,8 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         return Ok(());
     }
     match service.objects.attach(true).await {
-        // This voter was elected, and another voter has replaced it since.
+        // This voter lost the leadership while it was taking the bucket. That is no error: the new
+        // leader does that work.
         Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.is_elected() => {
             tracing::info!(error = e, "another voter leads");
             Ok(())
@@ -333,7 +341,8 @@ fn record_conditions(service: &Service, conditions: Conditions) {
 }
 
 impl Service {
-    /// Founds the group of voters if it is new. Returns `true` if this server has just done so.
+    /// Creates this metadata shard's Raft group if the group doesn't exist yet. Returns `true` if
+    /// the group is new.
     async fn found(&self) -> Result<bool, MetaError> {
         Ok(self.voter.found(&self.config.voter()).await?)
     }
@@ -347,7 +356,7 @@ impl Service {
                 }
                 Err(error) => {
                     tracing::error!(%error, "S3 is not usable yet; trying again");
-                    // For `ebb status`.
+                    // Records the error, so that `ebb status` shows it.
                     self.objects.health.failed(&error.to_string());
                 }
             }
@@ -362,11 +371,13 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
     let begun = Instant::now();
     let mut pause = Duration::from_millis(100);
     loop {
-        // A server that accepts connections but never replies counts as unavailable. The probe has
-        // no timeout: it is many requests, which take long on a slow server.
+        // The first check has a timeout, so that an S3 server that accepts connections but never
+        // replies counts as unavailable. The probe after it has none: it sends many requests, which
+        // take long on a slow server.
         let left = timeout.saturating_sub(begun.elapsed());
         let error = match ebb_rpc::awake::timeout(left, service.objects.bucket.check()).await {
-            // Only writes need conditions: a read compares the etag of its reply.
+            // A read-only cluster skips the probe. Only writes need conditional requests; a read
+            // checks the etag of its reply instead.
             Ok(Ok(())) if service.config.bucket.read_only => return Ok(Conditions::default()),
             Ok(Ok(())) => match ebb_bucket::probe::probe(&service.objects.bucket, &who).await {
                 Ok(conditions) => return Ok(conditions),

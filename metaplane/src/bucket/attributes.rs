@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::object::OF_BYTES;
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
 
-/// Longest target of a symbolic link.
+/// Maximum length in bytes of a symbolic link's target.
 const TARGET_BYTES_MAX: u64 = 4095;
 const CONTENT_TYPE: &str = ":content-type";
 
@@ -29,13 +29,13 @@ fn kind(kind: ebb_bucket::FileKind) -> FileKind {
     }
 }
 
-/// The attributes that a LIST shows of a file.
+/// Returns the incomplete file attributes that can be derived from an entry of an S3 listing.
 pub(crate) fn of_listed(config: &BucketConfig, object: &ListedObject) -> IngestAttrs {
     of(&config.attributes_for(&object.key, Timestamp::from(object.last_modified)), false)
 }
 
-/// The attributes of a directory that is known only by the keys below it. S3 has no time for
-/// it, so it gets the time at which it is found.
+/// Returns the attributes of a directory that exists only as a prefix of S3 keys. S3 has no
+/// modification time for a prefix, so the present time is used.
 pub(crate) fn of_prefix(config: &BucketConfig, complete: bool) -> IngestAttrs {
     of(&config.attributes_for("/", Timestamp(ebb_voter::raft::clock::now().0)), complete)
 }
@@ -83,20 +83,21 @@ pub(crate) async fn of_object(
     };
     let text = text.filter(|text| attrs.kind.may_hold(text));
     if attrs.kind.is_inline() && text.is_none() {
-        // The content is invalid for this kind, so Ebbtide didn't write it. It is shown as a plain
-        // file.
+        // The object's content is invalid for a symbolic link or a special file, so Ebbtide didn't
+        // write the object. Clients see it as a regular file.
         attrs.kind = FileKind::File;
     }
     attrs.more = More::of(text, xattrs, link);
     Ok(attrs)
 }
 
-/// Extended attributes from an object's metadata. None if another program wrote invalid text there.
+/// Parses the extended attributes in an object's metadata. The result is empty if another program
+/// wrote invalid text into that metadata entry.
 fn xattrs_of(metadata: &Metadata) -> Xattrs {
     metadata.get(XATTRS).and_then(|text| xattr::of_text(text)).unwrap_or_default()
 }
 
-/// The description of another program's object.
+/// Returns the etag, size and file attributes of an S3 object that another program wrote.
 pub(crate) async fn foreign(
     bucket: &Bucket,
     key: &str,
@@ -128,7 +129,7 @@ fn of_attr(attr: &Attr) -> Attributes {
     }
 }
 
-/// The metadata that other programs wrote to an object: all except Ebbtide's own entries.
+/// Returns the entries of an object's metadata that other programs wrote: all except Ebbtide's own.
 fn foreign_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
     let is_ours = |name: &str| OURS.contains(&name) || name.starts_with("ebb-");
     metadata.iter().filter(move |(name, _)| !is_ours(name))
@@ -138,7 +139,7 @@ fn foreign_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &Strin
 fn is_default_entry(key: &str, name: &str, value: &str) -> bool {
     match name {
         CONTENT_TYPE => value.ends_with("/octet-stream") || Some(value) == content_type(key),
-        // Every object has this.
+        // S3 reports this encryption for every object by default, so the entry needn't be kept.
         ":x-amz-server-side-encryption" => value == "AES256",
         _ => false,
     }
@@ -151,10 +152,10 @@ fn is_foreign(key: &str, metadata: &Metadata) -> bool {
         || !foreign_entries(metadata).all(|(name, value)| is_default_entry(key, name, value))
 }
 
-/// Merges Ebbtide's metadata with the entries that other programs gave the object that a plan
-/// replaces (R76). If the result exceeds S3's limit, Ebbtide's entries are dropped. The state
-/// machine has these attributes, too; only a new cluster that starts from the bucket would miss
-/// them.
+/// Merges Ebbtide's metadata for a new object with the entries that other programs gave the object
+/// being replaced (R76). If the result exceeds S3's size limit, Ebbtide's entries are dropped. The
+/// state machine has those attributes, too; only a new cluster that starts from the bucket would
+/// miss them.
 pub(crate) fn merge_metadata(before: &Metadata, ours: Metadata, plan: &StorePlan) -> Metadata {
     let kept = foreign_entries(before)
         .filter(|(name, _)| !plan.has_data || !OF_BYTES.contains(&name.as_str()));
@@ -176,7 +177,8 @@ pub(crate) fn merge_metadata(before: &Metadata, ours: Metadata, plan: &StorePlan
     merge_metadata
 }
 
-/// The metadata of an object that a plan writes, the nonce included.
+/// Builds the S3 metadata for the object that a flush plan writes: the file's attributes, and a tag
+/// with the nonce that identifies this upload attempt.
 pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StorePlan) -> Metadata {
     let mut metadata = of_attr(&plan.attr).to_metadata();
     if let Some(known) = content_type(&plan.key).filter(|_| plan.attr.kind == FileKind::File) {
@@ -190,8 +192,8 @@ pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StoreP
     };
     tag.write_to(&mut metadata);
     if let Some(version) = plan.link {
-        // The link mark needs space, so it replaces the entry with the program's name, which
-        // nothing reads.
+        // S3 limits the size of metadata. So the mark of a hard-linked file replaces the entry with
+        // the writing program's name, which nothing reads.
         metadata.remove(AGENT);
         metadata.insert(EBB_LINK.to_owned(), link_mark::sign(secret, version, &plan.key));
     }
@@ -210,7 +212,7 @@ pub(crate) fn is_object_of_inode(cluster: ClusterId, info: &ObjectInfo, inode: I
         .is_some_and(|tag| tag.cluster == cluster.0 && tag.inode == inode.0)
 }
 
-/// Whether this cluster wrote the object, in an attempt with one of these nonces.
+/// Whether this cluster wrote the object, in an upload attempt that one of `nonces` identifies.
 pub(crate) fn is_object_of_attempt(cluster: ClusterId, info: &ObjectInfo, nonces: &[u128]) -> bool {
     EbbTag::from_metadata(&info.metadata)
         .is_some_and(|tag| tag.cluster == cluster.0 && nonces.contains(&tag.nonce))

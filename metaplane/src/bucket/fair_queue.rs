@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 
-/// Most requests of clients that wait for a permit.
+/// Maximum number of clients' S3 requests that wait for a permit to be sent.
 const WAITING_MAX: usize = 32_768;
 /// A connection may always have this many waiting requests, even if the queue is full.
 const WAITING_PER_CONNECTION_MIN: usize = 4;
@@ -24,12 +24,12 @@ tokio::task_local! {
     static CLIENT: Client;
 }
 
-/// The sender of a request to the leader.
+/// The user and the connection on whose behalf a task sends S3 requests.
 pub(crate) struct Client {
     user: UserId,
     connection: u64,
-    /// The request's share of its user's concurrency limit. It is released at the first request to
-    /// S3.
+    /// The permit that counts the client's request against its user's limit of concurrent requests.
+    /// The permit is released when the request first needs S3.
     user_permit: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
@@ -42,7 +42,7 @@ impl Client {
         Self { user, connection, user_permit: Mutex::new(user_permit) }
     }
 
-    /// Runs `work`, whose requests to S3 count for this client.
+    /// Runs `work`, and accounts all its S3 requests to this client in the fair queue.
     pub(crate) fn serve<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CLIENT.scope(self, work)
     }
@@ -62,15 +62,16 @@ pub(crate) fn spawn<T: Send + 'static>(
     }
 }
 
-/// A user. `None` stands for the leader's own loops.
+/// The user to whom an S3 request is accounted. `None` stands for the leader's own loops.
 type Account = Option<UserId>;
 
-/// The requests of one user.
+/// The running and waiting S3 requests of one user.
 #[derive(Default)]
 struct UserQueue {
     running: usize,
     waiting: usize,
-    /// The connections with waiting requests. The first gets the next permit.
+    /// The user's connections that have waiting requests, in round-robin order. The first
+    /// connection gets the user's next permit.
     order: VecDeque<u64>,
     requests: HashMap<u64, VecDeque<oneshot::Sender<S3Permit>>>,
 }
@@ -102,9 +103,10 @@ impl UserQueue {
 struct QueueState {
     running: usize,
     waiting: usize,
-    /// The users with waiting requests. The first one that is below its share gets the next permit.
+    /// The users with waiting requests, in round-robin order. The next permit goes to the first
+    /// user that holds less than its fair share of the permits.
     order: VecDeque<Account>,
-    /// At most one entry for each user of the user table.
+    /// The queue of each user. The size of the user table bounds the number of entries.
     queues: HashMap<Account, UserQueue>,
 }
 
@@ -119,7 +121,8 @@ impl QueueState {
     }
 }
 
-/// The fair queue of a process. All its metadata shards share it, as they share the S3 client.
+/// A queue that shares the permits for S3 HEAD and LIST requests fairly among users. All metadata
+/// shards of a process use the same queue, as they use the same S3 client.
 pub(crate) struct FairQueue {
     size: usize,
     state: Mutex<QueueState>,
@@ -141,7 +144,8 @@ impl Drop for S3Permit {
 }
 
 impl FairQueue {
-    /// `concurrency` is the S3 client's limit. A quarter of it stays free for uploads and deletes.
+    /// Creates the queue. `concurrency` is the S3 client's limit of requests in flight. The queue
+    /// hands out three quarters of that limit, so the rest stays free for uploads and deletes.
     pub(crate) fn new(concurrency: usize) -> Arc<Self> {
         Arc::new(Self { size: (concurrency / 4 * 3).max(2), state: Mutex::default() })
     }
@@ -150,7 +154,8 @@ impl FairQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a permit. A client's request fails if too many requests wait.
+    /// Waits for a permit to send one S3 request. Fails with `Throttled` if the request is for a
+    /// client and the queue is full.
     pub(crate) async fn take(
         self: &Arc<Self>,
         op: Operation,
@@ -200,8 +205,8 @@ impl FairQueue {
                 chosen.push((request, account));
             }
         }
-        // Unlocks first: if a request has just been cancelled, its permit is dropped below, which
-        // takes the lock.
+        // The mutex must be unlocked before the permits are sent. The permit of a cancelled request
+        // is dropped in this loop, and its `Drop` locks the mutex, which would deadlock.
         drop(state);
         for (request, account) in chosen {
             drop(request.send(S3Permit { fair_queue: Arc::clone(self), account }));

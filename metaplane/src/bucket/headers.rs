@@ -41,8 +41,9 @@ pub(super) fn record<'a>(
     }
 }
 
-/// Adds a plan's extended attributes to `ours`. The headers among them become real headers of the
-/// object. A header that S3 would refuse stays in the extended attributes.
+/// Returns the object metadata `ours` with the file's extended attributes added. HTTP headers that
+/// are kept in those attributes become real headers of the object, except for any header that S3
+/// would refuse.
 pub(super) fn with_xattrs(ours: Metadata, plan: &StorePlan) -> Metadata {
     let with = |mut metadata: Metadata, xattrs: &Xattrs| {
         if !xattrs.is_empty() {

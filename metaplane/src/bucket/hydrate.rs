@@ -1,5 +1,6 @@
-//! Completes the attributes of inodes that only a LIST has shown (PROTOCOL R108). Sends one HEAD
-//! for each, many at once. An object that S3 refuses doesn't fail the others.
+//! Fetches the full attributes of inodes that are known only from an S3 listing (PROTOCOL R108),
+//! which is called *hydrating* them. Sends one HEAD for each inode, many at once. If S3 refuses one
+//! HEAD, the other inodes still get their attributes.
 
 use super::Objects;
 use super::attributes;
@@ -11,9 +12,10 @@ use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Reader;
 use futures::{StreamExt, TryStreamExt};
 
-/// Most HEADs in flight for one request.
+/// Maximum number of HEAD requests in flight for one client request.
 const CONCURRENCY: usize = 32;
-/// Most neighbours whose attributes are fetched with those that a client waits for.
+/// Maximum number of further inodes in the same directory whose attributes are prefetched when a
+/// client waits for the attributes of one inode.
 const AHEAD_MAX: usize = 127;
 
 enum Found {
@@ -80,8 +82,8 @@ impl Objects {
         Ok(refused)
     }
 
-    /// Gives default attributes to a directory whose listing shows no marker object. This needs no
-    /// HEAD.
+    /// Gives default attributes to a directory whose listing shows no marker object (the empty
+    /// object `dir/` that would carry the attributes). This needs no HEAD.
     pub(super) async fn hydrate_without_marker(&self, dir: InodeId) -> FsResult<()> {
         let Ok((attr, true)) = self.voter.peek(|_, r| r.attr(dir)).map_err(fs_error)? else {
             return Ok(());
@@ -100,8 +102,8 @@ impl Objects {
         let Ok(Some((key, _))) = source()? else { return Ok(Found::Known) };
         let permit =
             self.fair_queue.take(Operation::Head, &key).await.map_err(|e| super::fs_error(&e))?;
-        // Another request may have fetched the attributes while this one waited for its permit
-        // (R150).
+        // Checks again: another request may have fetched the attributes while this task waited for
+        // its S3 permit, and then no HEAD is needed (R150).
         let Ok(Some((key, etag))) = source()? else { return Ok(Found::Known) };
         let info = match etag.is_empty() {
             true => self.head_with_permit(permit, &key).await,

@@ -1,4 +1,5 @@
-//! The mark in the objects of a file with several names (PROTOCOL R58).
+//! The *link mark*: a signed metadata entry that shows which S3 objects are hard links of one file
+//! (PROTOCOL R58).
 //!
 //! Each stored version of such a file has an Ed25519 key pair, derived from the cluster key. The
 //! mark is the public key, and its signature of the object's key. Objects with the same public key
@@ -13,10 +14,12 @@ use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-/// The version of the mark's format. Marks of version 1 had no signature, and are ignored.
+/// The prefix of a link mark that gives its format version. Marks of version 1 had no signature,
+/// and are ignored.
 const VERSION: &str = "2.";
 
-/// The mark for the object at `key`, relative to the prefix.
+/// Returns the link mark (the signed metadata entry of a hard-linked file) for the object at `key`.
+/// `key` is relative to the cluster's prefix in the bucket.
 pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> String {
     let numbers = [version.file, version.content, version.meta_version].map(u64::to_be_bytes);
     let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);

@@ -1,9 +1,9 @@
-//! Lists a directory's prefix, page by page, into the state machine.
+//! Lists a directory's S3 prefix, page by page, and commits the names to the state machine.
 //!
-//! Only one listing of a directory runs at a time. Other tasks wait for it, and then check the
-//! state again. Each page carries the sequence that the state machine had before the LIST: names
-//! that changed since then are skipped. In a long listing the LIST of the next page is in flight
-//! while a page is committed.
+//! Only one listing of a directory runs at a time. Other tasks wait for that listing, and then
+//! check the state again. Each page carries the state machine's sequence number from before the
+//! LIST, so that names which changed since then are skipped. In a long listing, the LIST of the
+//! next page is in flight while a page is committed.
 
 use super::{Objects, attributes, fair_queue};
 use crate::base::count;
@@ -19,12 +19,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
-/// Keys of one page: S3's own limit.
+/// Maximum number of keys in one page of a listing. This is S3's own limit.
 pub(super) const PAGE_KEYS: u32 = 1000;
-/// Most pages that one background listing reads ahead.
+/// Maximum number of pages that one background listing of a directory fetches.
 const BACKGROUND_PAGES_MAX: usize = 100;
 
-/// Most pages that are prefetched, and how long a prefetched page may be used.
+/// Maximum number of prefetched listing pages that are kept, and the maximum age at which a
+/// prefetched page may still be used.
 const EARLY_PAGES_MAX: usize = 32;
 const EARLY_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 
@@ -32,10 +33,11 @@ const EARLY_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct PageRequest {
     at: Instant,
-    /// The state machine's sequence before the request was sent.
+    /// The state machine's sequence number from before the LIST was sent. Names that changed after
+    /// that number are skipped when the page is committed.
     listed_at: u64,
-    /// The outer error means that the fair queue refused the LIST, so it says nothing about S3's
-    /// health.
+    /// The task that fetches the page. The outer error means that the fair queue refused to send
+    /// the LIST; only the inner error comes from S3.
     page: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
 }
 
@@ -51,8 +53,8 @@ impl EarlyPages {
     }
 }
 
-/// One lock for each running listing. A task that wants the same listing waits for the lock, and
-/// then uses the result.
+/// One lock for each running S3 listing. A task that needs the same listing waits for the lock, and
+/// then uses the first task's result.
 #[derive(Debug)]
 pub(crate) struct ListingLocks<K>(Mutex<HashMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
@@ -89,7 +91,8 @@ impl Objects {
         let before = self.origin(dir)?;
         let Origin::Listing { continuation: seen } = &before.1 else { return Ok(true) };
         let _listing = lock.lock().await;
-        // Another task may have listed it meanwhile.
+        // Reads the progress again: another task may have listed this page while we waited for the
+        // lock.
         let (prefix, origin, sequence) = self.origin(dir)?;
         let Origin::Listing { continuation } = origin else { return Ok(true) };
         if continuation != *seen {
@@ -147,14 +150,17 @@ impl Objects {
     /// Loads a directory's attributes, which say how many copies the files in it get.
     pub(super) async fn load_policy(&self, dir: InodeId) -> FsResult<()> {
         match self.voter.peek(|_, r| r.attr(dir)).map_err(crate::base::fs_error)? {
-            // A marker that S3 refuses doesn't hide the names below it.
+            // If S3 refuses the HEAD of the directory's marker object, that error is ignored, so
+            // that the names in the directory stay visible.
             Ok((_, true)) => self.hydrate_readable(vec![dir]).await.map(drop),
-            // The command will report the error.
+            // Either the attributes are known, or reading them failed. The caller's Raft command
+            // reports such a failure.
             Ok((_, false)) | Err(_) => Ok(()),
         }
     }
 
-    /// Returns a directory's prefix, the progress of its listing, and the state machine's sequence.
+    /// Returns a directory's S3 prefix, the progress of its listing, and the state machine's
+    /// present sequence number.
     fn origin(&self, dir: InodeId) -> FsResult<(String, Origin, u64)> {
         let read = self.voter.peek(|_, r| {
             let (prefix, origin) = r.directory_origin(dir)?;
@@ -163,18 +169,19 @@ impl Objects {
         read.map_err(crate::base::fs_error)?
     }
 
-    /// Whether a directory's listing has begun, or is complete.
+    /// Whether at least the first page of a directory's S3 listing has been committed.
     pub(super) fn has_first_page(&self, dir: InodeId) -> FsResult<bool> {
         Ok(self.origin(dir)?.1 != Origin::Listing { continuation: String::new() })
     }
 
-    /// Lists a whole directory.
+    /// Lists all remaining pages of a directory from S3.
     pub(crate) async fn list_all(&self, dir: InodeId) -> FsResult<()> {
         while !self.list_page(dir).await? {}
         Ok(())
     }
 
-    /// Lists everything below a directory, for a rename.
+    /// Completes the S3 listing of every directory in the subtree at `root`, as a rename of `root`
+    /// requires.
     pub(crate) async fn list_below(&self, root: InodeId) -> FsResult<()> {
         loop {
             let dirs = self
@@ -211,7 +218,7 @@ impl Objects {
     }
 }
 
-/// The entries of a page, and its last key.
+/// Converts a page of an S3 listing into directory entries. Also returns the page's last key.
 pub(super) fn entries_of(
     config: &BucketConfig,
     page: &ListPage,
@@ -236,7 +243,7 @@ pub(super) fn entries_of(
     (entries, last)
 }
 
-/// The entry for a file in a listing.
+/// Builds the directory entry for a file that an S3 listing shows.
 pub(super) fn entry_of(config: &BucketConfig, name: &str, object: &ListedObject) -> IngestEntry {
     IngestEntry {
         name: name.as_bytes().to_vec(),
@@ -249,7 +256,7 @@ pub(super) fn entry_of(config: &BucketConfig, name: &str, object: &ListedObject)
     }
 }
 
-/// The entry for a directory that is known by the keys below its prefix.
+/// Builds the directory entry for a subdirectory that is known only as a prefix of S3 keys.
 pub(super) fn directory_of(config: &BucketConfig, name: &str, prefix: String) -> IngestEntry {
     IngestEntry {
         name: name.as_bytes().to_vec(),

@@ -18,11 +18,11 @@ use std::time::Duration;
 /// The timeout of a HEAD, with its retries. It is short enough that the client gets an error about
 /// S3, and doesn't conclude that the leader is down.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// While a LIST takes longer than this, HEADs show whether S3 answers at all.
+/// While a LIST has no reply, a HEAD is sent at this interval to test whether S3 answers at all.
 const PING_EVERY: Duration = Duration::from_secs(3);
 
 impl Objects {
-    /// The HEAD of an object. `None`: there is no such object.
+    /// Sends a HEAD for `key`. Returns `None` if there is no such object.
     pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
         self.head_with_permit(self.fair_queue.take(Operation::Head, key).await?, key).await
     }
@@ -61,15 +61,17 @@ impl Objects {
         }
         match self.any_below(key).await {
             Ok(false) => Ok(None),
-            // Either another key has this key as its prefix, or the 404 was wrong.
+            // The LIST found a key. Either that is another key which begins with `key`, or the 404
+            // was wrong. A second HEAD decides.
             Ok(true) => self.head(key).await,
             Err(e) if e.is_not_found() => Err(S3Error { kind: ErrorKind::NoSuchBucket, ..e }),
             Err(e) => Err(e),
         }
     }
 
-    /// Pings S3, and returns when a ping gets no reply. Callers run this beside a LIST in place of
-    /// a short timeout, because a LIST may be slow on a healthy server.
+    /// Pings S3 periodically, and returns when a ping gets no reply. Callers run this concurrently
+    /// with a LIST instead of giving the LIST a short timeout, because a LIST may be slow on a
+    /// healthy server.
     pub(super) async fn until_s3_is_down(&self) -> S3Error {
         loop {
             tokio::time::sleep(PING_EVERY).await;
@@ -91,7 +93,7 @@ impl Objects {
         self.health.note(self.bucket.list(request).await)
     }
 
-    /// Whether any key begins with a prefix (a directory's marker counts).
+    /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
     async fn any_below(&self, prefix: &str) -> Result<bool, S3Error> {
         self.any_below_with_permit(self.fair_queue.take(Operation::List, prefix).await?, prefix)
             .await
@@ -112,8 +114,8 @@ impl Objects {
         Ok(!page.objects.is_empty())
     }
 
-    /// Asks S3 for a name and commits what it finds. Returns `false` if the name doesn't exist;
-    /// else the caller reads the state again.
+    /// Looks up a name in S3, and commits the file or directory that is found. Returns `false` if
+    /// the name doesn't exist. After `true`, the caller must read the state machine again.
     pub(crate) async fn look_up(
         &self,
         dir: InodeId,
@@ -123,13 +125,15 @@ impl Objects {
     ) -> FsResult<bool> {
         let is_enough = self.voter.peek(|_, r| self.is_listing_enough(r, dir));
         if is_enough.map_err(crate::base::fs_error)? && !self.has_first_page(dir)? {
-            // In most directories the first page has all names, and saves the HEAD.
+            // Lists the first page instead of sending a HEAD: in most directories that page has all
+            // names.
             return self.list_page(dir).await.map(|_| true);
         }
         self.load_policy(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
         let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(crate::base::fs_error)??;
-        // While this lookup waits for a permit, another request may find the name (R150).
+        // While this lookup waits for an S3 permit, another request may find the name. So each S3
+        // request below first checks that it is still needed (R150).
         let (is_answered, is_file) = (AtomicBool::new(false), AtomicBool::new(false));
         let is_unknown = || {
             let state = self.voter.peek(|_, r| r.lookup_state(dir, name));
@@ -155,7 +159,8 @@ impl Objects {
         }
         let below = below.map_err(failed)?;
         let file = match file.map_err(failed) {
-            // A policy may refuse the HEAD of a key that has no object.
+            // The name is a directory. A bucket policy may refuse the HEAD of a key that has no
+            // object, so this refusal counts as "no such file".
             Err(FsError::S3Refused(_)) if below => None,
             file => file?,
         };
@@ -175,7 +180,8 @@ impl Objects {
         self.commit_entry(dir, listed_at, entry).await.map(|()| true)
     }
 
-    /// Commits a subdirectory of this name, if S3 has one that the listing hasn't reached yet.
+    /// Checks whether S3 has a subdirectory `name` that the listing of `dir` hasn't reached yet,
+    /// and if so commits that subdirectory.
     pub(crate) async fn look_up_directory(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         let known = self.voter.peek(|_, r| (r.lookup_state(dir, name), r.sequence()));
         let (Ok(LookupState::AskS3 { dir_key, .. }), Ok(listed_at)) =
@@ -193,14 +199,16 @@ impl Objects {
     async fn commit_entry(&self, dir: InodeId, listed_at: u64, entry: IngestEntry) -> FsResult<()> {
         let entries = vec![entry];
         match self.submit_internal(Command::Ingest { dir, listed_at, entries, page: None }).await {
-            // `Invalid`: a delete was committed meanwhile. The caller reads the state again.
+            // `Invalid` means that a delete was committed meanwhile, so the entry may be stale.
+            // That is no error: the caller reads the state again.
             Ok(_) | Err(FsError::Invalid(_)) => Ok(()),
             Err(e) => Err(e),
         }
     }
 
-    /// Checks for a key that is no valid path. Returns an error if the key is still in the bucket:
-    /// an operation that would leave it behind is refused (R77).
+    /// Checks whether an S3 key that can't be shown as a path still exists. If the key exists,
+    /// returns an error, which refuses the operation that would leave the object behind (R77).
+    /// Otherwise commits that the key is gone.
     pub(crate) async fn check_hidden_key(&self, key: &str) -> FsResult<()> {
         let there = match key.ends_with('/') {
             true => self.any_below(key).await,
@@ -217,7 +225,8 @@ impl Objects {
 
     async fn found_dir(&self, name: &[u8], dir_key: &str) -> FsResult<IngestEntry> {
         let marker = match self.head(dir_key).await.map_err(|e| super::fs_error(&e)) {
-            // A marker that S3 refuses doesn't hide the names below it.
+            // S3 refuses the HEAD of the directory's marker object. The directory is entered
+            // without those attributes, so that the names in it stay visible.
             Err(FsError::S3Refused(_)) => {
                 return Ok(directory_of(
                     &self.config.bucket,

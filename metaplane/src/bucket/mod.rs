@@ -41,24 +41,27 @@ use std::sync::{Arc, OnceLock};
 pub(crate) const NO_DELETE: &str = "the credentials lack s3:DeleteObject: files and directories \
     that are in S3 can be overwritten, but not removed or renamed";
 
-/// What the leader knows of the bucket, and its connection to S3. It never calls a data node.
+/// The leader's access to the bucket: the S3 client, and the state of listings, scans and bucket
+/// ownership. This part of the server never calls a data node.
 pub(crate) struct Objects {
     base: Arc<Base>,
     pub(crate) bucket: Bucket,
-    /// The conditions that the S3 server supports, found when the bucket is attached.
+    /// The conditional requests and other features that the S3 server supports. Set when the bucket
+    /// is probed.
     pub(crate) conditions: OnceLock<Conditions>,
     pub(crate) health: S3Health,
     fair_queue: Arc<fair_queue::FairQueue>,
-    /// Directories that are being listed.
+    /// One lock for each directory that is being listed from S3.
     listings: list::ListingLocks<InodeId>,
     early_pages: list::EarlyPages,
-    /// The scans of the bucket that are running, by their first key.
+    /// One lock for each running scan of the bucket for outside changes, by the scan's first key.
     scans: list::ListingLocks<String>,
     comparisons: outside::Comparisons,
-    /// The Raft term in which this process took ownership of the bucket. It may change the bucket
-    /// only while it leads in that term. 0: never.
+    /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
+    /// bucket. The process may change the bucket only while it leads in that term.
     pub(crate) owned_in: AtomicU64,
-    /// The last term in which this leader logged the unanswered S3 requests of the previous leader.
+    /// The last Raft term in which this process, as a new leader, recorded the previous leader's
+    /// unanswered S3 requests in the Raft log. Uploads wait for that step.
     pub(crate) recovered_in: AtomicU64,
     pub(crate) ownership: owner::Ownership,
     /// The version of the user table that this process has last seen in the bucket.
@@ -105,13 +108,14 @@ impl Objects {
         serde_json::to_string(&config).map_err(|e| FsError::Io(e.to_string()))
     }
 
-    /// The conditional requests that the S3 server honours. Before the probe: none, which is safe.
+    /// Returns which conditional requests the S3 server honours. Until the server has been probed,
+    /// reports none, which is the safe assumption.
     pub(crate) fn conditions(&self) -> Conditions {
         self.conditions.get().copied().unwrap_or_default()
     }
 
-    /// The read-only flag and the root's mode and owner, with which a new state machine is
-    /// formatted.
+    /// Returns the settings with which a new state machine is formatted: the read-only flag, and
+    /// the root directory's mode and owner.
     pub(crate) fn access(&self) -> Access {
         let bucket = &self.config.bucket;
         Access { read_only: bucket.read_only, root: (bucket.dir_mode, bucket.uid, bucket.gid) }
@@ -149,7 +153,8 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
     }
 }
 
-/// One warning for each feature or right that the probe found missing.
+/// Returns one warning for each S3 feature or permission that the probe of the bucket found
+/// missing.
 fn warnings_of(found: &Conditions) -> Vec<String> {
     let mut warnings = Vec::new();
     if !found.missing().is_empty() {

@@ -22,25 +22,31 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a client waits for S3 if there is older metadata to return.
+/// Maximum time for which a client waits for a comparison with S3. After that, the client gets the
+/// older metadata that is already known.
 pub(super) const OUTSIDE_WAIT: Duration = Duration::from_secs(1);
-/// Key ranges that clients used within this time are scanned again before they are too old.
+/// A key range counts as in use for this long after a client's access. Ranges in use are scanned
+/// for outside changes periodically, so that clients needn't wait for a scan.
 const IN_USE_FOR: Duration = Duration::from_secs(60);
-/// Most scans in one round of the loop. Further ranges are scanned when clients use them again.
+/// Maximum number of bucket scans in one round of the scan loop. Further key ranges are scanned
+/// when clients use them again.
 const SCANS_PER_ROUND_MAX: usize = 16;
-/// Most scans that run in the background for clients. The age of a scan's result counts from its
-/// request. More scans would queue up at a busy S3, and their results would be too old on arrival.
+/// Maximum number of bucket scans that run in the background for clients. The age of a scan's
+/// result counts from its request. More scans would queue up at a busy S3, and their results would
+/// be too old on arrival.
 const AHEAD_MAX: usize = 4;
-/// Keys compared in one read of the state. This takes about a millisecond; then other tasks run.
+/// Number of keys that are compared in one read of the state machine. That takes about a
+/// millisecond; then other tasks run.
 const STEP: usize = 200;
-/// Most changed files of one scan that are compared at once.
+/// Maximum number of changed files that one scan checks with concurrent HEAD requests.
 const CONCURRENCY: usize = 16;
-/// Most inodes remembered as compared. When there are more, all are forgotten, which costs one read
-/// of the state each.
+/// Maximum number of inodes whose last comparison with the bucket is cached. A full cache is
+/// cleared, which costs one more read of the state machine for each inode.
 const REMEMBERED_MAX: usize = 100_000;
 /// The value of `user.ebb.outside` for a directory that is never compared with the bucket again.
 const NEVER: u64 = u64::MAX;
-/// If listing a directory took some time, it is listed again only after this multiple of that time.
+/// A directory is listed again only after this multiple of the time that its last listing took. So
+/// huge directories aren't listed all the time.
 const RELIST_PAUSE_FACTOR: u32 = 20;
 
 /// Records when keys, files and directories were last compared with the bucket.
@@ -50,10 +56,11 @@ pub(crate) struct Comparisons(Mutex<ComparisonState>);
 #[derive(Debug, Default)]
 struct ComparisonState {
     seen: ComparedRanges,
-    /// When each inode was last compared. This saves looking up the inode's key in `seen`.
+    /// When each inode was last compared with the bucket. This cache saves the lookup of the
+    /// inode's key among the compared key ranges.
     inodes: HashMap<InodeId, Instant>,
-    /// For each directory that is too large for one scan: when the last listing of its own names
-    /// began, and how long it took.
+    /// For each directory that is too large for one scan: when the last listing of its direct
+    /// entries began, and how long that listing took.
     listed: HashMap<InodeId, (Instant, Duration)>,
     /// The modification times of objects that were checked and found unchanged. They only seemed
     /// new, because S3's clock differs from the leader's.
@@ -67,7 +74,7 @@ impl Comparisons {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the metadata of an inode was compared within `limit`.
+    /// Whether the inode's metadata was compared with the bucket less than `limit` ago.
     fn is_compared_within(&self, inode: InodeId, limit: Duration) -> bool {
         self.state().inodes.get(&inode).is_some_and(|at| at.elapsed() < limit)
     }
@@ -84,14 +91,16 @@ impl Comparisons {
         self.state().seen.since(from, end, Instant::now())
     }
 
-    /// Returns `at`, the time at which S3 says the object was written. Returns `i64::MIN` if that
-    /// write was already checked, so that it doesn't count as a change again.
+    /// Returns the modification time to use when an object is compared with its inode. That is
+    /// `at`, the time that S3 reports, unless that write was already checked: then it is
+    /// `i64::MIN`, so that the write doesn't count as a change again.
     pub(super) fn written(&self, inode: InodeId, at: Time) -> Time {
         let known = self.state().written.get(&inode) == Some(&at);
         if known { Time(i64::MIN) } else { at }
     }
 
-    /// Records that an inode's object written at that time was checked.
+    /// Records that the inode's object with the S3 modification time `at` has been checked, so that
+    /// the same write isn't checked again.
     pub(super) fn record_checked(&self, inode: InodeId, at: Time) {
         let written = &mut self.state().written;
         if written.len() >= REMEMBERED_MAX {
@@ -100,13 +109,15 @@ impl Comparisons {
         written.insert(inode, at);
     }
 
-    /// Records that a single file was compared, by a request that was sent at `at`.
+    /// Records that a single S3 key was compared with the bucket, by a request that was sent at
+    /// `at`.
     pub(super) fn compared(&self, s3_key: &str, at: Instant) {
         self.state().seen.note(s3_key, Some(after(s3_key)), at);
     }
 }
 
-/// Converts a time in the log to an instant. `None` for a time in the future.
+/// Converts a wall-clock time from the Raft log to a monotonic instant. Returns `None` for a time
+/// in the future.
 fn instant_of(at: Time) -> Option<Instant> {
     let age = u64::try_from(now().0.saturating_sub(at.0)).ok()?;
     Instant::now().checked_sub(Duration::from_nanos(age))
@@ -117,22 +128,23 @@ impl Objects {
         Duration::from_millis(self.config.timings.outside_ms)
     }
 
-    /// The greatest age of names and attributes in a directory whose `user.ebb.outside` is
-    /// `policy`. It is up to a second less than the policy, because a client may cache a reply for
-    /// one more second.
+    /// Returns how old the last comparison with the bucket may be, for names and attributes in a
+    /// directory whose `user.ebb.outside` is `policy` (in ms). The result is up to a second less
+    /// than the policy, because a client may cache a reply for one more second.
     fn age_max(&self, policy: Option<u64>) -> Duration {
         let of_policy = |ms: u64| Duration::from_millis(ms.saturating_sub(1_000).max(ms / 2));
         policy.filter(|ms| *ms > 0).map_or(self.default_age_limit(), of_policy)
     }
 
-    /// Forgets which inodes need no comparison, because a directory's policy has changed.
+    /// Clears the cache of recently compared inodes. Called when a directory's `user.ebb.outside`
+    /// has changed, because that may make a comparison due sooner.
     pub(crate) fn policy_changed(&self) {
         self.comparisons.state().inodes.clear();
     }
 
-    /// Whether a file, or a directory's names, may be sent to a client a second before it needs
-    /// them. That is so if no comparison with the bucket is due, and no policy demands more
-    /// comparisons than the default.
+    /// Whether a file's attributes, or a directory's names, are fresh enough to be prefetched to a
+    /// client a second before use. That is so if no comparison with the bucket is due, and
+    /// `user.ebb.outside` doesn't demand more frequent comparisons than the default.
     pub(crate) fn is_fresh(&self, inode: InodeId, is_dir: bool) -> bool {
         self.has_default_age_limit(inode)
             && match is_dir {
@@ -144,26 +156,28 @@ impl Objects {
             }
     }
 
-    /// Whether an inode is known to have no policy that demands more comparisons than the default.
+    /// Whether the inode is known to need comparisons with the bucket no more often than the
+    /// default.
     pub(crate) fn has_default_age_limit(&self, inode: InodeId) -> bool {
         self.has_lower_age_limit(inode) == Some(false)
     }
 
-    /// Whether an inode's policy demands more comparisons than the default. `None`: this metadata
-    /// shard doesn't have the inode.
+    /// Whether the inode's `user.ebb.outside` demands more frequent comparisons with the bucket
+    /// than the default. Returns `None` if this metadata shard doesn't have the inode.
     pub(crate) fn has_lower_age_limit(&self, inode: InodeId) -> Option<bool> {
         let policy = self.voter.peek(|_, r| r.outside_ms(inode)).ok()?.ok()?;
         Some(policy.is_some_and(|ms| ms < self.config.timings.outside_ms))
     }
 
-    /// Whether a directory is compared less often than usual, because its listing takes long.
+    /// Whether a directory is compared with the bucket less often than usual, because listing the
+    /// directory takes long.
     fn is_slow_to_list(&self, dir: InodeId) -> bool {
         let took = self.comparisons.state().listed.get(&dir).map(|(_, took)| *took);
         took.is_some_and(|took| took * RELIST_PAUSE_FACTOR > self.default_age_limit())
     }
 
-    /// Returns a file's object and the greatest allowed age, if the file's last comparison is too
-    /// old.
+    /// Checks whether a file must be compared with the bucket again. If so, returns what is known
+    /// of the file's object, and the maximum allowed age of a comparison.
     fn file_comparison_due(
         &self,
         inode: InodeId,
@@ -189,7 +203,8 @@ impl Objects {
                 self.comparisons.remember(inode, at);
             }
             if seen.is_none() {
-                // The client may cache the reply under a lease, so the scans must cover this key.
+                // The client may cache the reply under a lease. Recording the key as a compared
+                // range makes the periodic scans cover it, so that an outside change is noticed.
                 self.comparisons.compared(&known.key, at);
             }
             return Ok(None);
@@ -210,7 +225,8 @@ impl Objects {
         };
         let lacks_attrs = self.voter.peek(|_, r| matches!(r.attr(inode), Ok((_, true))));
         if lacks_attrs.map_err(fs_error)? && !age_max.is_zero() && self.health.may_wait() {
-            // This file needs no HEAD (R108), and one scan covers its neighbours, too.
+            // The file's attributes come from a listing, so a scan is enough and no HEAD is needed
+            // (R108). The scan also covers the neighbouring keys.
             let objects = Arc::clone(self);
             let scan = fair_queue::spawn(async move { objects.scan_for_client(&known.key).await });
             if ebb_rpc::awake::timeout(OUTSIDE_WAIT, scan).await.is_err() {
@@ -218,7 +234,8 @@ impl Objects {
             }
             return Ok(true);
         }
-        // A client that opens one file mostly opens its neighbours next.
+        // Scans the neighbouring keys in the background: a client that opens one file mostly opens
+        // the other files of the directory next.
         let directory = known.key.rfind('/').map_or("", |at| &known.key[..=at]);
         let begun = self.comparisons.since(directory, Some(&after(directory)));
         let is_begun = begun.is_some_and(|at| at.elapsed() < self.default_age_limit() / 2);
@@ -230,9 +247,9 @@ impl Objects {
         Ok(true)
     }
 
-    /// Makes the periodic scans cover the files of a page, whose attributes a client may cache
-    /// under a lease. They may not be covered yet: listing a directory's own names records no key
-    /// range, and a new directory was never scanned.
+    /// Makes the periodic bucket scans cover the files of a readdir page, because a client may
+    /// cache their attributes under a lease. The files may not be covered yet: listing a
+    /// directory's direct entries records no key range, and a new directory was never scanned.
     pub(crate) fn include_in_scans(&self, dir: InodeId, page: &[DirEntry]) {
         let is_dir = |entry: &&DirEntry| entry.attr.kind == FileKind::Directory;
         let object = |entry: &&DirEntry| {
@@ -242,13 +259,15 @@ impl Objects {
                 .ok()?
                 .ok()?
         };
-        // `since` also marks the range as in use.
+        // This query has a side effect: it marks the key range as in use, so the scan loop keeps
+        // scanning the range.
         let is_seen =
             |from: &str, to: &str| self.comparisons.since(from, Some(&after(to))).is_some();
         let is_never = || matches!(self.voter.peek(|_, r| r.outside_ms(dir)), Ok(Ok(Some(NEVER))));
         let mut by_key = Vec::from_iter(page);
         by_key.sort_by_cached_key(|e| [&e.name[..], if is_dir(e) { b"/" } else { b"" }].concat());
-        // One scan covers the files between two subdirectories.
+        // Handles each run of files between two subdirectories as one key range, because those
+        // files have adjacent S3 keys.
         for files in by_key.split(is_dir) {
             let ends = files.iter().find_map(object).zip(files.iter().rev().find_map(object));
             if ends.is_some_and(|(first, last)| !is_seen(&first.key, &last.key) && !is_never())
@@ -262,8 +281,8 @@ impl Objects {
         }
     }
 
-    /// Returns a directory's prefix and the greatest allowed age, if the last comparison of its
-    /// names is too old.
+    /// Checks whether a directory's names must be compared with the bucket again. If so, returns
+    /// the directory's S3 prefix and the maximum allowed age of a comparison.
     fn names_comparison_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
         let limit = self.default_age_limit();
         if self.comparisons.is_compared_within(dir, limit / 2) {
@@ -312,7 +331,8 @@ impl Objects {
             }
         }
         if !self.health.may_wait() {
-            // One background scan serves all callers while S3 is unavailable.
+            // S3 is unavailable, so the client gets the known names without waiting. One background
+            // scan tries S3 on behalf of all callers.
             self.scan_in_background(&prefix);
             return Ok(false);
         }
@@ -328,8 +348,8 @@ impl Objects {
         Ok(true)
     }
 
-    /// Like [`Self::refresh_names`], in the background. Does nothing while [`AHEAD_MAX`] scans run
-    /// there.
+    /// Like [`Self::refresh_names`], but in the background. Does nothing while [`AHEAD_MAX`]
+    /// background scans are running.
     pub(crate) fn refresh_names_soon(self: &Arc<Self>, dir: InodeId) {
         let Ok(Some((prefix, _))) = self.names_comparison_due(dir) else { return };
         if self.health.may_wait() && self.register_background_scan(&prefix) {
@@ -341,22 +361,23 @@ impl Objects {
         }
     }
 
-    /// Registers a background scan. `false`: the same scan runs already, or too many others do.
+    /// Registers a background scan that begins at the key `from`. Returns `false` if the scan must
+    /// not start, because the same scan or too many others are running.
     fn register_background_scan(&self, from: &str) -> bool {
         let mut state = self.comparisons.state();
         state.ahead.len() < AHEAD_MAX && state.ahead.insert(from.to_owned())
     }
 
-    /// Whether an open of a file in this directory would need no new comparison. Never where
-    /// `user.ebb.outside` sets another age.
+    /// Whether the directory was compared with the bucket so recently that opening one of its files
+    /// needs no new comparison. Never true where `user.ebb.outside` overrides the default age.
     pub(crate) fn is_recently_compared(&self, dir: InodeId) -> bool {
         self.comparisons.is_compared_within(dir, self.default_age_limit())
     }
 
-    /// Continues a scan that has just covered the first keys of a directory, as when a program
-    /// walks down a tree. Lists only the directory's own names, and scans the next keys in the
-    /// background. Returns `false`, and does nothing, if no recent scan has ended within the
-    /// directory.
+    /// Continues a bucket scan that has just covered the first keys of a directory, as when a
+    /// program descends a directory tree. Lists the directory's direct entries, and scans the next
+    /// keys in the background. Returns `false`, and does nothing, if no recent scan has ended
+    /// within the directory.
     async fn continue_scan(
         self: &Arc<Self>,
         dir: InodeId,
@@ -365,8 +386,8 @@ impl Objects {
     ) -> bool {
         let next = Instant::now().checked_sub(age_max / 2).and_then(|recent| {
             let state = self.comparisons.state();
-            // Only once for a directory: otherwise each listing of a huge one would mark more keys
-            // as in use.
+            // A scan is continued only once for each directory. Otherwise each listing of a huge
+            // directory would mark more keys as in use, and so add periodic scans.
             state.seen.first_older(prefix, recent).filter(|_| !state.listed.contains_key(&dir))
         });
         let Some(next) = next.filter(|next| next != prefix) else { return false };
@@ -375,8 +396,9 @@ impl Objects {
         true
     }
 
-    /// Scans all keys below a directory. If one scan doesn't cover them, scans next from the name
-    /// that the client waits for, and then lists the directory's own names.
+    /// Compares a directory with the bucket now, by scanning the keys below its prefix. If one scan
+    /// doesn't cover all those keys, also scans from `name`, for which the client waits, and then
+    /// lists the directory's direct entries.
     async fn refresh_now(self: &Arc<Self>, dir: InodeId, prefix: &str, name: Option<String>) {
         let (from, end) = below(prefix);
         let asked = Instant::now();
@@ -398,7 +420,8 @@ impl Objects {
         self.list_names(dir).await;
     }
 
-    /// Lists a directory's own names again. One such listing runs at a time.
+    /// Lists a directory's direct entries from S3 again, and records how long that took. Only one
+    /// listing of a directory runs at a time.
     async fn list_names(&self, dir: InodeId) {
         let asked = Instant::now();
         let lock = self.listings.lock(dir);
@@ -419,7 +442,8 @@ impl Objects {
         }
     }
 
-    /// Runs [`Self::scan_for_client`] in the background, unless [`AHEAD_MAX`] scans run there.
+    /// Runs [`Self::scan_for_client`] in the background, unless [`AHEAD_MAX`] background scans are
+    /// running.
     fn scan_in_background(self: &Arc<Self>, from: &str) {
         if !self.register_background_scan(from) {
             return;
@@ -443,10 +467,11 @@ impl Objects {
         Ok(())
     }
 
-    /// One scan: lists a thousand keys from `from` on, and commits what other programs changed
-    /// there. A caller that finds the same scan running waits for it, and then starts a new one.
+    /// Runs one scan: lists a thousand keys, beginning at `from`, and commits the changes that
+    /// other programs made to those keys. If the same scan is already running, waits for its end
+    /// first.
     ///
-    /// This doesn't mark the keys as in use. Otherwise the loop would scan them for ever.
+    /// This doesn't mark the keys as in use. Otherwise the scan loop would scan them for ever.
     async fn scan_from(&self, from: &str) -> FsResult<()> {
         let asked = Instant::now();
         let lock = self.scans.lock(from.to_owned());
@@ -468,7 +493,9 @@ impl Objects {
             && is_passed
             && !page.objects.iter().any(|o| o.key.starts_with(from))
         {
-            // SeaweedFS sorts a folder by its name without the '/', and so has skipped it.
+            // The page lacks the folder `from`. SeaweedFS sorts a folder by its name without the
+            // '/', and so may have skipped the folder. A LIST that starts at the folder's own key
+            // finds its objects.
             page = self.keys_after(from).await?;
         }
         let end = match (&page.next, page.objects.last()) {
@@ -496,8 +523,8 @@ impl Objects {
         self.list_with_permit(&request).await.map_err(|e| super::fs_error(&e))
     }
 
-    /// Compares the known files with a listing, and checks each one that differs. Returns the key
-    /// up to which everything was compared.
+    /// Compares the known files in the key range `from..end` with an S3 listing, and checks each
+    /// file that differs with a HEAD. Returns the exclusive end of the key range that was compared.
     async fn commit_changed_files(
         &self,
         from: &str,
@@ -523,8 +550,8 @@ impl Objects {
                             (object, self.comparisons.written(inode, written))
                         });
                         let object = object.as_ref().map(|(object, written)| (object, *written));
-                        // A damaged record returns an error. `ebb fsck` handles it; the others are
-                        // compared.
+                        // An error means that the inode's record is damaged. The inode is skipped
+                        // and left to `ebb fsck`, so that the other files are still compared.
                         if r.is_contradicted(inode, begun, object).unwrap_or(false) {
                             found.push(inode);
                         }
@@ -537,7 +564,8 @@ impl Objects {
             let Some(last) = last else { break };
             at = after(&last);
             if changed.len() > STEP {
-                // Many objects are gone. The next scan continues from here.
+                // Many files differ from the listing. To bound the number of HEADs, this scan ends
+                // here, and the next scan continues from this key.
                 end = Some(at);
                 break;
             }
@@ -591,8 +619,8 @@ impl Objects {
                 .submit_internal(Command::Ingest { dir, listed_at, entries, page: None })
                 .await
             {
-                // `Invalid`: the state machine has forgotten the deletes since the LIST, so it
-                // refuses the page. The next scan finds the rest.
+                // `Invalid` means that the state machine no longer remembers all deletes since the
+                // LIST was sent, and so refuses these entries. The next scan finds the names again.
                 Ok(_) | Err(FsError::Invalid(_)) => {}
                 Err(e) => return Err(e),
             }
@@ -600,7 +628,8 @@ impl Objects {
         Ok(())
     }
 
-    /// The leader's loop that scans the key ranges in use again before they are too old.
+    /// The leader's loop that scans the bucket for outside changes. It rescans each key range that
+    /// clients use before the last scan of that range is too old.
     pub(crate) async fn run_bucket_scans(self: &Arc<Self>, stop: Stop) {
         let limit = self.default_age_limit();
         let interval = (limit / 8).max(Duration::from_millis(20));

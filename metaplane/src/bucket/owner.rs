@@ -25,43 +25,45 @@ use tokio::sync::Mutex;
 
 /// How often the leader checks that the owner object still names this cluster.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// How often an unchanged owner object is written again. Each PUT is a version in the bucket.
+/// How often the owner object is rewritten although nothing has changed. This is rare because, in a
+/// versioned bucket, each PUT leaves an object version.
 const RENEW_EVERY: Duration = Duration::from_secs(600);
-/// The key of the owner object.
+/// The S3 key of the owner object, which records the cluster that owns the bucket.
 const KEY: &str = ".ebb/owner";
-/// Largest owner object that is read.
+/// Maximum number of bytes that are read of the owner object.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// The owner object.
+/// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     cluster: String,
     incarnation: u16,
-    /// Grows with every swap.
+    /// A counter that each compare-and-swap of the owner object increments.
     n: u64,
     asleep: bool,
-    /// A random id of the process that wrote this. After a lost reply, it shows whose swap
-    /// succeeded.
+    /// A random id of the process that wrote the owner object. After a lost reply from S3, the id
+    /// shows whose compare-and-swap succeeded.
     writer: String,
     /// When the object was last renewed, in ms since 1970.
     renewed_ms: i64,
-    /// The Raft group that took the bucket, named by the directory of one of its founders. A newly
-    /// founded group of the same cluster lacks the first group's state, and must not take the
-    /// bucket.
+    /// The Raft group that took the bucket, identified by the data directory of one of its founding
+    /// voters. A newly founded Raft group of the same cluster lacks the first group's state, and
+    /// must not take the bucket.
     #[serde(default)]
     group: String,
-    /// The leader's machine and directory. Only error messages use this.
+    /// The leader's host name and data directory. Only error messages use this field.
     #[serde(default)]
     place: String,
 }
 
-/// Pause between two checks whether S3 was probed.
+/// Pause between two checks whether the probe of the S3 server's features has finished.
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The purpose of a swap.
+/// The change that a compare-and-swap makes to the owner object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Swap {
-    /// Renews the ownership. Doesn't wake a bucket that is asleep.
+    /// Renews the ownership. A bucket that is marked as asleep (its cluster was shut down) keeps
+    /// that mark.
     Keep,
     Sleep,
     Wake,
@@ -70,14 +72,14 @@ enum Swap {
 /// The owner object as this leader last wrote it, or last read it while the bucket was asleep.
 #[derive(Debug)]
 struct OwnerCopy {
-    /// The term in which this leader did so. In a later term the copy is outdated: another leader
-    /// has changed the object, or will.
+    /// The Raft term in which this leader wrote or read the owner object. In a later term this copy
+    /// is outdated: another leader has changed the object, or will.
     term: u64,
     owner: Owner,
     etag: Etag,
 }
 
-/// This process's knowledge of the owner object.
+/// What this process knows about the bucket's owner object, `.ebb/owner`.
 #[derive(Debug, Default)]
 pub(crate) struct Ownership {
     held: Mutex<Option<OwnerCopy>>,
@@ -93,21 +95,21 @@ impl Ownership {
     }
 }
 
-/// What users are told while [`Ownership::is_lost`].
+/// The message that users get after another cluster has taken the bucket ([`Ownership::is_lost`]).
 pub(crate) const BUCKET_LOST: &str = "another cluster took the bucket (`.ebb/owner` there names it), \
     and this one doesn't own it any more. Its dirty files will never be stored: copy them out with \
     `ebb cp` now. Then `ebb down --keep` stops it for good";
 
-/// The outcome of a renewal.
+/// The outcome of an attempt to renew this cluster's ownership of the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RenewOutcome {
     Kept,
-    /// A delayed swap of an earlier leader of this cluster changed the object. This leader takes
-    /// the bucket again.
+    /// A delayed write by an earlier leader of this cluster changed the owner object. This leader
+    /// must take ownership of the bucket again.
     ChangedByEarlierLeader,
     /// Another cluster owns the bucket.
     Lost,
-    /// This leader hasn't read the object yet.
+    /// This leader hasn't read the owner object in its present Raft term yet.
     NotReadYet,
 }
 
@@ -119,15 +121,16 @@ fn now_ms() -> i64 {
     now().0 / 1_000_000
 }
 
-/// The incarnation of a new read-only cluster. It can't be counted in the owner object, so it is
-/// derived from the clock. A mount that outlives its cluster should not find its session and inodes
-/// in the next cluster.
+/// Returns the incarnation number for a new read-only cluster. Such a cluster can't write a counter
+/// to the owner object, so the number is derived from the clock. The numbers should differ, so that
+/// a mount that outlives its cluster doesn't find its session and inode ids in the next cluster.
 fn read_only_incarnation() -> Incarnation {
     Incarnation(1_024 + (now_ms() / 1_000).rem_euclid(3_072) as u16)
 }
 
 impl Objects {
-    /// Up to `most` bytes of an object below `.ebb`, and its etag.
+    /// Reads up to `most` bytes of an object below `.ebb/`. Returns the bytes and the etag, or
+    /// `None` if the object doesn't exist.
     pub(crate) async fn read_cluster_object(
         &self,
         key: &str,
@@ -144,7 +147,8 @@ impl Objects {
         }
     }
 
-    /// Writes an object below `.ebb` if it still has the etag `from`, or still doesn't exist.
+    /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
+    /// `from`, or, with `from` = `None`, still doesn't exist.
     pub(super) async fn swap_cluster_object(
         &self,
         key: &str,
@@ -155,8 +159,8 @@ impl Objects {
         let condition = match from {
             None if c.put_if_absent => Condition::IfAbsent,
             Some(etag) if c.put_if_match => Condition::IfMatch(etag.clone()),
-            // The server lacks the condition, so the etag is checked with a HEAD before the write.
-            // The status warns of this.
+            // The S3 server doesn't support this conditional PUT, so the etag is checked with a
+            // HEAD before the write. That isn't atomic, and `ebb status` warns of it.
             _ => {
                 let found = match self.bucket.head(key).await {
                     Ok(info) => Some(info.etag),
@@ -193,7 +197,8 @@ impl Objects {
         Ok(Some((owner, etag)))
     }
 
-    /// Swaps the owner object. `Ok(None)`: another process changed it.
+    /// Replaces the owner object by compare-and-swap against the etag `from`. Returns `Ok(None)` if
+    /// another process has changed the object.
     async fn swap_owner(
         &self,
         from: Option<&Etag>,
@@ -205,7 +210,8 @@ impl Objects {
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
                 self.read_if_equal(&owner).await
             }
-            // The answer of AWS to If-Match, if the object was deleted.
+            // AWS answers a PUT with If-Match with 404 if the object was deleted. That counts as a
+            // change by another process.
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) if e.is_ambiguous() => match self.read_if_equal(&owner).await? {
                 Some(held) => Ok(Some(held)),
@@ -279,7 +285,9 @@ impl Objects {
                         age: format!("{age} s ago at {:?}", owner.place),
                     }));
                 }
-                // `group` matches if this group took the bucket but stopped before recording it.
+                // An unformatted state machine in the owning cluster means that its state was lost,
+                // unless the Raft group is the same: then this group took the bucket, but stopped
+                // before it formatted the state machine.
                 let lost = same && ours.is_none() && owner.group != next.group;
                 if lost && !owner.asleep && !self.config.steal_bucket {
                     let bucket = self.config.bucket.bucket.clone();
@@ -287,7 +295,8 @@ impl Objects {
                 }
                 next.n = owner.n + 1;
                 match ours {
-                    // The state and the bucket belong to the same incarnation.
+                    // This server's state machine and the owner object name the same cluster and
+                    // incarnation, so the incarnation continues.
                     Some(i) if same && owner.incarnation == i.0 => next.incarnation = i.0,
                     Some(i) => {
                         return Ok(Err(MetaError::OtherCluster {
@@ -323,7 +332,8 @@ impl Objects {
                 self.owned_in.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
             }
-            // Another process won the swap: the caller reads the object again.
+            // Another process won the compare-and-swap. After this error the caller reads the owner
+            // object again and retries.
             None => Err(S3Error::new(
                 ErrorKind::Conflict,
                 ebb_bucket::Operation::Put,
@@ -339,10 +349,12 @@ impl Objects {
         self.ownership.held.lock().await.as_ref().is_some_and(|h| Some(h.term) == term)
     }
 
-    /// Takes the bucket over from an earlier leader. Returns `false` if the loop must end.
+    /// Takes ownership of the bucket over from an earlier leader, and retries until that succeeds.
+    /// Returns `false` if this voter stopped leading first.
     async fn take_over_bucket(&self, stop: &Stop, every: Duration) -> bool {
         loop {
-            // The swap depends on the conditions that S3 supports.
+            // Waits until the S3 server has been probed: how the owner object is written depends on
+            // the conditional requests that the server supports.
             let pause = match self.conditions.get() {
                 None => PROBE_POLL_INTERVAL,
                 Some(_) => match self.attach(false).await {
@@ -370,7 +382,8 @@ impl Objects {
                 return;
             }
             attached = true;
-            // Wakes the work that waits for the bucket, which would else wait for a tick.
+            // Wakes the loops that need ownership of the bucket. Otherwise they would start only at
+            // their next periodic check.
             self.wakes.applied.notify_one();
             self.wakes.flush.notify_one();
             if stop.wait(&self.wakes.owner, CHECK_EVERY).await {
@@ -397,8 +410,8 @@ impl Objects {
         }
     }
 
-    /// Swaps the owner object. For [`Swap::Keep`] a HEAD is enough, if the object is unchanged and
-    /// was written within [`RENEW_EVERY`].
+    /// Rewrites the owner object by compare-and-swap. For [`Swap::Keep`] a HEAD is enough, if the
+    /// object is unchanged and was written within [`RENEW_EVERY`].
     async fn renew(&self, what: Swap) -> Result<RenewOutcome, S3Error> {
         let mut slot = self.ownership.held.lock().await;
         let lead = self.voter.leading_term();
@@ -419,12 +432,13 @@ impl Objects {
             match self.bucket.head(KEY).await {
                 Ok(info) if info.etag == held.etag => return Ok(RenewOutcome::Kept),
                 Err(e) if e.is_transient() => return Err(e),
-                // The swap finds out what has happened.
+                // The owner object has changed or can't be read. The compare-and-swap below finds
+                // out why.
                 _ => {}
             }
         }
-        // A swap without a reply may still take effect. So each later check swaps, until one has
-        // succeeded.
+        // A write that gets no reply may still take effect, so a HEAD proves nothing afterwards.
+        // Resetting the time makes each later renewal write the object, until one write succeeds.
         held.owner.renewed_ms = 0;
         let mut from = Some(held.etag.clone());
         let found = loop {
@@ -449,14 +463,15 @@ impl Objects {
             }
         };
         match found {
-            // An earlier swap of this process took effect late, and has the opposite value of
-            // `asleep`.
+            // An earlier write of this process took effect late, and has the opposite value of
+            // `asleep`. So the write is repeated against the new etag.
             (found, etag) if found.writer == held.owner.writer && found.asleep != asleep => {
                 (held.owner.n, held.etag) = (found.n, etag);
                 drop(slot);
                 Box::pin(self.renew(what)).await
             }
-            // The swap was this process's own, with a lost reply.
+            // This process wrote the object that is there, and only the reply was lost. So the
+            // renewal has succeeded.
             (found, etag) if found.writer == held.owner.writer => {
                 (held.owner, held.etag) = (found, etag);
                 Ok(RenewOutcome::Kept)
@@ -488,14 +503,15 @@ impl Objects {
         }
     }
 
-    /// Marks the bucket as asleep: it has everything that a new cluster needs.
+    /// Marks the bucket as asleep in the owner object: the cluster has shut down, and the bucket
+    /// has everything that a new cluster needs.
     pub(crate) async fn mark_asleep(&self) -> FsResult<()> {
         self.renew_now(Swap::Sleep).await?;
         self.owned_in.store(0, Ordering::Release);
         Ok(())
     }
 
-    /// Marks the bucket as awake again, after a shutdown was cancelled.
+    /// Removes the shutdown mark (`asleep`) from the owner object, after a shutdown was cancelled.
     pub(crate) async fn mark_awake(&self) -> FsResult<()> {
         let term = self.voter.leading_term().unwrap_or(0);
         self.renew_now(Swap::Wake).await?;
@@ -503,7 +519,8 @@ impl Objects {
         Ok(())
     }
 
-    /// Whether this cluster has marked the bucket as asleep. A new leader then leaves it asleep.
+    /// Whether the owner object says that this cluster has shut down (is `asleep`). A new leader
+    /// then leaves that mark in place.
     async fn is_asleep(&self, term: u64, ours: Incarnation) -> Result<bool, S3Error> {
         let found = self.read_owner().await?;
         let cluster = self.cluster.to_string();
@@ -513,11 +530,12 @@ impl Objects {
         Ok(true)
     }
 
-    /// Takes ownership of the bucket. Then formats the state machine, or checks that it belongs to
-    /// this cluster.
+    /// Takes ownership of the bucket. Then formats the state machine, or checks that the state
+    /// machine belongs to this cluster.
     ///
-    /// With `starting`, a cluster that was shut down resumes. Without it, this voter follows
-    /// another leader: a bucket that is asleep stays asleep, and the shutdown continues.
+    /// With `starting`, a cluster that was shut down resumes. Without `starting`, this voter
+    /// succeeds another leader: a bucket that is marked as asleep stays so, and the shutdown
+    /// continues.
     pub(crate) async fn attach(&self, starting: bool) -> Result<(), MetaError> {
         let raft = |e: String| MetaError::from(VoterError::Raft(e));
         let Some(term) = self.voter.leading_term() else {
@@ -601,7 +619,7 @@ impl Objects {
     }
 }
 
-/// The error for an S3 that was unavailable for too long.
+/// Builds the error that ends the server's start when S3 was unavailable for too long.
 pub(crate) fn down(config: &MetaConfig, e: &S3Error) -> MetaError {
     MetaError::S3Down {
         endpoint: endpoint(&config.bucket),

@@ -1,5 +1,6 @@
-//! Lists a large directory's own names again, page by page, and compares them with the known ones:
-//! other programs may have made or removed some. ([`super::outside`] decides how often.)
+//! Lists the direct entries of a large directory from S3 again, page by page, and compares them
+//! with the known entries: other programs may have added or removed objects. [`super::outside`]
+//! decides how often.
 
 use super::Objects;
 use super::attributes;
@@ -12,13 +13,16 @@ use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
 use ebb_voter::raft::clock::now;
 use std::collections::HashSet;
 
-/// Most pages of one listing. Names after them are found only by a lookup.
+/// Maximum number of pages that one repeated listing of a directory reads. New names beyond those
+/// pages are found only by a lookup.
 const PAGES_MAX: usize = 1_000;
-/// Entries compared in one read of the state. This takes about a millisecond; then other tasks run.
+/// Number of entries that are compared in one read of the state machine. That takes about a
+/// millisecond; then other tasks run.
 const STEP: usize = 200;
 
 impl Objects {
-    /// Lists each directory of a subtree again, whatever its policy is.
+    /// Lists each already listed directory of the subtree at `root` from S3 again, regardless of
+    /// `user.ebb.outside`.
     pub(crate) async fn compare_below(&self, root: InodeId) -> FsResult<()> {
         let (mut walk, mut inodes) = (ebb_namespace::Walk::below(root), vec![root]);
         while !inodes.is_empty() || !walk.is_done() {
@@ -82,7 +86,8 @@ impl Objects {
                 .step(|_, r| -> FsResult<()> {
                     for e in step {
                         let Some(inode) = r.holder(dir, &e.name)? else {
-                            // An error means that the name is invalid in a file system.
+                            // The name is new. It is skipped if the lookup fails, which means that
+                            // the name isn't a valid file name.
                             new.extend(r.lookup_state(dir, &e.name).is_ok().then_some(e));
                             continue;
                         };
@@ -91,8 +96,8 @@ impl Objects {
                             attributes::written_at(ebb_bucket::Timestamp(e.attrs.mtime.0));
                         let written = self.comparisons.written(inode, written);
                         let listed = listed.map(|o| (o, written));
-                        // A damaged entry returns an error. `ebb fsck` handles it; the others are
-                        // compared.
+                        // An error means that the inode's record is damaged. The inode is skipped
+                        // and left to `ebb fsck`, so that the other files are still compared.
                         if listed.is_some()
                             && r.is_contradicted(inode, begun, listed).unwrap_or(false)
                         {
@@ -112,8 +117,8 @@ impl Objects {
         }
         let ingest = Command::Ingest { dir, listed_at, entries: new, page: None };
         match self.submit_internal(ingest).await {
-            // The state machine has forgotten the deletes since the LIST, so it refuses the page.
-            // The next listing finds the rest.
+            // The state machine no longer remembers all deletes since the LIST was sent, and so
+            // refuses the page. The next listing finds the new names again.
             Err(FsError::Invalid(_)) => Ok(()),
             result => result.map(drop),
         }

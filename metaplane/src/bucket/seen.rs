@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Most ranges remembered. When there are more, all are forgotten, which costs only LISTs.
+/// Maximum number of compared key ranges that are remembered. At the limit all ranges are
+/// forgotten, which only costs more LIST requests.
 const PARTS_MAX: usize = 10_000;
 
-/// The first key after `key`.
+/// Returns the smallest S3 key that sorts after `key`.
 pub(super) fn after(key: &str) -> String {
     format!("{key}\0")
 }
@@ -31,7 +32,8 @@ pub(crate) fn before(key: &str) -> String {
     less
 }
 
-/// The keys below a directory's prefix: the first one, and the first key after the last one.
+/// Returns the range of the S3 keys below a directory's prefix: the first key, and the exclusive
+/// end (`None` for the end of the bucket).
 pub(super) fn below(prefix: &str) -> (&str, Option<String>) {
     // The character '0' sorts right after '/'.
     (prefix, prefix.strip_suffix('/').map(|dir| format!("{dir}0")))
@@ -45,7 +47,8 @@ struct KeyRange {
     used: Instant,
 }
 
-/// The compared key ranges, by their first key. They don't overlap.
+/// The ranges of S3 keys that were compared with the bucket, by their first key. The ranges don't
+/// overlap.
 #[derive(Debug, Default)]
 pub(super) struct ComparedRanges(BTreeMap<String, KeyRange>);
 
@@ -54,8 +57,8 @@ fn is_before(key: &str, end: Option<&str>) -> bool {
 }
 
 impl ComparedRanges {
-    /// Records that the keys in `from..end` were compared, by a request that was sent at `at`. A
-    /// range that was known keeps the time of its last use.
+    /// Records that the keys in `from..end` were compared with the bucket, by a request that was
+    /// sent at `at`. The new range inherits the time of last use from the ranges that it replaces.
     pub(super) fn note(&mut self, from: &str, end: Option<String>, at: Instant) {
         if self.0.len() >= PARTS_MAX {
             self.0.clear();
@@ -86,8 +89,8 @@ impl ComparedRanges {
         }
     }
 
-    /// The time of the oldest comparison of the keys in `from..end`. `None` if some were never
-    /// compared. Marks the keys as in use.
+    /// Returns when the least recently compared key in `from..end` was compared with the bucket, or
+    /// `None` if some key never was. Also marks the key ranges as in use.
     pub(super) fn since(&mut self, from: &str, end: Option<&str>, now: Instant) -> Option<Instant> {
         let first = self.0.range(..=from.to_owned()).next_back()?.0.clone();
         let (mut oldest, mut known_to) = (None, from.to_owned());
@@ -107,13 +110,14 @@ impl ComparedRanges {
         None
     }
 
-    /// When the range that includes `key` was compared.
+    /// Returns when the key range that includes `key` was last compared with the bucket.
     pub(super) fn at(&self, key: &str) -> Option<Instant> {
         let (_, part) = self.0.range(..=key.to_owned()).next_back()?;
         is_before(key, part.end.as_deref()).then_some(part.at)
     }
 
-    /// The first key from `from` on that was not compared since `since`.
+    /// Returns the first key at or after `from` that hasn't been compared with the bucket since the
+    /// instant `since`.
     pub(super) fn first_older(&self, from: &str, since: Instant) -> Option<String> {
         let mut key = from.to_owned();
         while self.at(&key).is_some_and(|at| at >= since) {
@@ -122,8 +126,8 @@ impl ComparedRanges {
         Some(key)
     }
 
-    /// The first keys of the ranges that were used within `keep` and compared longer than `age`
-    /// ago, oldest first.
+    /// Returns the first key of each range that is due for a scan: used less than `keep` ago, and
+    /// compared at least `age` ago. The range with the oldest comparison comes first.
     pub(super) fn due(&self, now: Instant, keep: Duration, age: Duration) -> Vec<String> {
         let is_due = |part: &KeyRange| {
             now.saturating_duration_since(part.used) < keep

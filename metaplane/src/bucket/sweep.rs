@@ -1,4 +1,5 @@
-//! Deletes the spilled job files of earlier clusters from the bucket (PROTOCOL R89).
+//! Deletes the temporary objects of job files that earlier incarnations of the cluster spilled to
+//! the bucket (PROTOCOL R89).
 
 use super::Objects;
 use ebb_bucket::{Bucket, ListRequest, S3Error};
@@ -6,7 +7,7 @@ use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::job::SPILLED;
 use futures::{StreamExt, TryStreamExt};
 
-/// Most requests in flight.
+/// Maximum number of objects that are deleted concurrently.
 const CONCURRENCY: usize = 16;
 
 impl Objects {

@@ -10,7 +10,8 @@ use ebb_metaplane_protocol::user_table::{USER_TABLE_BYTES_MAX, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const KEY: &str = ".ebb/users";
-/// Largest object that is read. JSON is longer than the user table's record.
+/// Maximum number of bytes that are read of `.ebb/users`. The factor allows for JSON being longer
+/// than the user table's binary record.
 const BYTES_MAX: u64 = 16 * USER_TABLE_BYTES_MAX as u64;
 
 fn parse(bytes: &[u8]) -> Result<UserTable, String> {
@@ -31,8 +32,9 @@ impl Objects {
         })
     }
 
-    /// Returns when the bucket has the present user table. With `verify`, reads the object even if
-    /// this leader has already written this version, because another program may have deleted it.
+    /// Writes the present user table to the bucket, unless the bucket already has it. With
+    /// `verify`, reads the object even if this leader has already written this version, because
+    /// another program may have deleted the object.
     pub(crate) async fn store_user_table(&self, verify: bool) -> FsResult<()> {
         let mut stored = self.user_table_stored.lock().await;
         let version = self.voter.peek(|_, r| r.user_table_version()).map_err(fs_error)??;

@@ -17,15 +17,15 @@ impl Flusher {
         Ok(failed as u64 + self.spill_in_this_shard(inodes).await?)
     }
 
-    /// Flushes inodes, whichever metadata shard has them. Spills those without a key. Returns how
-    /// many failed.
+    /// Flushes inodes, whichever metadata shard has them. An inode without an S3 key is spilled:
+    /// written to a temporary key. Returns the number of inodes that failed.
     pub(crate) async fn flush_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
         self.store_anywhere(ShardCall::Flush(inodes.clone()), self.flush_in_this_shard(inodes))
             .await
     }
 
-    /// Spills those of the inodes that have no key, whichever metadata shard has them. Returns how
-    /// many failed.
+    /// Spills those of the inodes that have no S3 key (writes them to temporary keys), whichever
+    /// metadata shard has them. Returns the number of inodes that failed.
     pub(crate) async fn spill_anywhere(&self, inodes: Vec<InodeId>) -> u64 {
         self.store_anywhere(ShardCall::Spill(inodes.clone()), self.spill_in_this_shard(inodes))
             .await

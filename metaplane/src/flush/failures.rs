@@ -14,21 +14,24 @@ const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const REFUSED_PAUSE_MIN: Duration = Duration::from_secs(1);
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(300);
-/// A refused change without data is tried for this long.
+/// For how long a change without file data, such as a rename, is retried automatically after S3
+/// first refused it.
 const REFUSED_FOR: Duration = Duration::from_secs(15 * 60);
-/// `ebb status` warns of work that has been failing for this long, or that S3 refuses.
+/// `ebb status` warns of an upload or a delete that has been failing for this long. It warns at
+/// once if S3 refuses the request.
 const OVERDUE_AFTER: Duration = Duration::from_secs(10);
-/// Failures remembered. When there are more, all are forgotten.
+/// Maximum number of failures that are remembered. At the limit, all failures are forgotten.
 const FAILURES_MAX: usize = 200_000;
 
-/// What kind of failure it was.
+/// The kind of failure of an upload or a delete, which decides when it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     /// The failure is transient: a retry may succeed.
     Transient,
-    /// S3 refuses a file that has data which S3 lacks.
+    /// S3 refuses the upload of a file whose new data exists only in the cluster.
     RefusedData,
-    /// S3 refuses a change that `ebb revert` can take back.
+    /// S3 refuses a change without file data, such as a rename. `ebb revert` can undo such a
+    /// change.
     RefusedChange,
 }
 
@@ -37,14 +40,14 @@ pub(crate) struct Failure {
     pub(crate) why: String,
     pub(crate) cause: Cause,
     pub(crate) since: Instant,
-    /// The time of the last failure.
+    /// When the most recent attempt failed.
     pub(crate) last: Instant,
-    /// When the next attempt is due. `None`: only when a user asks.
+    /// When the next attempt is due. With `None`, the work is retried only when a user asks.
     next: Option<Instant>,
 }
 
 impl Failure {
-    /// The reason for the failure, and what a user can do about it.
+    /// Returns a message with the reason for the failure, and what a user can do about it.
     pub(crate) fn text(&self) -> String {
         let advice = match self.cause {
             Cause::Transient => "",
@@ -67,7 +70,7 @@ fn pause(cause: Cause, failing_for: Duration) -> Option<Duration> {
     }
 }
 
-/// Failures by inode, or by key.
+/// A table of failed S3 work with its retry times, indexed by inode or by S3 key.
 #[derive(Debug)]
 pub(crate) struct Failures<K>(Mutex<HashMap<K, Failure>>);
 
@@ -96,18 +99,19 @@ impl<K: Clone + Eq + Hash> Failures<K> {
         self.all().get(of).cloned()
     }
 
-    /// Whether the next attempt isn't due yet.
+    /// Whether `of` has failed and is in its backoff, so that the next attempt isn't due yet.
     pub(crate) fn is_waiting(&self, of: &K, now: Instant) -> bool {
         self.all().get(of).is_some_and(|failure| failure.next.is_none_or(|next| next > now))
     }
 
-    /// Makes the next attempt due, for each failure that `which` chooses.
+    /// Ends the backoff of each failure for which `which` returns `true`, so that its retry is due
+    /// at once.
     pub(crate) fn try_again(&self, which: impl Fn(&K) -> bool) {
         let mut all = self.all();
         all.iter_mut().filter(|(of, _)| which(of)).for_each(|(_, f)| f.next = Some(f.last));
     }
 
-    /// Makes the next attempt due at this time, unless it is due before.
+    /// Brings the retry of `of` forward to `at`, unless the retry is due earlier.
     pub(crate) fn not_later_than(&self, of: &K, at: Instant) {
         if let Some(failure) = self.all().get_mut(of) {
             failure.next = Some(failure.next.map_or(at, |next| next.min(at)));
@@ -130,7 +134,8 @@ impl<K: Clone + Eq + Hash> Failures<K> {
         self.all().values().any(|failure| failure.cause != Cause::Transient)
     }
 
-    /// Returns how many failures are overdue, and the `limit` oldest of them.
+    /// Returns the number of overdue failures (refused by S3, or failing for [`OVERDUE_AFTER`]),
+    /// and the `limit` oldest of those failures.
     pub(crate) fn overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
         let all = self.all();
         let is_overdue =

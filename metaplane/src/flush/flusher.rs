@@ -1,9 +1,9 @@
-//! Flushes: dirty inodes to S3 (PROTOCOL §3, §9).
+//! Flushes dirty inodes to S3 (PROTOCOL §3, §9).
 //!
-//! Begin → seal → plan → upload → commit, for batches of some hundred inodes, several batches at
-//! once. A flush is triggered by age, an explicit request, a group that moves, or a shutdown. An
-//! inode is in one batch at a time. After a failure it waits before the next attempt
-//! (`failures.rs`). Large uploads run beside the batches (`lanes.rs`).
+//! The steps are begin → seal → plan → upload → commit, for batches of some hundred inodes, several
+//! batches at once. A flush is triggered by age, an explicit request, a placement group that moves,
+//! or a shutdown. An inode is in one batch at a time. After a failure the inode waits before the
+//! next attempt (`failures.rs`). Large uploads run beside the batches (`lanes.rs`).
 
 use super::Flusher;
 use super::failures::{Cause, Failures};
@@ -30,58 +30,65 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Most inodes of one batch. Each command of a batch takes some milliseconds, while other requests
-/// wait.
+/// Maximum number of inodes in one flush batch. Applying each Raft command of a batch takes some
+/// milliseconds, during which other requests wait.
 pub(crate) const BATCH_INODES: usize = 200;
-/// Most batches of the flush loop whose small uploads are in flight at once.
+/// Maximum number of batches of the flush loop whose small uploads are in flight at once.
 const BATCHES_MAX: usize = 4;
-/// While a node fills up, dirty data is flushed at this age in ms, if it isn't due before. Younger
-/// data would probably be overwritten and stored again.
+/// While a data node is filling up, dirty data is flushed at this age in ms at the latest. Younger
+/// data would probably be overwritten, and have to be uploaded again.
 const PRESSURE_FLUSH_AGE_MS: i64 = 1_000;
-/// After a round, the loop pauses for this multiple of the time that it spent reading the dirty
-/// queue. So a long queue takes at most a third of a processor.
+/// After each pass over the queue of dirty inodes, the flush loop pauses for this multiple of the
+/// time that it spent reading the queue. So a long queue takes at most a third of a processor.
 const ROUND_PAUSE_FACTOR: u32 = 2;
-/// How often the recorded failures are checked against the inodes' present state.
+/// How often the recorded flush failures are checked against the inodes' present state, to forget
+/// those that no longer apply.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
 /// After an inode has been failing for this long, its PUTs get a signature of normal lifetime, not
 /// a short-lived one.
 const SHORT_LIVED_RETRIES_FOR: Duration = Duration::from_secs(60);
-/// Longest chain of inodes in which each waits for the key of the next.
+/// Maximum length of a chain of inodes in which each inode needs the S3 key that the next inode's
+/// object occupies.
 const CHAIN_MAX: usize = 16;
 
-/// The flush of one inode.
+/// The record of one inode whose flush is running.
 #[derive(Debug)]
 pub(super) struct ActiveFlush {
     pub(super) begun: Instant,
     lane: Lane,
-    /// The inode's tree, which has a share of the lane. `None` if the inode was expected in
-    /// [`Lane::Small`], which has no shares.
+    /// The volume or top-level directory whose share of the upload lane (size class) this flush
+    /// uses. `None` if the inode was expected in [`Lane::Small`], which isn't divided into shares.
     tree: Option<Tree>,
 }
 
-/// The inodes that this process is flushing, and those that failed.
+/// The flush state of this process: the inodes that are being flushed, and the flushes and deletes
+/// that have failed.
 #[derive(Debug)]
 pub(crate) struct Flushes {
     active: Mutex<HashMap<InodeId, ActiveFlush>>,
-    /// The sum of flushed files and upload steps, and when that sum was last seen to change.
+    /// The sum of the counters of flushed files and upload steps, and when that sum was last seen
+    /// to change. The status uses this to warn of stalled flushes.
     pub(super) progress: Mutex<(u64, Instant)>,
     pace: Mutex<Pace>,
     pub(crate) failures: Failures<InodeId>,
     /// For each failed inode, the change that its flush tried to make.
     pub(super) failed_changes: Mutex<HashMap<InodeId, Change>>,
-    /// Deletes that failed, and requests whose outcome is unknown, by key.
+    /// The failed deletes, and the S3 requests whose outcome is unknown, by S3 key.
     pub(crate) key_failures: Failures<String>,
-    /// A caller waits for deletes, so the loop in `keys.rs` must not delay them.
+    /// Set when a caller waits for the deletes of S3 objects, so that the loop in `keys.rs` doesn't
+    /// delay them.
     pub(super) keys_are_awaited: AtomicBool,
     pub(super) uploads: RunningUploads,
-    /// Memory for the parts that the leader copies itself.
+    /// Limits the memory, one permit per byte, for the upload parts that the leader downloads and
+    /// uploads itself because the S3 server can't copy parts.
     pub(super) relayed_bytes: Semaphore,
-    /// The last conflicts with other writers, each with its file and the time when it was found.
+    /// The most recent conflicts with other writers of the bucket, each with its inode and the time
+    /// when it was found.
     pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
     batches: Arc<Semaphore>,
     /// Whether the last batch with a large PUT reached the speed `FAST_LINK_BYTES_PER_S`.
     pub(super) is_link_fast: AtomicBool,
-    /// Everything dirty is flushed, whatever its age.
+    /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) all: AtomicBool,
 }
 
@@ -104,8 +111,9 @@ impl Flushes {
         }
     }
 
-    /// Forgets the failures of an earlier leadership, and its request to flush everything. Flushes
-    /// that still run end by themselves.
+    /// Resets the flush state when this process becomes the leader: forgets the failures of its
+    /// earlier leadership, and any request to flush everything. Flushes that still run end by
+    /// themselves.
     pub(crate) fn begin_lead(&self) {
         self.failures.retain(|_| false);
         self.key_failures.retain(|_| false);
@@ -125,8 +133,9 @@ impl Flushes {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Claims those of the inodes that no other flush has. With `is_limited`, also skips an inode
-    /// whose lane is full, or whose tree has three quarters of the lane (R122).
+    /// Marks inodes as being flushed, and skips those that another flush has. With `is_limited`,
+    /// also skips an inode whose upload lane (size class) is full, or whose volume or top-level
+    /// directory already uses three quarters of that lane (R122).
     fn claim(&self, inodes: Vec<(InodeId, ActiveFlush)>, is_limited: bool) -> Claim<'_> {
         let mut active = self.active();
         let mut in_lane: HashMap<Lane, usize> = HashMap::new();
@@ -162,8 +171,8 @@ impl Flushes {
         self.failures.is_waiting(&inode, std::time::Instant::now())
     }
 
-    /// Whether an inode's next PUT may have a short-lived signature. It may not if that could be
-    /// the cause of the inode's failures.
+    /// Whether an inode's next PUT may have a signature that expires within seconds. Returns
+    /// `false` if such an expiry could be the cause of the inode's failures.
     fn may_be_short_lived(&self, inode: InodeId) -> bool {
         let failure = self.failures.get(&inode);
         failure.is_none_or(|f| {
@@ -171,14 +180,15 @@ impl Flushes {
         })
     }
 
-    /// Makes all work that has failed due again, because a user asks for it.
+    /// Makes all failed uploads and deletes due for a retry at once, because a user asks for that.
     pub(crate) fn try_again(&self) {
         self.failures.try_again(|_| true);
         self.key_failures.try_again(|_| true);
     }
 }
 
-/// Releases the claimed inodes, however the flush ends.
+/// A guard for inodes that are marked as being flushed. Dropping the guard removes the marks,
+/// however the flush ends.
 pub(super) struct Claim<'a>(&'a Flushes, pub(super) Vec<InodeId>);
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
@@ -186,16 +196,17 @@ impl Drop for Claim<'_> {
     }
 }
 
-/// A batch that is sealed and planned.
+/// A batch of inodes that are sealed and have their upload plans, divided by upload size.
 struct PlannedBatch<'a> {
     /// The small uploads, and the inodes that need no upload.
     small: Group<'a>,
-    /// One group of large PUTs, and one for each multipart upload.
+    /// The large uploads: one group with all large PUTs, and one group for each multipart upload.
     large: Vec<Group<'a>>,
 }
 
 impl PlannedBatch<'_> {
-    /// Adds an upload to the group of its lane, and moves its inode there from the small group.
+    /// Adds an upload to the upload group of its lane (size class). For a large upload, also moves
+    /// the inode's claim and result out of the group of small uploads.
     fn add(&mut self, store: Store) {
         let (inode, small) = (store.plan.inode, &mut self.small);
         let lane = if store.is_rescue { Lane::PartUpload } else { Lane::of_plan(&store.plan) };
@@ -228,7 +239,7 @@ pub(crate) enum Flushed {
     Done(u64),
     /// The flush failed, for this reason.
     Failed(String),
-    /// S3 refuses the upload for this reason, and will until a person changes something.
+    /// S3 refuses the upload for this reason. A retry won't help until an operator fixes the cause.
     Refused(String),
     /// The object of another inode still occupies this inode's key.
     Blocked(Option<InodeId>),
@@ -237,7 +248,7 @@ pub(crate) enum Flushed {
 }
 
 impl Flusher {
-    /// The leader's flush loop.
+    /// The leader's loop that periodically flushes the dirty inodes that are due, until `stop`.
     pub(crate) async fn run_flusher(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
         let mut reviewed = Instant::now();
@@ -333,8 +344,9 @@ impl Flusher {
         self.flush_in_lanes(inodes, None, |_, _| {}).await
     }
 
-    /// Like [`Self::flush_with_blockers`], and calls `ended` for each inode as soon as its group
-    /// has ended. Only the flush loop passes a `slot`.
+    /// Like [`Self::flush_with_blockers`], and calls `ended` for each inode as soon as the inode's
+    /// upload group has ended. `slot` is the batch's concurrency permit, which only the flush loop
+    /// passes.
     async fn flush_in_lanes(
         &self,
         inodes: Vec<InodeId>,
@@ -364,8 +376,9 @@ impl Flusher {
         [small, large].concat()
     }
 
-    /// Flushes a chain of inodes that block each other, the last one first. In a cycle, or for an
-    /// unlinked inode, the blocking object moves to a temporary key.
+    /// Flushes `inode`, whose S3 key the object of `blocker` occupies. The blocker may be blocked
+    /// in turn, so the last inode of that chain is flushed first. In a cycle, or for an unlinked
+    /// inode, the blocking object moves to a temporary key.
     async fn unblock(
         &self,
         inode: InodeId,
@@ -374,7 +387,8 @@ impl Flusher {
     ) -> Flushed {
         let mut chain = vec![inode];
         let mut next = blocker;
-        // Other renames may keep blocking the key. After so many steps the inode waits.
+        // The number of steps is bounded, because concurrent renames may keep blocking the key. If
+        // the steps run out, the inode is reported as blocked and retried later.
         for _ in 0..CHAIN_MAX * 4 {
             let Some(at) = next else { break };
             let via_temporary = chain.contains(&at) || chain.len() >= CHAIN_MAX;
@@ -394,13 +408,15 @@ impl Flusher {
                     next = Some(other);
                     continue;
                 }
-                // The blocker has no name to move to: it is an unlinked file that is still open.
+                // The blocking inode is an unlinked file that is still open, so it has no key of
+                // its own. Its object moves to a temporary key.
                 Flushed::Skipped if !via_temporary => {
                     self.flush_one(at, true, slot).await;
                 }
                 _ => {}
             }
-            // Retries the inode before it in the chain. If its key is taken, it is blocked again.
+            // Goes back to the inode that waited for the key just freed. If that key is still
+            // occupied, the inode is blocked again.
             match chain.pop() {
                 Some(first) if chain.is_empty() => return self.flush_one(first, false, slot).await,
                 Some(waiting) => next = Some(waiting),
@@ -412,8 +428,8 @@ impl Flusher {
 
     async fn flush_one(&self, inode: InodeId, via_temporary: bool, slot: Option<&Slot>) -> Flushed {
         if let Some(shard) = self.shard_of(inode) {
-            // The blocker moved to another metadata shard, but its object is still at this shard's
-            // key.
+            // The blocking inode has moved to another metadata shard, but its object still occupies
+            // a key of this shard. Only the other shard can move the object.
             return self.ask_to_free_key(shard, inode, via_temporary).await;
         }
         let PlannedBatch { small, large } = self.plan_batch(vec![inode], via_temporary, slot).await;
@@ -433,7 +449,9 @@ impl Flusher {
         self.store_groups(self.plan_batch(inodes, via_temporary, None).await).await
     }
 
-    /// Claims, seals and plans a batch. With a slot, it skips the files whose lanes are full.
+    /// Marks a batch of inodes as being flushed, seals them, and gets their upload plans. With
+    /// `slot`, which only the flush loop passes, skips the files whose upload lanes (size classes)
+    /// are full.
     async fn plan_batch(
         &self,
         inodes: Vec<InodeId>,
@@ -481,8 +499,9 @@ impl Flusher {
         [small, large].concat()
     }
 
-    /// Seals and plans claimed inodes, and returns their uploads. An inode that needs no upload
-    /// gets its entry in `results`.
+    /// Seals inodes that the caller has marked as being flushed, gets their plans from the state
+    /// machine, and returns the uploads to make. An inode that needs no upload gets its outcome in
+    /// `results`.
     async fn seal_and_plan(
         &self,
         inodes: &[InodeId],
@@ -506,8 +525,9 @@ impl Flusher {
         let mut seals = Vec::with_capacity(tickets.len());
         let mut extents: HashMap<InodeId, Sealed> = HashMap::new();
         let mut aborted = Vec::new();
-        // The time is read before the attempts are logged. So their signatures' lifetime begins
-        // before any leader can give one of them up.
+        // S3's time is read before the upload attempts are committed to the Raft log. So the
+        // lifetime of their signatures begins before any leader can give an attempt up, and a
+        // leader that waits for that lifetime has outwaited the request.
         let now_s = self.objects.bucket.server_time_s();
         let expires_s = now_s.filter(|_| self.objects.conditions().short_lived_requests);
         let expires_s = expires_s.map(|now_s| now_s + SHORT_LIVED_PUT_S);
@@ -566,7 +586,8 @@ fn unexpected_reply(reply: &CommandReply) -> FsError {
     FsError::Io(format!("the state machine answered {reply:?}"))
 }
 
-/// Whether a flush may begin.
+/// Whether a dirty inode's flush may begin: no flush is in progress, and the data nodes have
+/// applied all its truncates.
 pub(crate) fn is_ready(d: &DirtyInode) -> bool {
     d.stage == FlushStage::Dirty && !d.has_pending_truncates
 }

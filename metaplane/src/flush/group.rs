@@ -1,7 +1,8 @@
-//! Uploads a group of planned files, and commits the outcomes (PROTOCOL §3).
+//! Uploads a group of files that have flush plans, and commits the outcomes (PROTOCOL §3).
 //!
-//! A group is the part of a batch that is in one lane (`lanes.rs`). Its PUTs share calls to the
-//! cores, and its outcomes share log entries. `store.rs` executes a single plan.
+//! An upload group is the part of a flush batch that is in one lane, or size class (`lanes.rs`).
+//! The group's PUTs share calls to the data nodes' cores, and its outcomes share Raft log entries.
+//! `store.rs` executes a single plan.
 
 use super::Flusher;
 use super::flusher::{Claim, Flushed};
@@ -19,41 +20,47 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Most files of one PutObjects call, and their bytes.
+/// Maximum number of files, and of their bytes, in one `PutObjects` call to a data node.
 const PUT_ITEMS_MAX: usize = 32;
 const PUT_BYTES_MAX: u64 = 32 << 20;
 /// Each byte of inline data counts this many times towards [`PUT_BYTES_MAX`]. Inline data travels
 /// in the request itself, which has 256 KiB at most.
 const INLINE_DATA_WEIGHT: u64 = 512;
-/// Most uploads of one group in flight (a PutObjects call counts as one).
+/// Maximum number of uploads of one upload group in flight. A `PutObjects` call counts as one
+/// upload.
 pub(super) const STORES_MAX: usize = 16;
-/// The outcome of an upload waits this long for others of its group, so that they share a log
-/// entry.
+/// The outcome of an upload waits this long for more outcomes of the same upload group, so that one
+/// Raft log entry commits them all.
 const COMMIT_DELAY: Duration = Duration::from_millis(500);
 /// The suffix of an error text which means that the next PUT must not have a short-lived signature.
 pub(super) const SHORT_LIVED_FAILED: &str = "; the next attempt gets more time";
-/// The bytes per second from which a link counts as fast. A proxy may hold a PUT until it has the
-/// whole body, and on a slow link a short-lived signature expires meanwhile. So large PUTs are
-/// short-lived only on a fast link, or if no more than one stripe is sent in all.
+/// The upload speed in bytes per second from which the link to S3 counts as fast. A proxy may hold
+/// a PUT until it has the whole body, and on a slow link a short-lived signature expires meanwhile.
+/// So large PUTs get such a signature only on a fast link, or if no more than one stripe is sent in
+/// all.
 const FAST_LINK_BYTES_PER_S: f64 = 8e6;
 
-/// An object to write, with the dirty ranges that its seal found.
+/// One upload to make: the plan of the object, and the dirty byte ranges that the data nodes
+/// reported when they sealed the file.
 pub(super) struct Store {
     pub(super) plan: StorePlan,
     pub(super) sealed: Sealed,
-    /// The file's clean bytes are lost, so only the dirty ranges are uploaded (R36).
+    /// The S3 object with the file's clean bytes is lost, so only the dirty ranges are uploaded, as
+    /// separate objects (R36).
     pub(super) is_rescue: bool,
 }
 
-/// The uploads of one batch that are in the same lane, and end together.
+/// The uploads of one flush batch that are in the same lane (size class). Their inodes are released
+/// together.
 pub(super) struct Group<'a> {
     pub(super) claim: Claim<'a>,
     pub(super) lane: Lane,
     pub(super) stores: Vec<Store>,
-    /// One for each inode of the group. It is `Skipped` until the inode's flush has ended.
+    /// The flush outcome of each inode of this upload group. An outcome is `Skipped` until the
+    /// inode's flush has ended.
     pub(super) results: HashMap<InodeId, Flushed>,
-    /// No other batch runs, and this batch has at most one stripe of bytes. See
-    /// [`FAST_LINK_BYTES_PER_S`].
+    /// No other flush batch runs, and this batch uploads at most one stripe of bytes. Its PUTs may
+    /// then have short-lived signatures even on a slow link ([`FAST_LINK_BYTES_PER_S`]).
     pub(super) is_small_and_alone: bool,
 }
 
@@ -69,7 +76,8 @@ impl Group<'_> {
 }
 
 impl Flusher {
-    /// Uploads the large groups of a batch. Calls `ended` with the results of each group.
+    /// Runs the groups of large uploads of a flush batch. Calls `ended` with the results of each
+    /// upload group as it finishes.
     pub(super) async fn store_large(
         &self,
         groups: Vec<Group<'_>>,
@@ -87,13 +95,15 @@ impl Flusher {
         while let Some(results) = running.next().await {
             ended(&results);
             all.extend(results);
-            // The lane has room again.
+            // The finished uploads have freed capacity, so the flush loop can start more large
+            // files.
             self.wakes.flush.notify_one();
         }
         all
     }
 
-    /// Uploads and commits a group, and releases its inodes.
+    /// Uploads the files of an upload group, commits the outcomes, and releases the inodes for
+    /// other flushes.
     pub(super) async fn store_group(&self, mut group: Group<'_>) -> Vec<(InodeId, Flushed)> {
         let stores = std::mem::take(&mut group.stores);
         if let Err(e) = self.store_all(stores, group.is_small_and_alone, &mut group.results).await {
@@ -112,7 +122,8 @@ impl Flusher {
         group.results.into_iter().collect()
     }
 
-    /// Stores the dirty ranges of a file whose clean bytes are lost (R36).
+    /// Uploads only the dirty ranges of a file, as separate objects, because the S3 object with the
+    /// file's clean bytes is lost (R36).
     async fn flush_ranges(&self, plan: &StorePlan, sealed: &Sealed) -> FsResult<Flushed> {
         let map = self.map()?;
         let rescue: BoxFuture<'_, _> = Box::pin(self.rescue(plan, sealed, &map));
@@ -131,7 +142,7 @@ impl Flusher {
         }
     }
 
-    /// Executes the plans, and commits the outcomes as they arrive.
+    /// Uploads the objects of `stores`, and commits the outcomes to the Raft log as they arrive.
     async fn store_all(
         &self,
         stores: Vec<Store>,
@@ -206,14 +217,16 @@ impl Flusher {
             let more = running.by_ref().take_until(tokio::time::sleep(COMMIT_DELAY));
             ended.extend(more.concat().await);
             if let Err(e) = self.commit(ended, results).await {
-                // This leader can't commit any more. The next one looks up in S3 what happened.
+                // This leader can't commit any more. The next leader looks up the uploads' outcomes
+                // in S3.
                 failed = Err(e);
             }
         }
         failed
     }
 
-    /// Has a core send a batch of PUTs, and records whether the link was fast.
+    /// Asks a data node's core to send a batch of PUTs to S3, and records whether the link to S3
+    /// was fast.
     async fn put_all(
         &self,
         map: &ClusterMap,
@@ -288,7 +301,8 @@ impl Flusher {
             }
         }
         drop(resolved);
-        // Logged before the results: from now on the keys wait for the late requests (R33).
+        // The unanswered requests must be in the Raft log before the results, so that their keys
+        // are never treated as settled while S3 may still apply a request (R33).
         self.log_doubts(doubts).await?;
         self.submit_internal(Command::FlushCommit(outcomes)).await?;
         for plan in &without_base {

@@ -24,31 +24,34 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Keys of one page, and of one command.
+/// Maximum number of S3 keys that are read from the state machine at once, and handled in one Raft
+/// command.
 const PAGE: usize = 200;
 /// Maximum number of S3 requests in flight.
 const CONCURRENCY: usize = 32;
-/// Outcomes that arrive within this time share a command.
+/// Outcomes of S3 requests that arrive within this time are committed in one Raft command.
 const GATHER: Duration = Duration::from_millis(250);
 /// After its signature has expired, a request that S3 has accepted may still run for this long. The
 /// clocks of S3's servers may differ a little, too.
 const LANDING: Duration = Duration::from_secs(10);
 
-/// The sweep of abandoned uploads probably aborts an upload within this time.
+/// The expected time until the sweep of abandoned multipart uploads has aborted an upload.
 const ABORTED_WITHIN: Duration = Duration::from_millis(200);
 
-/// The time that is left for a request in doubt is logged again when it has shrunk by this much.
+/// For an unanswered S3 request, the Raft log records how long S3 may still apply it. That
+/// remaining time is logged again when it has shrunk by this much.
 const LOG_TIME_LEFT_EVERY: Duration = Duration::from_secs(2);
 
-/// The requests in doubt, by nonce. After each round, only those that are still in doubt stay.
+/// The S3 requests that got no reply and may still take effect, by nonce. Each pass over the keys
+/// drops the requests whose outcome has become known.
 pub(crate) type Doubts = HashMap<u128, Wait>;
 
-/// This leader's wait for a request in doubt. It runs on the monotonic clock: the clocks of two
-/// leaders may differ, so only durations go into the log.
+/// This leader's timer for an unanswered S3 request that may still take effect. The timer uses the
+/// monotonic clock. The clocks of two leaders may differ, so only durations go into the Raft log.
 #[derive(Clone, Copy)]
 pub(crate) struct Wait {
     since: Instant,
-    /// For how long S3 could still apply the request at `since`.
+    /// For how long, counted from the start of this wait, S3 may still apply the request.
     valid: Duration,
 }
 
@@ -62,18 +65,19 @@ impl Wait {
     }
 }
 
-/// The outcome of an attempt, on its way into the log.
+/// The outcome of one S3 request, waiting to be committed to the Raft log.
 struct Outcome {
     nonce: u128,
     result: AttemptResult,
-    /// Logged before the result.
+    /// Set if S3 may still apply the request, or to record that it no longer can. This is committed
+    /// before `result`.
     doubt: Option<Doubt>,
 }
 
-/// The outcome of a delete.
+/// The outcome of an attempt to delete an S3 object.
 struct Deleted {
     result: AttemptResult,
-    /// Its reply was lost.
+    /// S3's reply to the DELETE was lost, so the request may still take effect.
     lost: bool,
     cause: Cause,
 }
@@ -90,11 +94,12 @@ impl Deleted {
 }
 
 impl Flusher {
-    /// A new leader's first step: marks the S3 requests of the last leader as doubtful, and aborts
-    /// the seals that it began.
+    /// A new leader's first step: records that the outcome of the last leader's S3 requests is
+    /// unknown, and aborts the flushes that were still sealing their files.
     pub(crate) async fn recover(&self) -> FsResult<Doubts> {
-        // If a leadership resumes in the same term, its last commands may still be in flight (R93).
-        // This command changes nothing, and is applied after them.
+        // This empty command is a barrier: it changes nothing, and is applied after all earlier
+        // commands. If this process leads again in the same term, its last commands may still be in
+        // flight (R93).
         self.submit(Command::FlushAbort(Vec::new())).await?;
         let mut doubts = Doubts::default();
         let mut after: Option<String> = None;
@@ -131,14 +136,15 @@ impl Flusher {
         }
     }
 
-    /// Makes the record that the reply to a change in S3 was lost. S3 may still apply the change,
-    /// but not after `at_most_ms`, if that is known.
+    /// Builds the record that the reply to an S3 write or delete was lost. S3 may still apply the
+    /// request, but not after `at_most_ms`, if that is known.
     pub(crate) fn doubt(&self, nonce: u128, at_most_ms: Option<u64>) -> Doubt {
         let valid_ms = self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
         Doubt { nonce, valid_ms }
     }
 
-    /// Logs doubts in one command: an outage of S3 leaves thousands.
+    /// Commits the records of unanswered S3 requests. All go into one Raft command, because an
+    /// outage of S3 leaves thousands.
     pub(crate) async fn log_doubts(&self, doubts: Vec<Doubt>) -> FsResult<()> {
         if doubts.is_empty() {
             return Ok(());
@@ -146,19 +152,19 @@ impl Flusher {
         self.submit(Command::KeyDoubt(doubts)).await.map(drop)
     }
 
-    /// Makes the loop work on keys at once, even while clients are removing files, because a caller
-    /// is waiting.
+    /// Makes the leader send the pending S3 deletes at once, because a caller waits for them.
+    /// Normally deletes are delayed while clients are removing files.
     pub(crate) fn hurry_keys(&self) {
         self.flushes.keys_are_awaited.store(true, Ordering::Release);
         self.wakes.keys.notify_one();
     }
 
-    /// The leader's loop that works on keys, until `stop`.
+    /// The leader's loop that deletes S3 objects and resolves unanswered S3 requests, until `stop`.
     pub(crate) async fn run_keys(&self, stop: Stop, mut doubts: Doubts) {
         let tick = self.config.timings.tick();
         let (mut removals, mut pause) = (Removals::default(), tick);
-        // Work that the previous leader has left begins at once, without waiting for a pause in the
-        // removals.
+        // The deletes that the previous leader has left begin at once. They don't wait until
+        // clients stop removing files.
         self.hurry_keys();
         while !stop.wait(&self.wakes.keys, pause).await {
             let is_awaited = self.flushes.keys_are_awaited.swap(false, Ordering::AcqRel);
@@ -227,7 +233,8 @@ impl Flusher {
         if self.objects.owns_bucket() { self.delete_keys(&work).await } else { Ok(()) }
     }
 
-    /// Notes why deletes wait (R33), and returns their keys.
+    /// Records, for the status, each delete that must wait because S3 may still apply an unanswered
+    /// PUT to its key (R33). Returns those keys.
     fn note_delayed_deletes(&self) -> FsResult<Vec<String>> {
         let delayed = self.voter.peek(|_, r| r.delayed_deletes(PAGE)).map_err(fs_error)??;
         let now = ebb_voter::raft::clock::now();
@@ -267,10 +274,11 @@ impl Flusher {
         self.commit_outcomes(deletes.buffer_unordered(CONCURRENCY)).await
     }
 
-    /// Logs the outcomes of one page as they arrive, several in one command.
+    /// Commits the outcomes of S3 requests to the Raft log as they arrive, several in one command.
     async fn commit_outcomes(&self, outcomes: impl Stream<Item = Outcome>) -> FsResult<()> {
         let (sender, mut ended) = tokio::sync::mpsc::unbounded_channel();
-        // Requests must go on during a commit: one may hold a lock that the commit needs.
+        // The S3 requests must still be polled during a commit. A suspended request may hold a lock
+        // that the commit needs, which would deadlock.
         let requests = outcomes.for_each(move |outcome| {
             drop(sender.send(outcome));
             std::future::ready(())
@@ -292,7 +300,7 @@ impl Flusher {
         tokio::try_join!(requests.map(Ok), commit).map(drop)
     }
 
-    /// Sends a delete that the state machine has recorded.
+    /// Sends an S3 DELETE whose start is already in the Raft log, and returns its outcome.
     async fn delete_begun(&self, w: KeyWork, nonce: u128) -> Outcome {
         let Deleted { result, lost, cause } = self.delete_key(&w, nonce).await;
         match &result {
@@ -309,7 +317,8 @@ impl Flusher {
         Outcome { nonce, result, doubt: lost.then(|| self.doubt(nonce, None)) }
     }
 
-    /// Makes the final checks (R32) of keys whose lost requests have expired.
+    /// Sends a last HEAD for each key whose unanswered requests have expired, to find any object
+    /// that such a request has left behind (the final check, R32).
     async fn run_final_checks(&self, work: &[KeyWork]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
@@ -331,7 +340,8 @@ impl Flusher {
                         Err(e) => AttemptResult::Failed(e.to_string()),
                     },
                     Ok(None) => AttemptResult::Deleted,
-                    // The error is permanent, so a later check wouldn't tell more.
+                    // S3 will always refuse this HEAD, so a later check wouldn't tell more. The
+                    // check ends as if the key had no object.
                     Err(e) if e.is_lasting() => AttemptResult::Deleted,
                     Err(e) => AttemptResult::Failed(e.to_string()),
                 };
@@ -345,7 +355,7 @@ impl Flusher {
 
     async fn delete_key(&self, w: &KeyWork, nonce: u128) -> Deleted {
         let PutCondition::IfMatch(etag) = &w.condition else {
-            // I13: only an object whose etag we know is deleted.
+            // Without a known etag nothing is deleted: the object may be another program's (I13).
             return Deleted::certainly(AttemptResult::Deleted);
         };
         let expected = Etag::new(etag);
@@ -383,7 +393,8 @@ impl Flusher {
         Deleted { lost: e.is_ambiguous(), ..Deleted::certainly(result) }
     }
 
-    /// Looks up the outcome of a delete. `Failed`: the object is still there, unchanged.
+    /// Finds out with a HEAD whether a delete took effect. Returns `Failed` if the object is still
+    /// there, unchanged.
     async fn look_up_delete(&self, key: &str, expected: Option<&Etag>) -> FsResult<AttemptResult> {
         let found = self.objects.head_known(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let Some(info) = found else { return Ok(AttemptResult::Deleted) };
@@ -396,7 +407,8 @@ impl Flusher {
         Ok(AttemptResult::Foreign(attributes::foreign(&self.objects.bucket, key, &info).await?))
     }
 
-    /// Begins the wait for each new request in doubt, and logs the time that is left for the others.
+    /// Starts a timer for each new unanswered S3 request. Commits the remaining time of the older
+    /// requests, so that the next leader needn't wait from the start.
     async fn log_time_left(&self, work: &[KeyWork], doubts: &mut Doubts) -> FsResult<()> {
         let mut shorter = Vec::new();
         for w in work {
@@ -418,17 +430,20 @@ impl Flusher {
         self.log_doubts(shorter).await
     }
 
-    /// Whether nothing but the expiry of its signature keeps a lost request from landing.
+    /// Whether the leader must wait for an unanswered request's signature to expire, because
+    /// neither a condition nor an abort can keep S3 from applying the request.
     fn waits_for_expiry(&self, way: Option<Way>, condition: &PutCondition) -> bool {
         !self.ends_by_abort(way) && !is_fenced(&self.objects.conditions(), way, condition)
     }
 
-    /// Whether a request completes an upload that the sweep can abort (R97).
+    /// Whether the request completes a multipart upload. Aborting the upload then keeps the request
+    /// from taking effect, if the credentials allow aborts (R97).
     fn ends_by_abort(&self, way: Option<Way>) -> bool {
         way == Some(Way::Multipart) && !self.objects.conditions().abort_denied
     }
 
-    /// Looks up the requests in doubt of one page, and settles those whose outcome is known.
+    /// Looks up in S3 the unanswered requests among `work`, and commits the outcomes that are now
+    /// known.
     async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &Doubts) -> FsResult<()> {
         let mut due = Vec::new();
         for w in work {
@@ -436,8 +451,8 @@ impl Flusher {
             let Some((&nonce, wait)) = nonces.last().and_then(|n| doubts.get_key_value(n)) else {
                 continue;
             };
-            // Computed before the lookup, because only a lookup that begins after the expiry shows
-            // the request's outcome.
+            // How long the request may still take effect is computed before the lookup in S3. Only
+            // a lookup that begins after that time shows the request's final outcome.
             let lands_for = if self.ends_by_abort(*way) {
                 Some(if self.has_upload(&w.key)? { ABORTED_WITHIN } else { Duration::ZERO })
             } else {
@@ -449,8 +464,9 @@ impl Flusher {
         self.commit_outcomes(lookups.filter_map(std::future::ready)).await
     }
 
-    /// Looks up one request in doubt. `lands_for`: how long it may still take effect, unless a
-    /// condition fences it. Returns `None` if the request stays in doubt.
+    /// Looks up the outcome of one unanswered S3 request. `lands_for` is how long the request may
+    /// still take effect, or `None` if its condition makes a late arrival harmless. Returns `None`
+    /// if the outcome is still unknown.
     async fn resolve_key(
         &self,
         w: KeyWork,
@@ -470,7 +486,8 @@ impl Flusher {
                 return None;
             }
             (Ok(stored @ AttemptResult::Stored { .. }), _) => stored,
-            // Without a fence, the request takes effect whenever it arrives.
+            // The request has no condition that S3 enforces, so it takes effect whenever it
+            // arrives. The key must wait until the request has expired.
             (_, Some(left)) if !left.is_zero() => {
                 let why = format!(
                     "a request got no reply, and S3 may still apply it for {} s",
@@ -480,7 +497,8 @@ impl Flusher {
                 self.flushes.key_failures.not_later_than(&w.key, Instant::now() + left);
                 return None;
             }
-            // The key has no object of this request, which may still be in flight.
+            // The key has no object from this request, but the request may still be in flight. It
+            // is given up only after `resolve_after_ms`.
             (Ok(AttemptResult::Ambiguous), _) => {
                 if waited < Duration::from_millis(self.config.timings.resolve_after_ms) {
                     return None;
@@ -498,7 +516,8 @@ impl Flusher {
         Some(Outcome { nonce, result, doubt })
     }
 
-    /// How long after it was sent a request without a fence may take effect.
+    /// Returns for how long after it was sent an S3 request without an enforced condition may take
+    /// effect.
     fn lands_within(&self, way: Option<Way>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
         let is_short_lived =

@@ -14,9 +14,10 @@ use ebb_namespace::Reader;
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Most files in [`Lane::LargePut`].
+/// Maximum number of files that the flush loop uploads at once in [`Lane::LargePut`].
 const LARGE_PUTS_MAX: usize = 400;
-/// Most files in [`Lane::PartUpload`], and as many in [`Lane::PartCopy`].
+/// Maximum number of multipart uploads that run at once in [`Lane::PartUpload`]. The same limit
+/// applies separately to [`Lane::PartCopy`].
 pub(super) const MULTIPARTS_MAX: usize = 64;
 
 /// A size class of uploads. An upload waits only for others of its own class.
@@ -42,8 +43,8 @@ impl Lane {
         }
     }
 
-    /// The lane that an inode will probably have. The seal may find writes that no commit has
-    /// reported yet, so only the plan decides.
+    /// Predicts the lane (size class) of an inode's upload. The final lane comes from the flush
+    /// plan, because sealing the file may reveal writes that the metadata doesn't show yet.
     pub(super) fn expected(r: Reader<'_>, inode: InodeId) -> FsResult<Self> {
         let (attr, _) = r.attr(inode)?;
         if attr.kind != FileKind::File || attr.size <= SMALL_PUT_BYTES_MAX {
@@ -58,10 +59,11 @@ impl Lane {
         })
     }
 
-    /// The most files that the flush loop puts into this lane at once.
+    /// Returns the maximum number of files that the flush loop puts into this lane at once.
     pub(super) fn files_max(self) -> usize {
         match self {
-            // The number of batches (see `Slot`) limits this lane.
+            // Small uploads need no limit here: the number of concurrent batches ([`Slot`]) bounds
+            // them.
             Self::Small => usize::MAX,
             Self::LargePut => LARGE_PUTS_MAX,
             Self::PartUpload | Self::PartCopy => MULTIPARTS_MAX,
@@ -78,7 +80,7 @@ impl Slot {
         Self(Mutex::new(Some(permit)))
     }
 
-    /// Lets the next batch begin.
+    /// Returns the permit, so that the flush loop can begin its next batch.
     pub(super) fn release(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }

@@ -35,7 +35,8 @@ use crate::nodes::Nodes;
 use flusher::Flushes;
 use std::sync::Arc;
 
-/// Runs flushes, and remembers those that have failed.
+/// The part of the leader that writes dirty files to S3 and deletes old objects. It also remembers
+/// the flushes that have failed.
 pub(crate) struct Flusher {
     base: Arc<Base>,
     objects: Arc<Objects>,

@@ -14,11 +14,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Most files, and most keys, that the status names.
+/// Maximum number of overdue files that `ebb status` lists by name. The same limit applies to S3
+/// keys and to conflicts.
 const NAMED_MAX: usize = 5;
 /// The status warns if flushes run and make no progress for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
-/// The status names a conflict for this long.
+/// For how long `ebb status` shows a conflict with another writer of the bucket.
 const CONFLICT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 /// Whether a file was renamed to `name.conflict-<id>` after a conflict with another writer (R36).
@@ -60,8 +61,9 @@ impl Flusher {
         }
     }
 
-    /// Forgets the failures of inodes that were stored or removed meanwhile. A refused inode that
-    /// has changed since is tried again: it may have its old name back.
+    /// Forgets the flush failures of inodes that were uploaded or removed meanwhile. If S3 refused
+    /// an inode and the inode has changed since, it is retried at once: a refused rename may have
+    /// been undone, for example.
     pub(super) async fn review_failures(&self) -> FsResult<()> {
         let inodes: Vec<InodeId> = self.failed_changes().keys().copied().collect();
         let mut changed = HashSet::new();
@@ -72,7 +74,9 @@ impl Flusher {
             for (inode, now) in some.iter().zip(now?) {
                 let failure = self.flushes.failures.get(inode);
                 match (failure, failed.remove(inode), now) {
-                    // A removed file stays dirty while it is open.
+                    // The failure is kept only if the file is still dirty since the same time, and
+                    // hasn't lost or gained its key. Dirtiness alone isn't enough: a removed file
+                    // stays dirty while it is open.
                     (Some(failure), Some(then), Some(now))
                         if then.since == now.since && then.key.is_some() == now.key.is_some() =>
                     {
@@ -89,16 +93,17 @@ impl Flusher {
         Ok(())
     }
 
-    /// Why an inode isn't in S3, if its flush has failed. A failure of its key is preferred,
-    /// because it is more specific.
+    /// Returns why an inode isn't in S3, if its flush has failed. A failure that is recorded for
+    /// the inode's S3 key is preferred, because it is more specific.
     pub(crate) fn failure_reason(&self, inode: InodeId) -> Option<String> {
         let key = self.change_of(inode)?.key;
         let of_key = key.and_then(|key| self.flushes.key_failures.get(&key));
         of_key.or_else(|| self.flushes.failures.get(&inode)).map(|failure| failure.text())
     }
 
-    /// Reports a conflict if the file was given a conflict name (R36). Either another program's
-    /// object has its key, or the object at `source`, from which it was renamed, is gone.
+    /// Logs a conflict and remembers it for the status, if the file was renamed to
+    /// `name.conflict-<id>` (R36). Either another program's object occupies `key`, or the object at
+    /// `source`, from which the file was renamed, is gone.
     pub(super) fn note_if_conflict(&self, inode: InodeId, key: &str, source: Option<String>) {
         let path = self.path_text(inode);
         if !has_conflict_name(inode, &path) || path[1..] == *key {
@@ -129,8 +134,8 @@ impl Flusher {
         recent.map(|(conflict, inode, _)| (*inode, conflict.text.clone())).collect()
     }
 
-    /// The warning for flushes that make no progress. They aren't recorded as failures until they
-    /// time out.
+    /// Returns a warning if the running flushes have made no progress for a while. Such flushes
+    /// aren't recorded as failures until they time out.
     fn stall_warning(&self, now: Instant) -> Option<String> {
         let counts = [&self.counts.flushed, &self.counts.upload_steps];
         let count = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
@@ -149,13 +154,14 @@ impl Flusher {
         })
     }
 
-    /// The files and keys of this metadata shard that are overdue, and its last conflicts. A user
-    /// ends a conflict by renaming or removing its file.
+    /// Returns, for `ebb status`, the files and S3 keys of this metadata shard whose upload or
+    /// delete keeps failing, and the recent conflicts. A conflict is no longer shown once a user
+    /// renames or removes its file.
     pub(crate) fn unstored(&self) -> Unstored {
         let now = Instant::now();
         let waited = |failure: &Failure| (now - failure.since).as_secs();
         let (mut files, mut named_files) = self.flushes.failures.overdue(BATCH_INODES, now);
-        // A running batch may have stored some of them.
+        // Drops the files that a running flush has uploaded since their failure.
         let failed = named_files.len();
         named_files.retain(|(inode, _)| self.change_of(*inode).is_some());
         files -= failed - named_files.len();
@@ -189,8 +195,9 @@ impl Flusher {
         Unstored { overdue: warnings, is_refused, conflicts }
     }
 
-    /// Undoes the changes without data that S3 has refused, in this metadata shard. The report
-    /// counts them as flushed, and names the refused files that remain.
+    /// Undoes, in this metadata shard, the changes without file data (such as renames and deletes)
+    /// that S3 has refused. The report counts the undone changes as flushed, and names the refused
+    /// files that remain.
     pub(crate) async fn revert(&self) -> FsResult<FlushReport> {
         let (failures, key_failures) = (&self.flushes.failures, &self.flushes.key_failures);
         let (inodes, deletes) = (
@@ -210,7 +217,8 @@ impl Flusher {
         let mut left = failures.with_cause(Cause::RefusedChange);
         let flushed = (inodes.len() + deletes.len()).saturating_sub(left.len()) as u64;
         left.extend(failures.with_cause(Cause::RefusedData));
-        // Files that waited for the keys of those changes can go on.
+        // Retries all failed flushes at once: some may have waited for S3 keys that the undone
+        // changes occupied.
         failures.try_again(|_| true);
         let named = left.iter().take(NAMED_MAX);
         let failed =

@@ -14,7 +14,8 @@ use ebb_metaplane_protocol::Time;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Most files with a pause. When there are more, the half with the shortest pauses is forgotten.
+/// Maximum number of files for which a pause between uploads is remembered. At the limit, the half
+/// with the shortest pauses is forgotten.
 const PAUSED_MAX: usize = 100_000;
 
 /// The facts about a file that [`Pace::delays`] needs. The file has been dirty for
@@ -48,7 +49,8 @@ fn ms_between(from: Time, to: Time) -> u64 {
 }
 
 impl Pace {
-    /// Whether the flush loop leaves the file for later.
+    /// Whether the flush loop should postpone the file's upload, because the file is open for
+    /// writing or was uploaded recently.
     pub(super) fn delays(&self, file: DirtyFile, now: Time, timings: &Timings) -> bool {
         let pause = self.pauses.get(&file.inode).filter(|_| file.is_stored_again);
         let is_paused = pause.is_some_and(|pause| ms_between(pause.from, now) < pause.ms);
@@ -72,17 +74,18 @@ impl Pace {
     }
 }
 
-/// Deletes begin when no file was removed for this time.
+/// Deletes of S3 objects begin when clients have removed no file for this long.
 const REMOVALS_QUIET: Duration = Duration::from_millis(100);
-/// Deletes wait at most this long.
+/// Maximum time for which deletes of S3 objects are delayed while clients keep removing files.
 const REMOVALS_HELD_MAX: Duration = Duration::from_secs(5);
 
-/// Delays deletes in S3 while their number grows. They would compete for the log and the processors
-/// with the program that removes the files.
+/// Delays deletes in S3 while the number of pending deletes grows. The deletes would compete for
+/// the Raft log and the processors with the program that removes the files.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     pending: u64,
-    /// When the number first grew, and when it last did.
+    /// When the number of pending deletes first grew, and when it last grew. `None` while deletes
+    /// aren't being delayed.
     grew: Option<(Instant, Instant)>,
 }
 

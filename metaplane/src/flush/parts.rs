@@ -20,21 +20,24 @@ use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Most parts of one file in flight.
+/// Maximum number of parts of one multipart upload in flight.
 pub(super) const PARTS_IN_FLIGHT: usize = 8;
-/// Attempts for one part. A repeated part replaces the first one.
+/// Maximum number of attempts to send one part. A retry is safe, because S3 replaces an earlier
+/// part with the same number.
 const PART_ATTEMPTS: usize = 3;
 
-/// Most bytes of parts that the leader has downloaded and not uploaded yet.
+/// Maximum number of bytes of parts that the leader has downloaded from S3 and not yet uploaded
+/// again.
 pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 
-// Each line of an object's checksums covers one stripe.
+// The two sizes must be equal, because an object's stored checksums have one line for each stripe.
 const _: () = assert!(STRIPE_BYTES == ebb_bucket::SUMMED_PART_BYTES);
 
 /// One list of checksums for each stripe. A list is empty if its checksums are unknown.
 pub(super) type Sums = Vec<Vec<u32>>;
 
-/// Where the bytes of a new object are.
+/// Describes where the bytes of a new object come from: the file's old object for clean stripes,
+/// and the data nodes for dirty stripes.
 pub(super) struct Source<'a> {
     plan: &'a StorePlan,
     map: &'a ClusterMap,
@@ -55,7 +58,8 @@ impl<'a> Source<'a> {
             ..StripeIndex(stripes.end).start().min(self.plan.attr.size)
     }
 
-    /// The object that has all bytes of these stripes, if they are clean.
+    /// Returns the existing S3 object from which these stripes can be copied. Returns `None` if a
+    /// stripe is dirty, or the object doesn't have all their bytes.
     fn base_of(&self, stripes: &Range<u32>) -> Option<&'a Backing> {
         let is_clean = self.dirty.range(stripes.clone()).next().is_none();
         let base = self.plan.layout.backing.as_ref().filter(|_| self.plan.is_on_nodes());
@@ -66,14 +70,16 @@ impl<'a> Source<'a> {
 /// The bytes of an existing object that S3 copies into a part.
 pub(super) struct CopySource<'a> {
     pub(super) key: &'a str,
-    /// `None`: the object is staged, so it never changes.
+    /// The etag that the source object must have. `None` for a temporary object that this flush has
+    /// staged, which never changes.
     pub(super) etag: Option<&'a Etag>,
     /// The length of the whole object.
     pub(super) length: u64,
     pub(super) bytes: Range<u64>,
 }
 
-/// The stripes of each part of an object, if S3 allows `parts_max` parts.
+/// Divides an object of `length` bytes into at most `parts_max` upload parts, and returns the range
+/// of stripes of each part.
 fn stripes_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
     let stripes = StripeIndex::count_for(length).max(1);
     let each = stripes.div_ceil(parts_max.max(1));
@@ -100,7 +106,8 @@ where
 }
 
 impl Flusher {
-    /// Makes all parts of an object. Returns them in order, with the checksums of its stripes.
+    /// Uploads or copies all parts of a multipart upload. Returns the parts in order, with the
+    /// checksums of the object's stripes.
     pub(super) async fn upload_parts(
         &self,
         source: &Source<'_>,
@@ -145,11 +152,12 @@ impl Flusher {
         }
     }
 
-    /// Makes a staged object of these stripes, `in_flight` at a time. The caller ends its upload,
-    /// which deletes the object.
+    /// Uploads these stripes into a temporary (staged) object, `in_flight` stripes at a time. The
+    /// caller must end the returned upload, which deletes the object.
     ///
-    /// The key is random and is written once, so a copy from it needs no condition. SeaweedFS would
-    /// refuse one: it doesn't match the etag that its own Complete has returned.
+    /// The key is random and is written once, so a copy from the object needs no If-Match
+    /// condition. SeaweedFS would refuse that condition, even with the etag that it returned on
+    /// completion.
     pub(super) async fn stage(
         &self,
         source: &Source<'_>,
@@ -182,7 +190,8 @@ impl Flusher {
         }
     }
 
-    /// Copies a part from an object. `ConditionFailed`: the object has changed.
+    /// Copies a byte range of an existing object into a part of `upload`. Fails with
+    /// `ConditionFailed` if the source object has changed.
     pub(super) async fn copy_part(
         &self,
         upload: &OpenUpload<'_>,
@@ -201,9 +210,10 @@ impl Flusher {
             super::store::outcome(self.objects.health.note(copied).map(|part| part.etag))
         };
         let copied = with_attempts(number, copy).await;
-        // Unless the source's etag was checked, a HEAD does that now. A GET checks the etag of its
-        // reply, but a copy without a condition takes any object. And S3 may have refused the range
-        // because the object is shorter now.
+        // If the copy didn't verify the source's etag, a HEAD does that now. A copy without a
+        // condition reads whatever object is there; only a download by the leader checks the etag
+        // itself. After a failed copy the HEAD also shows whether S3 refused the range because the
+        // object was replaced by a shorter one.
         let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
             let found = self.objects.head_known(from.key).await.map_err(|e| e.prevents())?;
@@ -214,7 +224,8 @@ impl Flusher {
         copied
     }
 
-    /// Downloads the bytes of a part and uploads them, once.
+    /// Makes one attempt to copy a part through the leader's memory: downloads the bytes and
+    /// uploads them. This is for S3 servers that can't copy parts.
     async fn relay_part(
         &self,
         upload: &OpenUpload<'_>,
@@ -243,8 +254,9 @@ impl Flusher {
         super::store::outcome(self.objects.health.note(sent).map(|part| part.etag))
     }
 
-    /// Has S3 copy stripes from the file's object. `None`: the stripes aren't clean, or the object
-    /// has changed. Then the nodes may still have the bytes in their caches.
+    /// Has S3 copy stripes from the file's existing object into a part. Returns `None` if a stripe
+    /// is dirty or the object has changed. The caller then asks the data nodes, which may still
+    /// have the bytes in their caches.
     async fn clean_part(
         &self,
         source: &Source<'_>,
@@ -277,7 +289,8 @@ impl Flusher {
         Ok(Some((part, sums)))
     }
 
-    /// Makes a part of one stripe.
+    /// Makes an upload part from one stripe. S3 copies the stripe if it is clean; otherwise the
+    /// stripe is uploaded.
     async fn stripe_part(
         &self,
         source: &Source<'_>,
@@ -299,7 +312,9 @@ impl Flusher {
             Err(StoreOutcome::ConditionFailed) => {
                 Err(StoreOutcome::Failed("another program aborted the upload".into()))
             }
-            // The stripe has no dirty data, so the node wasn't asked to seal it.
+            // The stripe is clean, so its data node was never asked to seal it. The node was tried
+            // only because the copy from the old object failed, so this means that the old object
+            // is gone.
             Err(StoreOutcome::NotSealed) if !source.dirty.contains(&stripe_index.0) => {
                 Err(StoreOutcome::BaseGone)
             }
@@ -307,8 +322,9 @@ impl Flusher {
         }
     }
 
-    /// Makes one attempt to upload a stripe. Its node sends it. The leader itself sends inline
-    /// data, and holes whose group has no node.
+    /// Makes one attempt to upload a stripe as a part. Normally the stripe's primary sends the
+    /// bytes. The leader itself sends inline data, and the zeros of a hole whose placement group
+    /// has no data node.
     async fn send_stripe(
         &self,
         source: &Source<'_>,
@@ -340,7 +356,8 @@ impl Flusher {
                     Err(e) => StoreOutcome::Failed(e.to_string()),
                 };
             }
-            // While the cluster scales to zero, groups without dirty data lose their node first.
+            // The leader sends the zeros of a hole itself. This happens while the cluster scales to
+            // zero, when placement groups without dirty data lose their node first.
             None if is_hole => vec![0; length as usize],
             None => {
                 self.want_nodes();

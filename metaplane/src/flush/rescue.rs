@@ -17,12 +17,15 @@ use ebb_metaplane_protocol::flush::{RescuedRange, StorePlan};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 
-/// Most dirty ranges of one file. A file with more stays dirty, and the error says so.
+/// Maximum number of dirty ranges of one file that are rescued as separate objects. A file with
+/// more ranges stays dirty, and its flush error says so.
 const RANGES_MAX: usize = 10_000;
-/// Bytes that S3 copies in one call. Only the last part is smaller.
+/// The size in bytes of each part that S3 copies for a rescued range. Only the last part is
+/// smaller.
 const COPY_PART_BYTES: u64 = 1 << 30;
 
-/// The ranges in order, merged where they touch, and cut off at the file's end.
+/// Returns the byte ranges sorted, merged where they touch or overlap, and clipped to the file's
+/// `size`.
 fn merged(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
     let mut all: Vec<ByteRange> = extents
         .iter()
@@ -50,8 +53,8 @@ fn stripes_of(ranges: &[ByteRange]) -> Vec<StripeIndex> {
     stripes.into_iter().map(StripeIndex).collect()
 }
 
-/// The offset of a file's byte in the staged object of these stripes. A merged range is contiguous
-/// there.
+/// Converts the file offset `at` into an offset in the temporary object that consists of only
+/// `stripes`. A contiguous dirty range of the file is contiguous in that object, too.
 fn staged_offset(stripes: &[StripeIndex], at: u64) -> u64 {
     let stripe = (at / STRIPE_BYTES) as u32;
     let before = stripes.partition_point(|r| r.0 < stripe) as u64;
@@ -59,7 +62,8 @@ fn staged_offset(stripes: &[StripeIndex], at: u64) -> u64 {
 }
 
 impl Flusher {
-    /// Stores the dirty ranges. An error says why they aren't stored yet.
+    /// Uploads each dirty range of a file as a separate object, because the object with the file's
+    /// clean bytes is lost. An error is a message that says why the ranges aren't in S3 yet.
     pub(crate) async fn rescue(
         &self,
         plan: &StorePlan,
@@ -119,7 +123,8 @@ impl Flusher {
             let (from, mut parts) = (staged_offset(stripes, range.start), Vec::new());
             let step = match self.objects.conditions().part_copy {
                 true => COPY_PART_BYTES,
-                // Each part goes through the leader's memory.
+                // The S3 server can't copy parts, so each part goes through the leader's memory and
+                // must be small.
                 false => {
                     STRIPE_BYTES.max(length.div_ceil(self.config.bucket.parts_max.max(1).into()))
                 }
@@ -135,14 +140,16 @@ impl Flusher {
             let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
             self.objects.health.note(done.await).map_err(|e| e.prevents())
         };
-        // If the reply to Complete was lost, the next rescue replaces the object.
+        // After a failure the upload is aborted. If the object was completed and only S3's reply
+        // was lost, the next attempt replaces the object.
         let copied = copy.await;
         self.end_upload(upload, copied.is_ok()).await;
         Ok(RescuedRange { offset: range.start, length, etag: copied?.as_str().to_owned() })
     }
 
-    /// The condition for writing the object of a range. It may replace only an object of an earlier
-    /// rescue (I13).
+    /// Returns the S3 precondition for writing a rescued range to `key`. Fails if the key has an
+    /// object that no earlier rescue of this file wrote: another program's object must not be
+    /// replaced (I13).
     async fn range_condition(
         &self,
         plan: &StorePlan,

@@ -18,12 +18,14 @@ use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// A round takes this many of the oldest inodes of a tree.
+/// One pass of the flush loop takes this many of the oldest due inodes of each volume or top-level
+/// directory, for each upload size class.
 const TREE_INODES: u64 = 400;
-/// Of a tree's further inodes, a round takes one in this many. So reading a long queue costs little
-/// for each flushed inode.
+/// Beyond the oldest [`TREE_INODES`] of a volume or top-level directory, a pass of the flush loop
+/// takes one inode in this many. So reading a long queue costs little for each flushed inode.
 const SAMPLE_ONE_IN: u64 = 64;
-/// A round ends when it has seen this many trees.
+/// A pass of the flush loop ends when it has seen this many pairs of subtree (volume or top-level
+/// directory) and upload size class. This bounds its memory.
 const TREES_MAX: usize = 100_000;
 
 /// The unit among which flushes are shared fairly: a volume, or a top-level directory.
@@ -45,35 +47,38 @@ impl Tree {
     }
 }
 
-/// Which inodes are due.
+/// Selects which dirty inodes are due for a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
     /// The inodes that were dirty at this time, unless they are still being written.
     Usual(Time),
-    /// All inodes that were dirty at this time, because a node fills up.
+    /// All inodes that were dirty at this time, even if they are still being written, because a
+    /// data node is filling up.
     UnderPressure(Time),
     /// All dirty inodes, because a caller waits for them.
     All,
 }
 
-/// The inodes for one batch.
+/// The dirty inodes that are chosen for one flush batch.
 #[derive(Debug, Default)]
 pub(super) struct Due {
     pub(super) inodes: Vec<DirtyInode>,
-    /// The inodes among them whose upload replaces their own object.
+    /// Those of `inodes` whose upload replaces the file's own earlier object.
     pub(super) stored_again: Vec<InodeId>,
 }
 
-/// How far a round has come.
+/// The progress of one pass of the flush loop over the queue of dirty inodes.
 #[derive(Debug, Default)]
 pub(super) struct Round {
     /// The last entry of the dirty queue that was read.
     after: Option<(Time, InodeId)>,
-    /// The number of due inodes of each tree and lane so far.
+    /// The number of due inodes seen so far, for each subtree (volume or top-level directory) and
+    /// upload size class.
     due_counts: HashMap<(Tree, Lane), u64>,
-    /// The last directory that was looked up, and its tree.
+    /// Caches the last parent directory that was looked up, with the volume or top-level directory
+    /// that it belongs to.
     last_directory: Option<(InodeId, Tree)>,
-    /// The time spent on reading the queue.
+    /// The time that this pass has spent reading the queue of dirty inodes.
     pub(super) read_time: Duration,
 }
 
@@ -85,7 +90,8 @@ impl Round {
         tree
     }
 
-    /// Counts a due inode of a tree. Returns whether this round takes it.
+    /// Counts one more due inode for a subtree and upload size class. Returns whether this pass
+    /// flushes the inode; otherwise the inode waits for a later pass.
     fn takes(&mut self, tree: Tree, lane: Lane) -> bool {
         let due_counts = self.due_counts.entry((tree, lane)).or_default();
         *due_counts += 1;
@@ -94,7 +100,8 @@ impl Round {
 }
 
 impl Flusher {
-    /// The round's next batch. It is empty at the end of the round.
+    /// Reads on in the queue of dirty inodes, and returns the next batch to flush. An empty batch
+    /// ends the pass.
     pub(super) async fn next_due(&self, round: &mut Round, urgency: Urgency) -> FsResult<Due> {
         let older_than = match urgency {
             Urgency::Usual(time) | Urgency::UnderPressure(time) => time,
@@ -123,7 +130,7 @@ impl Flusher {
         Ok(due)
     }
 
-    /// Adds an inode to `due`, unless it has to wait.
+    /// Adds a dirty inode to the batch `due`, unless the inode's flush is running or has to wait.
     fn add_if_due(
         &self,
         r: &Reader<'_>,

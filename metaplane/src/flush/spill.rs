@@ -1,9 +1,9 @@
-//! Spills: files without a key go to S3 when their data nodes are full (PROTOCOL R89, I11). These
-//! are the files of jobs, and unlinked files that are still open.
+//! Spills files that have no S3 key to the bucket when their data nodes are full (PROTOCOL R89,
+//! I11). These are the files of jobs, and unlinked files that are still open.
 //!
-//! A spill is a flush to a temporary key. Afterwards the file's data is clean, so nodes may drop it
-//! and fetch it again. The object is deleted with its file. `group_moves` spills, too, if no node
-//! is to hold a group.
+//! A spill is a flush to a temporary key. Afterwards the file's data is clean, so nodes may drop
+//! the data and fetch it again. The object is deleted with its file. `group_moves` spills, too, if
+//! a placement group is to have no data node.
 
 use super::Flusher;
 use super::flusher::{BATCH_INODES, Flushed};
@@ -18,25 +18,26 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A core spills when its pressure (its share of dirty data) reaches this. Automatic sizing adds
-/// nodes at 800, and writes of jobs wait at 900 (R90).
+/// A core's files are spilled to S3 when dirty data fills this many thousandths of the core's
+/// capacity. Automatic sizing adds nodes at 800, and writes of jobs wait at 900 (R90).
 const FULL_PERMILLE: u16 = 850;
-/// When a memory node reaches this pressure, new files go to devices. Files that are in memory may
-/// still grow.
+/// When dirty data fills this many thousandths of a core that stores in memory, new files go to
+/// nodes with devices. Files that are already in memory may still grow.
 const MEMORY_SHORT_PERMILLE: u16 = 500;
-/// A spill lowers the pressure to this.
+/// A spill aims to lower a core's dirty data to this many thousandths of the core's capacity.
 const RELIEVED_PERMILLE: u16 = 700;
-/// Most bytes that one core spills before the leader checks all cores again.
+/// Maximum number of bytes that one core spills to S3 before the leader checks all cores again.
 const ROUND_BYTES_MAX: u64 = 1 << 30;
-/// Time that automatic sizing has to bring more nodes, before the first spill.
+/// How long the first spill to S3 is delayed, so that automatic sizing can add data nodes instead.
 const GRACE: Duration = Duration::from_secs(10);
 /// A spill within this time after the last one begins without the wait of [`GRACE`].
 const RECENT_SPILL: Duration = Duration::from_secs(60);
-/// Pause between two checks of the nodes' pressure.
+/// Pause between two checks of how full of dirty data the data nodes are.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Flusher {
-    /// The leader's loop that spills files of full cores.
+    /// The leader's loop that frees space on full cores, by writing files without an S3 key to
+    /// temporary objects.
     pub(crate) async fn run_spills(&self, stop: Stop) {
         if self.config.bucket.read_only {
             return;
@@ -50,7 +51,8 @@ impl Flusher {
             }
             let is_new = full_since.get_or_insert_with(Instant::now).elapsed() < GRACE
                 && spilled.is_none_or(|at| at.elapsed() >= RECENT_SPILL);
-            // Automatic sizing adds no memory nodes.
+            // Waits for automatic sizing to add data nodes. That doesn't help a full node that
+            // stores in memory, because automatic sizing adds no such nodes.
             if is_new && self.is_sizing_automatic() && !self.is_any_in_memory(&full) {
                 continue;
             }
@@ -62,7 +64,8 @@ impl Flusher {
         }
     }
 
-    /// Whether new files of latency-sensitive jobs should go to devices.
+    /// Whether the data nodes that store in memory are short of space. New files of
+    /// latency-sensitive jobs then go to nodes with devices.
     pub(crate) fn is_memory_short(&self) -> bool {
         let pressed = self.nodes.liveness.cores_above(MEMORY_SHORT_PERMILLE, None);
         self.nodes.liveness.is_memory_reported_short()
@@ -78,7 +81,8 @@ impl Flusher {
         matches!(counts, Ok(Ok(c)) if c.sizing.is_some_and(|sizing| !sizing.dry_run))
     }
 
-    /// Spills files of a full core, from the groups with the most dirty data.
+    /// Spills files of a full core to temporary S3 objects, beginning with the placement groups
+    /// that have the most dirty data.
     async fn spill_core(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
         let map = self.map()?;
         let mut groups = Vec::new();
@@ -106,8 +110,8 @@ impl Flusher {
         Ok(())
     }
 
-    /// Spills those of the inodes that are in this metadata shard and have no key. Returns how many
-    /// failed.
+    /// Writes to temporary S3 objects those of the inodes that are in this metadata shard and have
+    /// no S3 key. Returns the number of inodes that failed.
     pub(crate) async fn spill_in_this_shard(&self, mut inodes: Vec<InodeId>) -> FsResult<u64> {
         let read = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
         read.map_err(fs_error)?;

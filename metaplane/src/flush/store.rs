@@ -29,10 +29,11 @@ use std::time::Duration;
 /// While S3 completes a multipart upload, progress is reported at this interval.
 const COMPLETE_STEP: Duration = Duration::from_secs(5);
 
-/// How long a flush waits for the nodes that it asks to cache inline data.
+/// Maximum time for which a flush waits for data nodes to cache the inline data that it is about to
+/// upload.
 const CACHE_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Most inline files of one batch on their way to nodes. Files that arrive together share a synced
-/// write.
+/// Maximum number of concurrent requests of one flush batch that ask data nodes to cache an inline
+/// file. Files that reach a node together share one synced write.
 const CACHES_MAX: usize = 64;
 
 /// Whether a request is *fenced*: it has a condition that the server enforces, so it does no harm
@@ -68,7 +69,7 @@ pub(crate) fn length_of(plan: &StorePlan) -> u64 {
 }
 
 impl Flusher {
-    /// A read grant with the plan's layout.
+    /// Signs a read grant with which a data node can read the file as the flush plan describes it.
     pub(crate) fn plan_grant(&self, plan: &StorePlan, map: &ClusterMap) -> SignedGrant {
         let grant = Grant {
             cluster: self.cluster,
@@ -83,8 +84,9 @@ impl Flusher {
         SignedGrant::sign(&grant, &self.key)
     }
 
-    /// The condition to send. If the server doesn't support it, the object is checked first, and a
-    /// mismatch returns an error.
+    /// Returns the precondition to send with the plan's S3 request. If the S3 server doesn't
+    /// enforce that precondition, checks it with a HEAD instead, and fails with `ConditionFailed`
+    /// if it doesn't hold.
     async fn checked_condition(&self, plan: &StorePlan) -> Result<PutCondition, StoreOutcome> {
         if plan.condition == PutCondition::None || self.is_plan_fenced(plan) {
             return Ok(plan.condition.clone());
@@ -102,8 +104,10 @@ impl Flusher {
         is_fenced(&self.objects.conditions(), Some(plan.way()), &plan.condition)
     }
 
-    /// Returns the client for a COPY or a DELETE without a condition. Its signatures are valid only
-    /// for a few seconds, which begin before any leader can have given the request up (R32).
+    /// Returns the S3 client to use for a COPY or a DELETE without an enforced condition. The
+    /// client's signatures are valid only for a few seconds, which begin before any leader can have
+    /// given the request up. So a later leader knows when the request can no longer take effect
+    /// (R32).
     pub(super) async fn for_unfenced(&self, key: &str, nonce: u128) -> Result<Bucket, String> {
         if !self.objects.conditions().short_lived_requests {
             return Ok(self.objects.bucket.clone());
@@ -112,7 +116,8 @@ impl Flusher {
         self.confirm(key, nonce).await.map(|()| short_lived)
     }
 
-    /// Confirms that this process leads, and that no leader has given an attempt up.
+    /// Confirms that this process still leads, and that no leader has given up the S3 request with
+    /// this `nonce`.
     async fn confirm(&self, key: &str, nonce: u128) -> Result<(), String> {
         match self.voter.read(|_, r| r.is_in_flight(key, nonce)).await {
             Ok(Ok(true)) => Ok(()),
@@ -142,7 +147,8 @@ impl Flusher {
         }))
     }
 
-    /// The metadata of a plan's object, including that of other programs.
+    /// Builds the S3 metadata for a plan's new object. Entries that other programs gave the file's
+    /// old object are kept.
     async fn metadata_of(&self, plan: &StorePlan) -> Result<Metadata, StoreOutcome> {
         let ours = attributes::metadata_of(self.cluster, &self.key, plan);
         let Some(base) = plan.layout.backing.as_ref().filter(|_| plan.foreign) else {
@@ -150,12 +156,14 @@ impl Flusher {
         };
         Ok(match self.base_of(plan, base).await? {
             Some(info) => attributes::merge_metadata(&info.metadata, ours, plan),
-            // The upload itself will notice that the object is gone.
+            // The old object is gone, so there is nothing to merge. The upload itself will notice
+            // and report the loss.
             None => ours,
         })
     }
 
-    /// Uploads an object whose content the leader has: a marker, a link, or inline data.
+    /// Uploads an object whose content is in the metadata, so that no data node is needed: a
+    /// directory marker, a link, or a file with inline data.
     pub(crate) async fn store_from_leader(&self, plan: &StorePlan) -> StoreOutcome {
         let body = plan.target.clone().unwrap_or_default();
         let metadata = match self.metadata_of(plan).await {
@@ -183,8 +191,8 @@ impl Flusher {
             let all = ByteRange { start: 0, end: plan.attr.size };
             let request = Control::Warm(self.plan_grant(plan, map), all);
             orders.push(async move {
-                // The call's own timeout is longer than the wait below, because it would close the
-                // connection that uploads use, too.
+                // The call's own timeout is longer than the overall wait below, because a call that
+                // times out closes its connection, which uploads use, too.
                 self.nodes.cores.order(map, core, &request, 2 * CACHE_WAIT_MAX).await
             });
         }
@@ -196,8 +204,8 @@ impl Flusher {
         plan.attr.kind == FileKind::Directory && self.objects.conditions().bare_markers
     }
 
-    /// Writes a directory marker on a server that keeps no metadata for markers. So an existing
-    /// marker at the key is good enough.
+    /// Writes a directory's marker object on an S3 server that keeps no metadata for such objects.
+    /// If a marker already exists, nothing is written.
     pub(crate) async fn store_marker_without_metadata(&self, plan: &StorePlan) -> StoreOutcome {
         match self.objects.head(&plan.key).await {
             Ok(Some(found)) => outcome(Ok(found.etag)),
@@ -210,7 +218,8 @@ impl Flusher {
         }
     }
 
-    /// Copies the clean object, with new metadata.
+    /// Has S3 copy a file's existing object to the plan's key, with new metadata. The file's data
+    /// is unchanged.
     pub(crate) async fn store_copy(&self, plan: &StorePlan) -> StoreOutcome {
         let Some(backing) = &plan.layout.backing else {
             return StoreOutcome::Failed("there is no object to copy".into());
@@ -224,7 +233,7 @@ impl Flusher {
         if plan.foreign {
             metadata = attributes::merge_metadata(&base.metadata, metadata, plan);
         }
-        // The bytes are the same, so their checksums are, too.
+        // The copy has the same bytes as the source object, so it inherits the source's checksums.
         if let Some(known) = Checksums::from_metadata(&base.metadata, base.size) {
             known.write_to(&mut metadata);
         }
@@ -245,7 +254,8 @@ impl Flusher {
         let copied =
             bucket.copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &sent).await;
         match self.objects.health.note(copied) {
-            // S3 doesn't say which of the two conditions failed.
+            // S3 doesn't say whether the condition on the source or on the destination failed. A
+            // HEAD of the source tells.
             Err(e) if matches!(e.outcome(), StoreOutcome::ConditionFailed) => {
                 match self.objects.head(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => StoreOutcome::ConditionFailed,
@@ -306,8 +316,8 @@ impl Flusher {
         }
     }
 
-    /// Uploads an object in parts. Nodes upload dirty parts, and S3 copies unchanged ones. An
-    /// object whose content the leader has gets one part.
+    /// Writes an object as a multipart upload. Data nodes upload the dirty parts, and S3 copies the
+    /// unchanged parts. Content that is in the metadata is sent by the leader, as one part.
     pub(crate) async fn store_multipart(
         &self,
         plan: &StorePlan,
@@ -320,7 +330,9 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let ready = async {
-            // The upload is logged by now. So a leader that gives the attempt up later aborts it.
+            // Checks that this attempt hasn't been given up. The multipart upload is in the Raft
+            // log by now, so a leader that gives the attempt up after this check will abort the
+            // upload.
             self.confirm(&plan.key, plan.nonce).await.map_err(StoreOutcome::Failed)?;
             let parts = self.upload_parts(&Source::new(plan, sealed, map), &upload).await?;
             Ok((parts, Condition::from(&self.checked_condition(plan).await?)))
@@ -336,7 +348,8 @@ impl Flusher {
         let completed = {
             let request = bucket.complete_multipart(&plan.key, &upload.id, &parts, &sent);
             let mut request = std::pin::pin!(request);
-            // S3 may need minutes for a large object. The request has a timeout of its own.
+            // S3 may need minutes to complete a large object, so progress is reported while we
+            // wait. The loop ends because the request has a timeout of its own.
             loop {
                 match tokio::time::timeout(COMPLETE_STEP, &mut request).await {
                     Ok(completed) => break completed,
@@ -346,8 +359,9 @@ impl Flusher {
         };
         let outcome = outcome(self.objects.health.note(completed));
         let StoreOutcome::Stored { etag, .. } = &outcome else {
-            // The abort fences a Complete that may still be in flight: it will find no upload. The
-            // key shows whether the Complete came before.
+            // Aborting the upload makes a CompleteMultipartUpload that is still in flight fail.
+            // After the abort, a HEAD of the key shows for certain whether the upload had
+            // completed.
             let fenced = self.end_upload(upload, false).await;
             let is_known = fenced && outcome == StoreOutcome::Ambiguous;
             return if is_known { StoreOutcome::ConditionFailed } else { outcome };
@@ -362,8 +376,8 @@ impl Flusher {
         outcome
     }
 
-    /// Counts a step of an upload, which tells writers that wait for space to keep waiting. Steps
-    /// of a file whose last flush failed don't count.
+    /// Increments the counter of upload steps. Writers that wait for space on a data node keep
+    /// waiting while that counter grows. Steps of a file whose last flush failed don't count.
     pub(super) fn note_progress(&self, plan: &StorePlan) {
         if self.flushes.failures.get(&plan.inode).is_none() {
             count(&self.counts.upload_steps);
@@ -413,7 +427,8 @@ impl Flusher {
         (result, lost && !landed)
     }
 
-    /// Deletes the checksums of a replaced or deleted object, if it had parts.
+    /// Deletes the separately stored checksums of an object that was replaced or deleted. Only
+    /// objects from multipart uploads have such checksums.
     pub(crate) async fn forget_sums(&self, key: &str, had: &PutCondition) {
         if let PutCondition::IfMatch(etag) = had
             && Etag::new(etag).is_of_parts()
@@ -423,7 +438,8 @@ impl Flusher {
         }
     }
 
-    /// Finds out what became of the object with a file's clean bytes, after a flush didn't find it.
+    /// Finds out what became of the S3 object with a file's clean bytes, after a flush didn't find
+    /// that object, and commits the finding.
     pub(crate) async fn check_base_object(&self, plan: &StorePlan) -> FsResult<()> {
         let Some(base) = &plan.layout.backing else { return Ok(()) };
         let info =
@@ -481,9 +497,10 @@ impl Flusher {
         Ok(AttemptResult::Foreign(object))
     }
 
-    /// Whether an object was written by a late request that this cluster had given up. Ebbtide's
-    /// tag is no proof, because copies by other programs carry it, too. Only a nonce that was given
-    /// up for this key is.
+    /// Checks whether an object was written by a late S3 request that this cluster had given up,
+    /// and if so describes the object. Ebbtide's tag in the metadata is no proof, because copies by
+    /// other programs carry the tag, too. The tag's nonce must be one that was given up for this
+    /// key.
     pub(crate) fn left_over(&self, key: &str, info: &ObjectInfo) -> FsResult<Option<LeftOver>> {
         let Some(tag) = ebb_bucket::EbbTag::from_metadata(&info.metadata) else { return Ok(None) };
         if tag.cluster != self.cluster.0 {
@@ -497,7 +514,8 @@ impl Flusher {
         }))
     }
 
-    /// Asks the controller for data nodes: some data is needed that no node holds.
+    /// Sets the flag that asks the controller to start data nodes, because a flush needs a
+    /// placement group that has no node.
     pub(crate) fn want_nodes(&self) {
         self.nodes.wake_wanted.store(true, std::sync::atomic::Ordering::Release);
     }
@@ -509,6 +527,6 @@ pub(crate) struct UnresolvedUpload<'a> {
     pub(crate) nonces: &'a [u128],
     pub(crate) length: u64,
     pub(crate) condition: &'a PutCondition,
-    /// The server refused the request, so it can't be applied later.
+    /// S3 definitely refused the request, so the request can't take effect later.
     pub(crate) definite: bool,
 }

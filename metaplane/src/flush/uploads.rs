@@ -1,8 +1,8 @@
-//! The beginning and the end of each multipart upload (PROTOCOL R97, I13).
+//! Begins and ends multipart uploads (PROTOCOL R97, I13).
 //!
-//! An upload is logged before its first part. Only logged uploads are aborted: by the flush that
-//! began them, or by the sweep if that flush or its leader is gone. The uploads of other programs
-//! are never listed.
+//! An upload is recorded in the Raft log before its first part. Only recorded uploads are aborted:
+//! by the flush that began them, or by a periodic sweep if that flush or its leader is gone. The
+//! uploads of other programs are never listed.
 
 use super::Flusher;
 use crate::base::{Stop, fs_error};
@@ -14,15 +14,17 @@ use futures::StreamExt;
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The folder of objects that exist only until S3 has copied their bytes.
+/// The key prefix of temporary objects, which exist only until S3 has copied their bytes into the
+/// final object.
 pub(super) const STAGED: &str = ".ebb/stage/";
-/// Most uploads that one sweep reads. Fewer uploads than this run at once, so a sweep reaches the
-/// abandoned ones.
+/// Maximum number of recorded multipart uploads that one sweep reads. Fewer uploads than this run
+/// at once, so a sweep always reaches abandoned uploads.
 const SWEPT_MAX: usize = 4_096;
-/// Most aborts in flight.
+/// Maximum number of abandoned multipart uploads that are aborted concurrently.
 const CONCURRENCY: usize = 16;
 
-/// The uploads that flushes of this process are using.
+/// The multipart uploads that flushes of this process are using. The sweep of abandoned uploads
+/// skips them.
 #[derive(Debug, Default)]
 pub(super) struct RunningUploads(Mutex<HashSet<Upload>>);
 
@@ -53,7 +55,8 @@ impl Drop for OpenUpload<'_> {
 }
 
 impl Flusher {
-    /// Begins an upload. If S3's reply is lost, an upload without parts stays, which costs nothing.
+    /// Creates a multipart upload, and records it in the Raft log. If S3's reply is lost, an
+    /// unrecorded upload without parts stays in the bucket, which costs nothing.
     pub(super) async fn begin_upload(
         &self,
         key: &str,
@@ -71,8 +74,9 @@ impl Flusher {
         Ok(begun)
     }
 
-    /// Ends an upload: aborts it unless it is complete, and deletes a staged object. Returns
-    /// whether the upload can't be completed any more.
+    /// Ends a multipart upload: aborts the upload unless `is_complete`, and deletes its object if
+    /// that was only temporary. Returns `true` if that succeeded, so that the upload can't be
+    /// completed later.
     pub(super) async fn end_upload(&self, upload: OpenUpload<'_>, is_complete: bool) -> bool {
         self.clean_up(&upload.logged, is_complete).await
     }
@@ -91,7 +95,8 @@ impl Flusher {
         let removed = remove.await;
         match &removed {
             Err(error) if error.is_lasting() => tracing::warn!(%error, "an upload's parts stay"),
-            // The sweep tries again.
+            // The error is transient. The upload stays in the Raft state, so the periodic sweep
+            // tries again.
             Err(_) => return false,
             Ok(()) => {}
         }
@@ -101,7 +106,7 @@ impl Flusher {
         removed.is_ok()
     }
 
-    /// Whether an upload to a key is logged, and has not ended.
+    /// Whether the state machine has a multipart upload to `key` that hasn't ended.
     pub(super) fn has_upload(&self, key: &str) -> FsResult<bool> {
         let uploads = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;
         Ok(uploads.iter().any(|upload| upload.key == key))
@@ -119,7 +124,7 @@ impl Flusher {
         }
     }
 
-    /// Ends the logged uploads that no flush of this process is using.
+    /// Aborts the recorded multipart uploads that no flush of this process is using.
     async fn sweep_uploads(&self) -> FsResult<()> {
         let mut left = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;
         left.retain(|upload| !self.flushes.uploads.all().contains(upload));

@@ -1,5 +1,5 @@
-//! The leader's part of the bill: the usage scan of the data nodes, the lines in the bucket, and
-//! `ebb usage` (R124).
+//! The leader's part of billing: scans the data nodes' usage, stores the billing lines in the
+//! bucket, and answers `ebb usage` (R124).
 //!
 //! Each metadata shard has an object for each hour: `.ebb/usage/HOUR-INCARNATION.SHARD`, in JSON.
 
@@ -19,21 +19,23 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 const PREFIX: &str = ".ebb/usage/";
-/// Largest object with billing lines that is read.
+/// Maximum number of bytes that are read of an S3 object with billing lines.
 const BYTES_MAX: u64 = 32 << 20;
 /// The timeout for one page of a core's usage scan.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Cores, or objects, that are read at a time.
+/// Maximum number of cores that are scanned concurrently, and of billing objects that are read
+/// concurrently.
 const AT_ONCE: usize = 16;
 /// The time between two usage scans while a volume has more dirty data than its quota.
 const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The prefix of an hour's keys. The keys sort in the order of the hours.
+/// Returns the common prefix of the S3 keys with the billing lines of one hour. The keys sort in
+/// the order of the hours.
 fn key_of_hour(hour: u64) -> String {
     format!("{PREFIX}{hour:07}")
 }
 
-/// Sums lines up by owner and path.
+/// Accumulates billing lines into one total for each pair of user and path.
 #[derive(Default)]
 struct Sums(BTreeMap<(String, String), Line>);
 
@@ -47,7 +49,8 @@ impl Sums {
         }
     }
 
-    /// Merges the smallest jobs into one line for each user, until all lines fit into a reply.
+    /// Merges the billing lines of the smallest jobs into one line for each user, until all lines
+    /// fit into a reply.
     fn shorten(&mut self) {
         let is_job = |line: &&Line| line.path.starts_with(&format!("/{JOBS_PATH}/"));
         let mut jobs: Vec<Line> = self.0.values().filter(is_job).cloned().collect();
@@ -61,7 +64,8 @@ impl Sums {
 }
 
 impl Service {
-    /// The leader's loop that scans the nodes' usage, and writes past hours to the bucket.
+    /// The leader's loop that scans the data nodes' usage, and writes the billing lines of past
+    /// hours to the bucket.
     pub(crate) async fn run_usage_scans(&self, stop: Stop) {
         let every = Duration::from_millis(self.config.timings.usage_scan_ms);
         while !stop
@@ -105,8 +109,9 @@ impl Service {
                 }
             });
             step.await.map_err(fs_error)?;
-            // A core eventually forgets that a file was deleted, and then accepts writes under its
-            // old grant. So the grants of deleted files with dirty data are ended again.
+            // A core eventually forgets that a file was deleted, and then accepts writes under the
+            // file's old grant. So the grants of deleted files that have dirty data are revoked
+            // again.
             let read = self.voter.peek(|_, r| {
                 let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
                 dirty
@@ -126,7 +131,8 @@ impl Service {
         self.submit_internal(Command::UsageScan(usage)).await.map(drop)
     }
 
-    /// The files that a core holds. A core that doesn't answer adds nothing to the bill.
+    /// Asks a core how many bytes it holds of each file. A core that doesn't answer adds nothing to
+    /// the bill.
     async fn scan_core(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
         let mut next =
             Some(UsageScanCursor { from: InodeId(0), phase: ebb_voter::random() as u64 });
@@ -151,13 +157,13 @@ impl Service {
         Ok(format!("{}-{incarnation}.{shard}", key_of_hour(hour)))
     }
 
-    /// This shard's billing lines, by hour, up to now.
+    /// Returns this metadata shard's billing lines up to now, grouped by hour.
     pub(crate) async fn shard_billing_lines(&self) -> FsResult<Hours> {
         self.voter.read(|_, r| r.hours(now().max(r.clock()?))).await.map_err(fs_error)?
     }
 
-    /// Writes this shard's lines of the hour `only` to the bucket. `None` writes all hours, for a
-    /// shutdown.
+    /// Writes this metadata shard's billing lines to the bucket: those of the hour `only`, or with
+    /// `None` those of all hours, as a shutdown needs.
     pub(crate) async fn store_hours(&self, only: Option<u64>) -> FsResult<()> {
         if self.config.bucket.read_only || self.user_table()?.version == 0 {
             return Ok(());
@@ -177,7 +183,8 @@ impl Service {
     }
 
     async fn store_past_hours(&self) -> FsResult<()> {
-        // A read-only cluster can't write to the bucket, so its lines stay in the state machine.
+        // A read-only cluster can't write to the bucket, so its billing lines stay in the state
+        // machine.
         while !self.config.bucket.read_only
             && let Some(hour) = self.voter.peek(|_, r| r.past_hour()).map_err(fs_error)??
         {
@@ -187,15 +194,17 @@ impl Service {
         Ok(())
     }
 
-    /// The bill from the hour of `since` on: of one user, or of all.
+    /// Returns the billing lines summed from the hour that contains `since` until now: those of the
+    /// user `of`, or with `None` those of all users.
     pub(crate) async fn usage(&self, since: Time, of: Option<UserId>) -> FsResult<Vec<Line>> {
         let (first, mut sums, mut known) = (hour_of(since), Sums::default(), HashSet::new());
         let mut add = |lines: Vec<Line>| {
             let is_asked = |line: &Line| of.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
         };
-        // The shards are read before the bucket. An hour that moves to the bucket meanwhile is then
-        // seen in both, and counted once.
+        // The metadata shards are read before the bucket, so that an hour which is written to the
+        // bucket meanwhile isn't missed. That hour is seen in both places, and `known` makes it
+        // count once.
         for shard in 0..self.shard.count {
             let hours = match shard == self.shard.own {
                 true => self.shard_billing_lines().await?,

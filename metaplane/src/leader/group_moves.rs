@@ -1,6 +1,6 @@
 //! Changes the members of placement groups (PROTOCOL §6): carries out the steps that
-//! [`crate::nodes::members`] plans. Each step is valid only for the epoch that it was planned for
-//! (R43). All lasting state is in the map, so a new leader plans again and goes on.
+//! [`crate::nodes::members`] plans. Each step is valid only for the group's epoch for which it was
+//! planned (R43). All lasting state is in the cluster map, so a new leader plans again and goes on.
 
 use crate::base::{Stop, again, count, fs_error};
 use crate::nodes::members::{PlanInput, Step, Targets, plan};
@@ -16,22 +16,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Pause between two plans unless something happens: a lost node must be replaced soon.
+/// Maximum pause between two planning rounds for the members of placement groups. It is short,
+/// because a lost node must be replaced soon.
 const PLAN_INTERVAL: Duration = Duration::from_millis(200);
-/// Shortest pause between two plans: many heartbeats bring requests at the same time.
+/// Minimum pause between two planning rounds, so that the requests of many simultaneous heartbeats
+/// are handled in one round.
 const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(5);
-/// Rounds of flushing before a group is frozen. Data that is still dirty then is flushed after the
-/// freeze.
+/// Maximum number of times that a moving placement group is flushed while it still accepts writes.
+/// Data that is still dirty then is flushed after the group is frozen (refuses writes).
 const ROUNDS_BEFORE_FREEZE: usize = 3;
-/// Pause between two checks of a frozen group.
+/// Pause between two checks whether a frozen placement group still has dirty data.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Pause after a failure.
+/// Pause before a retry, after a flush or a membership change of a placement group has failed.
 const PAUSE_FAILED: Duration = Duration::from_millis(500);
-/// Pause after a failed hand-over that only balances the primaries. It is long, because writers
-/// wait during each attempt.
+/// Pause before the retry of a failed hand-over of a placement group, if the hand-over only
+/// balances the primaries among the nodes. The pause is long, because writers wait during each
+/// attempt.
 const HAND_OVER_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
-/// Whether S3 has everything that a core holds of a group.
+/// Whether S3 has all the data that a core holds of a placement group: no dirty bytes and no pins.
 fn is_clean(holding: &PgHolding) -> bool {
     holding.dirty_bytes == 0 && holding.pins == 0
 }
@@ -40,7 +43,8 @@ fn entry(map: &ClusterMap, pg: PgId) -> FsResult<&PgEntry> {
     map.group(pg).ok_or_else(|| FsError::Invalid(format!("there is no placement group {pg}")))
 }
 
-/// Checks that the target cores are in the map: a node may leave while groups move to it.
+/// Checks that the cores `to` are in the cluster map: a node may leave while placement groups move
+/// to it.
 pub(crate) fn check_cores_exist(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()> {
     match to.iter().find(|m| map.address(**m).is_none()) {
         Some(m) => Err(FsError::Invalid(format!("no core {} on node {}", m.core, m.node))),
@@ -49,7 +53,7 @@ pub(crate) fn check_cores_exist(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()
 }
 
 impl Service {
-    /// The leader's loop that plans and changes the groups' members.
+    /// The leader's loop that plans and changes the members of the placement groups.
     pub(crate) async fn run_groups(self: &Arc<Self>, stop: Stop) {
         *self.nodes.group_moves.state() = Default::default();
         while !stop.wait(&self.wakes.members, PLAN_INTERVAL).await {
@@ -62,8 +66,8 @@ impl Service {
         }
     }
 
-    /// Returns the wanted members of each group that has other members now, and the groups' next
-    /// steps.
+    /// Plans the membership of the placement groups. Returns the target members of each group whose
+    /// present members differ from them, and the next step for each group.
     pub(crate) fn plan_groups(
         &self,
         map: &ClusterMap,
@@ -98,9 +102,9 @@ impl Service {
         (targets, steps)
     }
 
-    /// The nodes that are cut off. If a metadata shard doesn't say in time which of their groups
-    /// may get a replacement, all these groups count as waiting. So a silent shard delays no
-    /// take-over.
+    /// Returns the data nodes whose leases have ended, each with the placement groups that must
+    /// wait for the node. If a metadata shard doesn't answer in time, all groups of those nodes
+    /// count as waiting. So a silent shard doesn't delay the promotion of backups.
     async fn lost_nodes(&self, map: &ClusterMap) -> Vec<CutOff> {
         if let Ok(Ok(known)) =
             tokio::time::timeout(PLAN_INTERVAL * 5, self.nodes.cut_offs(map)).await
@@ -112,7 +116,8 @@ impl Service {
         lost.map(|node| CutOff { node, since_ms: 0, waiting: waiting(node) }).collect()
     }
 
-    /// Makes one plan, and executes its steps.
+    /// Runs one planning round for the members of the placement groups, and executes the planned
+    /// steps.
     async fn reconcile_groups(self: &Arc<Self>, stop: &Stop) -> FsResult<()> {
         let asked = self.nodes.group_moves.state().manual_targets.clone();
         let read = self
@@ -162,7 +167,8 @@ impl Service {
             }
         }
         for primary in copying {
-            // Without this message, the primary would begin to copy only after its next heartbeat.
+            // Tells the primary about the new cluster map. Otherwise it would begin to copy to its
+            // new member only after its next heartbeat.
             let (nodes, map) = (Arc::clone(&self.nodes), self.map()?);
             tokio::spawn(async move {
                 nodes.order(&map, primary, &Control::AwaitMap(map.version)).await
@@ -171,7 +177,8 @@ impl Service {
         Ok(())
     }
 
-    /// Executes one step. A step that waits for nodes or for S3 continues in the background.
+    /// Executes one planned change of a placement group's members. A step that waits for nodes or
+    /// for S3 continues in the background.
     async fn execute_step(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
@@ -262,7 +269,8 @@ impl Service {
     ) -> FsResult<()> {
         let group = entry(map, pg)?;
         if !matches!(step, Step::Lost(_)) && entry(&self.map()?, pg)?.epoch != group.epoch {
-            // The plan was made before the previous step ended, so it is outdated.
+            // The placement group's epoch has changed since this step was planned, so the step is
+            // outdated and is dropped.
             return Ok(());
         }
         match (step, group.primary()) {
@@ -278,8 +286,8 @@ impl Service {
             (Step::Replace(to), Some(donor)) => {
                 self.replace(map, pg, donor, to.as_slice(), stop).await
             }
-            // The target had no space for the copy, or wasn't reached. After a flush, there is no
-            // dirty data to copy.
+            // The new member was dropped: it had no space for its copy, or wasn't reachable. The
+            // placement group is flushed, so that the next attempt has no dirty data to copy.
             (_, Some(primary)) => {
                 self.flush_holding(&self.nodes.holding(map, primary, pg).await?).await;
                 Err(again("the target did not take the copy"))
@@ -288,8 +296,9 @@ impl Service {
         }
     }
 
-    /// Replaces a group's members without a copy: flushes the group, freezes it, flushes the rest,
-    /// and hands its session windows over.
+    /// Replaces a placement group's members without copying data: flushes the group, makes it
+    /// refuse writes, flushes the rest, and transfers its record of applied writes (the session
+    /// windows) to the new members.
     async fn replace(
         &self,
         map: &ClusterMap,
@@ -315,8 +324,8 @@ impl Service {
             self.flush_holding(&holding).await;
             is_wanted()?;
         }
-        // From here on the old primary refuses writes. Its journaled freeze is its acknowledgement
-        // of the new epoch.
+        // After the freeze the old primary refuses writes. The freeze is in that primary's journal,
+        // so the new epoch can be committed without another acknowledgement.
         self.nodes.order(map, donor, &Control::Freeze(pg, group.epoch)).await?;
         loop {
             is_wanted()?;
@@ -325,13 +334,15 @@ impl Service {
                 break;
             }
             self.flush_holding(&holding).await;
-            // Notices of the flushes remove the pins.
+            // The core releases its pins when it is told that the flushes are done, so those
+            // notices are sent at once.
             self.wakes.notices.notify_one();
             tokio::time::sleep(PAUSE).await;
         }
         self.nodes.transfer_windows(map, pg, group, to).await?;
         self.set_group(pg, group, to).await?;
-        // The other members applied the same flushes as the primary: their copies are clean.
+        // The in-sync backups applied the same flushes as the primary, so their copies are clean.
+        // Only a member that was still syncing must discard its data.
         let how = |m| match group.members.contains(&m) {
             true => Leave::Release,
             false => Leave::Discard { was_in_sync: false },
@@ -348,7 +359,8 @@ impl Service {
         Ok(())
     }
 
-    /// Flushes the dirty inodes that a core reported.
+    /// Flushes the inodes that a core reported as dirty in one placement group. Pauses if some
+    /// flush fails.
     async fn flush_holding(&self, holding: &PgHolding) {
         let inodes: Vec<InodeId> = holding.dirty_inodes.clone();
         if self.flusher.flush_anywhere(inodes).await > 0 {
@@ -356,8 +368,8 @@ impl Service {
         }
     }
 
-    /// The leader's loop that makes old members drop the data of their groups. A member that is
-    /// down drops it when it reads the map after its return.
+    /// The leader's loop that tells former members of placement groups to drop the groups' data. A
+    /// former member that is down drops the data when it returns and reads the cluster map.
     pub(crate) async fn run_releases(self: &Arc<Self>, stop: Stop) {
         while !stop.wait(&self.wakes.groups, self.config.timings.tick()).await {
             let releases = std::mem::take(&mut self.nodes.group_moves.state().releases);

@@ -1,4 +1,5 @@
-//! Fills the history of the last hour: samples of the status, and decisions about the size.
+//! Records the cluster's history of the last hour: samples of the status, and decisions about the
+//! number of data nodes.
 
 use crate::base::Stop;
 use crate::service::Service;
@@ -22,7 +23,8 @@ impl Service {
         History { now_ms: now_ms(), ..self.history().clone() }
     }
 
-    /// The leader's loop that samples the status.
+    /// The leader's loop that adds a sample of the cluster status to the history at fixed
+    /// intervals.
     pub(crate) async fn run_history(&self, stop: Stop) {
         loop {
             if let Ok(status) = Box::pin(self.status()).await {
@@ -46,14 +48,15 @@ impl Service {
         }
     }
 
-    /// Records a new wanted number of nodes.
+    /// Records in the cluster's history that the desired number of data nodes has changed.
     pub(crate) fn record_resize(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
         let reason = reason.to_owned();
         self.history().decide(Decision { at_ms: now_ms(), from, to, reason, dry_run });
     }
 
-    /// Why a fixed number of nodes was set, for the history. The controller sets one only to start
-    /// or to wake a cluster; any other comes from an operator.
+    /// Returns the reason to record in the history when a fixed number of data nodes is set. The
+    /// controller sets a fixed number only to start or to wake a cluster; in all other cases an
+    /// operator has set it.
     pub(crate) fn manual_resize_reason(
         &self,
         before: &MachineCounts,

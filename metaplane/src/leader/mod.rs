@@ -1,4 +1,5 @@
-//! The leader's own work: flushes, notices, deletes, sessions, groups, renames, bucket ownership.
+//! The leader's background work: flushes, instructions to data nodes, deletes in S3, expiry of
+//! sessions, membership of placement groups, directory renames, and ownership of the bucket.
 //!
 //! Each is a loop that wakes on a notification or a tick. It reads the state, does a bounded part
 //! of the work, and reports by commands. All lasting state is in the state machine. So a loop can
@@ -37,28 +38,31 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The leadership of one term.
+/// This voter's leadership in one Raft term.
 struct Leadership {
     term: u64,
     since: Instant,
     stop: CancellationToken,
-    /// A majority confirmed this leader, the loops run and clients are served.
+    /// Whether this leader is active: a majority has confirmed it, its loops run, and it serves
+    /// clients.
     serves: bool,
 }
 
-/// Pause between two checks if nothing happens.
+/// Maximum pause between two checks whether this voter leads and reaches a majority.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A leader elected within this time after its process started was started with the cluster.
+/// If a voter is elected within this time after its process started, the election counts as part of
+/// the cluster's start, not as a failover.
 const STARTING: Duration = Duration::from_secs(30);
 
-/// A leader that reaches a majority gets its confirmation within this time.
+/// The timeout of the linearizable read with which a new leader confirms that it reaches a
+/// majority.
 const CONFIRM_MAX: Duration = Duration::from_secs(1);
 
-/// Runs the leader's work whenever this voter is elected, until `shutdown`. Each term is a separate
-/// leadership, even if this task saw no gap between two terms. A leader that reaches no majority
-/// stops serving at once, since another voter may lead by now. If none does, it resumes when it
-/// reaches a majority again.
+/// Runs the leader's background loops whenever this voter is elected, until `shutdown`. Each Raft
+/// term is a separate leadership, even if this task saw no gap between two terms. A leader that
+/// reaches no majority stops serving at once, since another voter may lead by now. If no other
+/// voter is elected, this leader resumes when it reaches a majority again.
 pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
     let mut changes = service.voter.changes();
     let mut lead: Option<Leadership> = None;
@@ -75,9 +79,10 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
         }
         if let (None, Some(term)) = (&lead, term) {
             let stop = CancellationToken::new();
-            // Clears the state of an earlier leadership. This isn't done when a leadership resumes
-            // in the same term: its proposals may still be applied (a replacement, R23), and no
-            // other voter led meanwhile.
+            // Clears the in-memory state of an earlier leadership. This isn't done when a
+            // leadership resumes in the same term: no other voter led meanwhile, and its proposals
+            // may still be applied, such as the replacement of a lost node, which must then get no
+            // lease (R23).
             service.nodes.liveness.clear();
             service.nodes.tally.clear();
             service.voter.leases().lead(service.shard.own, term);
@@ -108,7 +113,8 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
                 tracing::info!(term = lead.term, "this voter is the leader");
             }
         }
-        // Wakes exactly when the earlier leader's leases end, because clients wait for that.
+        // The sleep ends exactly when the previous leader's client leases expire, because clients
+        // can't be served before that.
         let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.since.elapsed()));
         let pause = left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL));
         tokio::select! {
@@ -126,7 +132,7 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
     }
 }
 
-/// Starts the loops of a leadership.
+/// Spawns the leader's background loops. They all end at `stop`.
 fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     macro_rules! task {
         ($($name:ident).+) => {{
@@ -144,7 +150,7 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     task!(run_usage_scans);
     task!(run_transfers);
     if service.shard.is_first() {
-        // Work that exists once in a cluster.
+        // These loops run once in the whole cluster, so only the first metadata shard starts them.
         task!(run_balance);
         task!(run_sessions);
         task!(run_history);
@@ -168,8 +174,9 @@ fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
     service.background.spawn(async move { stores.run_stores(stop).await });
 }
 
-/// How long `run_loop_waker` lets commands accumulate before it checks for the work that they left.
-/// A task that waits for a loop wakes that loop at once.
+/// How long `run_loop_waker` lets Raft commands accumulate before it checks which background loops
+/// have new work. A task that waits for a loop's result wakes that loop directly, without this
+/// delay.
 const WAKE_DELAY: Duration = Duration::from_millis(10);
 
 impl Service {
@@ -181,15 +188,18 @@ impl Service {
         self.voter.end_serving();
     }
 
-    /// Whether the state is formatted. The first leader of a new cluster formats it once it owns
-    /// the bucket. If that leader died before, the next one does it.
+    /// Whether the state machine is formatted, so that this leader can serve. If it isn't, tries to
+    /// format it and returns `false`. So the next leader formats a new cluster whose first leader
+    /// died too early.
     async fn can_serve(self: &Arc<Self>) -> bool {
-        // This read first applies what earlier leaders committed.
+        // This is a linearizable read, so everything that earlier leaders committed is applied
+        // first.
         let formatted = self.voter.read(|_, r| r.is_formatted());
         match tokio::time::timeout(CONFIRM_MAX, formatted).await {
             Ok(Ok(Ok(true))) => return true,
             Ok(Ok(Ok(false))) => {}
-            // This node doesn't lead after all, or reaches no majority.
+            // The read failed or timed out: this voter doesn't lead after all, or reaches no
+            // majority.
             _ => return false,
         }
         let formatted = match self.shard.is_first() {
@@ -210,8 +220,8 @@ impl Service {
         matches!(sessions, Ok(Ok(0))) || since.elapsed() >= LEASE
     }
 
-    /// Wakes the loops for which commands have left work. It checks once for many commands, because
-    /// each woken loop scans a table, which delays the clients' commands.
+    /// Wakes each background loop for which applied commands have left work. One check covers many
+    /// commands, because each woken loop scans a table, which delays the clients' commands.
     async fn run_loop_waker(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
         while !stop.wait(&self.wakes.applied, tick).await {
@@ -234,7 +244,8 @@ impl Service {
         }
     }
 
-    /// Records the leader's address in the membership.
+    /// Records this leader's present address in the Raft membership, and retries until that
+    /// succeeds.
     async fn run_membership(self: &Arc<Self>, stop: Stop) {
         while let Err(e) = self.voter.update_own_address().await {
             tracing::debug!(error = %e, "noting the leader's address");
@@ -244,8 +255,8 @@ impl Service {
         }
     }
 
-    /// Logs the last leader's unanswered S3 requests, and then runs the loops that change the
-    /// bucket.
+    /// Records the last leader's unanswered S3 requests in the Raft log, and then runs the loops
+    /// that change the bucket: flushes, deletes, and aborts of abandoned uploads.
     async fn run_stores(self: &Arc<Self>, stop: Stop) {
         let doubts = loop {
             match self.flusher.recover().await {

@@ -12,15 +12,17 @@ use ebb_namespace::Reader;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most files of one command.
+/// Maximum number of unlinked files that are read from the state machine at once, and removed by
+/// one Raft command.
 const FILES: usize = 1_000;
-/// Most objects of removed files that one flush moves to temporary keys.
+/// Maximum number of unlinked files whose S3 objects one flush moves to temporary keys.
 const MOVED_AT_ONCE: usize = 200;
-/// How often to check for sessions that ended.
+/// How often the leader checks whether sessions that held open leases have ended.
 const SESSIONS_EVERY: Duration = Duration::from_secs(1);
 
 impl Service {
-    /// Counts the unlinked files that a session may have open under a lease. Stops at `FILES`.
+    /// Counts the unlinked files that a session may still have open under a lease. The count is
+    /// capped at [`FILES`].
     pub(crate) fn lingering(&self) -> FsResult<u64> {
         Ok(self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)??.len() as u64)
     }
@@ -38,17 +40,17 @@ impl Service {
         Ok(())
     }
 
-    /// Frees the keys of unlinked files that are still open, with a handle or under the lease of a
-    /// silent client: their objects move to temporary keys. `which` chooses the keys. Returns the
-    /// keys that are still occupied after `timeout` without progress.
+    /// Frees the S3 keys of unlinked files that are still open, with a handle or under the lease of
+    /// a silent client, by moving their objects to temporary keys. `which` chooses the keys.
+    /// Returns the keys that are still occupied after `timeout` without progress.
     pub(crate) async fn free_old_keys(
         &self,
         term: Option<u64>,
         timeout: Duration,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<Vec<String>> {
-        // Most such files were closed a moment ago. After one lease they are removed, and need no
-        // copy.
+        // Moving objects is delayed by one lease time. Most of these unlinked files were closed a
+        // moment ago, and are removed within that time without a copy in S3.
         let closed_by = Instant::now() + LEASE;
         self.wait_for_lingering().await?;
         let found = self.voter.step(|_, r| r.unlinked_at_old_keys()).await;
@@ -74,8 +76,9 @@ impl Service {
         Ok(left.into_values().collect())
     }
 
-    /// The sessions that have unlinked files open whose objects still exist. With
-    /// `with_open_leases`, also the sessions that have unlinked files open under a lease.
+    /// Returns the sessions that have a handle of an unlinked file whose S3 object still exists.
+    /// With `with_open_leases`, also returns the sessions that have an unlinked file open under a
+    /// lease.
     pub(crate) fn readers_of_unlinked(&self, with_open_leases: bool) -> FsResult<Vec<SessionId>> {
         let read =
             self.voter.peek(|_, r| Ok((r.holders_of_unlinked()?, r.lingering(None, FILES)?)));
@@ -105,8 +108,9 @@ impl Service {
         }
     }
 
-    /// Once per leadership, finds the sessions that may have open leases from earlier leaders. On
-    /// each call, forgets the sessions that have ended.
+    /// Updates the leader's list of sessions that may hold open leases. Once per leadership, adds
+    /// the sessions that may have such leases from earlier leaders. On each call, drops the
+    /// sessions that have ended.
     async fn sync_open_lease_holders(&self) -> FsResult<()> {
         let leases = self.voter.leases();
         if leases.needs_earlier_open_leases() {
@@ -122,7 +126,8 @@ impl Service {
         }
         let live = self.voter.peek(|_, r| r.open_lease_sessions()).map_err(fs_error)??;
         let live: HashSet<SessionId> = live.into_iter().collect();
-        // A session that isn't in this list has no open leases.
+        // A session that the state machine no longer lists has no open leases, so the leader stops
+        // waiting for it.
         waited_for.difference(&live).for_each(|s| leases.forget(*s));
         Ok(())
     }

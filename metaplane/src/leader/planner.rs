@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Pause between two rounds.
+/// Pause between two runs of the planner that adds and removes data nodes.
 const PLAN_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Service {
-    /// The leader's loop that runs the planner. `starting` means that the servers have just
-    /// started, so a cluster that was shut down must resume. The first successful round clears it.
+    /// The leader's loop that runs the planner which adds and removes data nodes. `starting` means
+    /// that the servers have just started, so a cluster that was shut down must resume. The first
+    /// successful run clears `starting`.
     pub(crate) async fn run_planner(self: &Arc<Self>, stop: Stop, starting: &AtomicBool) {
         let Some(planner) = self.config.planner.filter(|_| self.config.nodes > 0) else { return };
         while !stop.sleep(PLAN_INTERVAL).await {
@@ -32,7 +33,8 @@ impl Service {
         let calls = if status.shutting_down && starting {
             vec![AdminCall::Resume]
         } else if status.desired_nodes == 0 && status.wake_nodes == 0 && !status.shutting_down {
-            // A new cluster, for which no number of nodes was requested yet.
+            // The cluster is new: no number of data nodes was ever requested. It gets the number
+            // from the configuration.
             vec![AdminCall::SetDesired { nodes: self.config.nodes }]
         } else {
             planner(&status)

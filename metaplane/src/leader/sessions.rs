@@ -19,13 +19,14 @@ const TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 /// How often to check for expired sessions.
 const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
-/// Most sessions of tokens that are ended at once.
+/// Maximum number of token sessions that are ended concurrently.
 const ENDS_AT_ONCE: usize = 256;
-/// A session with more handles than this takes the lock of [`SessionClock`] for each step.
+/// A session with more open handles than this counts as large. Only one command that ends a large
+/// session runs at a time (the second lock of [`SessionClock`]).
 const FEW_HANDLES: u32 = 128;
 
-/// The last renewal of each session. The second lock lets only one session with many handles end at
-/// a time.
+/// The time of each session's last lease renewal. The second field is a lock that lets only one
+/// session with many open handles be ended at a time.
 #[derive(Debug, Default)]
 pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Instant>>, tokio::sync::Mutex<()>);
 
@@ -34,13 +35,14 @@ impl SessionClock {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a renewal.
+    /// Records that a session has renewed its lease now.
     pub(crate) fn renew(&self, session: SessionId) {
         self.all().insert(session, Instant::now());
     }
 
-    /// Returns those of `sessions`, all sessions of the state machine, that have expired. The lease
-    /// of a session that is new here begins now. Sessions that aren't in the list are forgotten.
+    /// Returns the sessions whose leases have expired. `sessions` must be all sessions of the state
+    /// machine. A session that this table sees for the first time gets a lease from `now`, and
+    /// sessions that aren't in the list are forgotten.
     fn expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
         let mut all = self.all();
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
@@ -84,16 +86,18 @@ impl Service {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
             if before > Some(FEW_HANDLES) {
-                // One large step at a time, so that other commands get in between. The step doesn't
-                // wait for the recall of leases: a user could delay that, and all other sessions
-                // would wait for this lock.
+                // Only one command that closes many handles runs at a time, so that other commands
+                // get in between. The command doesn't wait for the recall of leases: a user could
+                // delay that, and all other sessions would wait for this lock.
                 let _alone = self.sessions.1.lock().await;
                 self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
                 self.wakes.applied.notify_one();
             } else {
                 self.submit(step).await?;
             }
-            // A session whose file is moving to another shard stays for now.
+            // Stops when the session is gone, or when a command closed no handle. The latter
+            // happens while one of the session's files is moving to another metadata shard; the
+            // session then stays for now.
             if handles()?.is_none_or(|left| Some(left) >= before) {
                 return Ok(());
             }
@@ -102,8 +106,9 @@ impl Service {
 
     /// Ends sessions, and forgets their leases.
     pub(crate) async fn end_sessions(&self, ended: Vec<SessionId>) -> FsResult<()> {
-        // Each session of a token is ended by commands of its own. They run concurrently, because
-        // each may wait for leases.
+        // Sessions that were opened with a token are ended one per command, and the others all in
+        // one command. The commands for tokens run concurrently, because each may wait for leases
+        // to be recalled.
         let (tokens, keys): (Vec<_>, Vec<_>) = ended.iter().partition(|id| id.is_of_token());
         let ends = tokens.into_iter().map(|session| self.end_in_steps(session));
         let (mut ends, mut result) =

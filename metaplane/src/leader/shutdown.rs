@@ -10,11 +10,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Pause between two checks of the shutdown's lease.
+/// Pause between two checks whether `ebb down` has stopped renewing the lease of its shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// When `ebb down` last called this leader. Each step that begins or ends a shutdown holds the
-/// lock.
+/// The time when `ebb down` last called this leader. Each call that begins, continues or cancels a
+/// shutdown holds this mutex.
 #[derive(Debug)]
 pub(crate) struct ShutdownLease(Mutex<Instant>);
 
@@ -24,7 +24,8 @@ impl Default for ShutdownLease {
     }
 }
 
-/// A running call of `ebb down`. Dropping this renews the shutdown's lease.
+/// A guard that is held during one call of `ebb down`. Dropping the guard renews the shutdown's
+/// lease.
 pub(crate) struct Step<'a>(MutexGuard<'a, Instant>);
 
 impl Drop for Step<'_> {
@@ -34,14 +35,15 @@ impl Drop for Step<'_> {
 }
 
 impl ShutdownLease {
-    /// Waits until no other step runs, and begins one.
+    /// Waits until no other call works on the shutdown, and returns the guard for this call.
     pub(crate) async fn step(&self) -> Step<'_> {
         Step(self.0.lock().await)
     }
 }
 
 impl Service {
-    /// The leader's loop that undoes a shutdown whose lease has ended.
+    /// The leader's loop that cancels an unfinished shutdown when `ebb down` stops renewing its
+    /// lease.
     pub(crate) async fn run_shutdown_lease(&self, stop: Stop) {
         // A new leader gives the shutdown a whole new lease.
         drop(self.shutdown.step().await);
@@ -62,7 +64,7 @@ impl Service {
         Ok(())
     }
 
-    /// Undoes a shutdown.
+    /// Cancels a shutdown, so that the cluster accepts changes again.
     pub(crate) async fn resume(&self) -> FsResult<()> {
         self.flusher.flushes.all.store(false, Ordering::Release);
         // If the bucket isn't marked as asleep yet, resuming needs no request to S3, which may be

@@ -18,24 +18,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Most requests of one user that the leader works on. That is a quarter of `COMMANDS_MAX`.
+/// Maximum number of permits for one user's requests in progress. Most requests take one permit.
+/// This is a quarter of `COMMANDS_MAX`.
 const WORKING_MAX: usize = 1_024;
-/// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
+/// Maximum number of one user's requests that wait for a file lock. Each request holds its permit
+/// for up to a second.
 const WAITING_MAX: usize = 256;
-/// Most long admin calls (flushes, evictions, bills) of one user at a time.
+/// Maximum number of long admin calls (flushes, evictions, bills) that one user may run at a time.
 const LONG_CALLS_MAX: usize = 8;
-/// Most open handles of all sessions of a user, in one metadata shard.
+/// Maximum number of open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
-/// Most locked ranges of a user's sessions. Above this, they can only unlock whole files.
+/// Maximum number of locked byte ranges of all sessions of a user. At the limit, the only lock
+/// request that is still allowed is to unlock a whole file.
 const LOCKS_PER_USER_MAX: u64 = 65_536;
-/// Most remembered replies of a user's sessions.
+/// Maximum number of replies that the state machine remembers for the sessions of one user, to
+/// answer retried requests.
 const REPLIES_PER_USER_MAX: u64 = 65_536;
-/// While a user is above [`REPLIES_PER_USER_MAX`], each session may still have this many changes
-/// whose replies it hasn't confirmed.
+/// While a user is above [`REPLIES_PER_USER_MAX`], each session of that user may still have this
+/// many changes whose replies the client hasn't confirmed.
 const REPLIES_PER_SESSION_MIN: u64 = 16;
-/// A token's session ends if it keeps a delegation for this long after the recall.
+/// Maximum time for which a session that was opened with a token may keep a recalled delegation.
+/// After that, the session is ended.
 const RECALLED_MAX: Duration = Duration::from_secs(30);
-/// Handles that one step of a scan reads.
+/// Number of open handles that one read of the state machine scans, and of files whose grants one
+/// command revokes.
 const STEP: usize = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,7 +50,8 @@ pub(crate) struct UserPermits {
     pub(crate) working: Arc<Semaphore>,
     pub(crate) waiting: Arc<Semaphore>,
     long_calls: Arc<Semaphore>,
-    /// Locked while a session is opened, so that the count of the user's sessions stays right.
+    /// Held while a session of this user is being opened, so that concurrent opens can't exceed the
+    /// limit of sessions.
     pub(crate) opening: tokio::sync::Mutex<()>,
 }
 
@@ -58,18 +65,20 @@ impl UserPermits {
 
 #[derive(Default)]
 struct UsersState {
-    /// At most one entry for each user of the user table.
+    /// The semaphores of each user. The size of the user table bounds the number of entries.
     permits: HashMap<UserId, Arc<UserPermits>>,
-    /// For each user, the handles, locks and replies of all its sessions.
+    /// For each user, the numbers of handles, locks and remembered replies of all that user's
+    /// sessions.
     records: HashMap<UserId, SessionRecords>,
-    /// The volumes, and the users' job accounts, that have more dirty data than their quota.
-    /// `true`: far more.
+    /// The volumes, and the users' job accounts, that have more dirty data than their quota. The
+    /// value is `true` if the excess is so large that write grants are revoked.
     over_quota: HashMap<VolumeId, bool>,
-    /// The recalled delegations of tokens. Each has its stamp, and the time of its first recall.
+    /// The recalled delegations of token sessions, by session and directory. The value is the stamp
+    /// that identifies the delegation, and the time of its first recall.
     recalled: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
-/// What each user holds of the leader's resources.
+/// Tracks how much of the leader's resources each user holds.
 #[derive(Default)]
 pub(crate) struct Users(Mutex<UsersState>);
 
@@ -110,9 +119,9 @@ impl Users {
         }
     }
 
-    /// Returns `Again` for a change if its user has too many remembered replies, and its sequence
-    /// is at least [`REPLIES_PER_SESSION_MIN`] after the session's oldest unanswered change
-    /// (`distance`). So the oldest change is never refused.
+    /// Fails with `Again` if a user has too many remembered replies. `distance` is how far the
+    /// request's sequence number is ahead of the session's oldest unanswered request. Below
+    /// [`REPLIES_PER_SESSION_MIN`] a request always passes, so every session makes progress.
     pub(crate) fn check_replies(&self, user: UserId, distance: u64) -> FsResult<()> {
         match distance >= REPLIES_PER_SESSION_MIN
             && self.records(user).replies >= REPLIES_PER_USER_MAX
@@ -137,9 +146,9 @@ impl Users {
 }
 
 impl Service {
-    /// Records each volume's dirty bytes, as found by a usage scan. Ends the write grants in a
-    /// volume that has just gone far over its quota: its clients may have collected them while it
-    /// was empty.
+    /// Records each volume's dirty bytes, as found by a usage scan. Revokes the write grants in a
+    /// volume that has just gone far over its quota: clients may have collected many grants while
+    /// the volume was empty.
     pub(super) async fn record_dirty_bytes(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
@@ -177,7 +186,7 @@ impl Service {
         Ok(())
     }
 
-    /// Refuses a session to a user who has too many. The caller has locked
+    /// Fails if the user already has too many sessions to open another. The caller must hold
     /// [`UserPermits::opening`].
     pub(crate) fn check_sessions(&self, user: UserId) -> FsResult<()> {
         let read = self.voter.peek(|_, r| -> FsResult<bool> {
@@ -191,8 +200,8 @@ impl Service {
         }
     }
 
-    /// The warning for `ebb status` while the table of inline data refuses further files of some
-    /// user.
+    /// Returns a warning for `ebb status` if the metadata holds so much inline data that some
+    /// user's further small files must go to the data nodes.
     pub(crate) fn inline_data_warning(&self) -> FsResult<Option<String>> {
         let crowded = self.voter.peek(|_, r| r.crowded_inline_table()).map_err(fs_error)??;
         let Some(CrowdedInlineTable { bytes, largest }) = crowded else { return Ok(None) };
@@ -221,7 +230,8 @@ impl Service {
         }
     }
 
-    /// The leader's loop that counts what each user holds, and ends sessions that ignore a recall.
+    /// The leader's loop that counts each user's handles, locks and replies, and ends sessions that
+    /// ignore the recall of a delegation.
     pub(crate) async fn run_users(&self, stop: Stop) {
         while !stop.sleep(POLL_INTERVAL).await {
             if let Err(e) = self.check_users().await {
@@ -264,7 +274,8 @@ impl Service {
             let recalled = &mut self.users.state().recalled;
             recalled
                 .retain(|(holder, dir), (stamp, _)| r.stamp_of(*holder, *dir) == Ok(Some(*stamp)));
-            // The reply with the first recall may have been lost.
+            // Repeats each recall, because the reply that carried the first recall may have been
+            // lost.
             recalled
                 .keys()
                 .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));

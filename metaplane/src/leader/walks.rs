@@ -1,5 +1,6 @@
-//! Long walks, with one bounded step per command: over the files of a renamed directory (PROTOCOL
-//! §9), over all inodes after a change of volumes, and over the files of jobs that have ended.
+//! Advances background jobs that touch many inodes, by one bounded step per Raft command: updating
+//! the files of a renamed directory (PROTOCOL §9), updating all inodes after a change of volumes,
+//! and removing the files of jobs that have ended.
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
@@ -7,11 +8,12 @@ use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake;
 use ebb_voter::raft::clock::now;
 
-/// Entries of one step.
+/// Maximum number of entries that one Raft command of a long-running tree traversal handles.
 const STEP: u32 = 500;
 
 impl Service {
-    /// The leader's loop that advances the walks.
+    /// The leader's loop that advances the long-running traversals: of renamed directories, of all
+    /// inodes after a change of volumes, and of ended jobs.
     pub(crate) async fn run_moves(&self, stop: Stop) {
         let tick = self.config.timings.tick() * 4;
         *self.stall_time_added.lock().await = awake::stalled();
@@ -40,8 +42,9 @@ impl Service {
         Ok(())
     }
 
-    /// Extends the holds of jobs by the time for which this leader has stalled since the last call
-    /// (R101). A hold ends at a time of the log's clock, which runs on during a stall.
+    /// Extends the leases that keep jobs alive (their holds) by the time for which this process has
+    /// stalled since the last call (R101). A hold expires by the Raft log's clock, which runs on
+    /// during a stall, when no client can renew it.
     pub(crate) async fn extend_holds(&self) -> FsResult<()> {
         let mut added = self.stall_time_added.lock().await;
         let stalled = awake::stalled();

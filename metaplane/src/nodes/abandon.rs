@@ -17,14 +17,16 @@ use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Most files named in a report.
+/// Maximum number of files that the report of `ebb node abandon` lists by name.
 const NAMED_MAX: usize = 1_000;
-/// Inodes of one command: each may have handles to end.
+/// Maximum number of inodes that one Raft command gives up. The number is small, because each inode
+/// may have handles that must be closed.
 const BATCH: usize = 100;
-/// How long to wait for files whose S3 requests are in flight.
+/// How long `ebb node abandon` waits for files that can't be given up yet, because their S3
+/// requests are in flight.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(50);
-/// Pause between two checks for nodes that are cut off.
+/// Pause between two checks for data nodes whose leases have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Nodes {
@@ -38,8 +40,8 @@ impl Nodes {
         }
     }
 
-    /// Gives up the job files of each node that has been cut off for long enough. `rounds` has the
-    /// time at which that was last done for a node.
+    /// Gives up the job files of each data node whose lease ended long enough ago. `rounds` has,
+    /// for each node, the time at which that was last done.
     async fn check_job_losses(&self, rounds: &mut BTreeMap<NodeId, Instant>) -> FsResult<()> {
         let (map, wait) = (self.map()?, Duration::from_millis(CUT_OFF_WAIT_MS));
         rounds.retain(|_, at| at.elapsed() < wait);
@@ -49,14 +51,15 @@ impl Nodes {
                 continue;
             }
             self.give_up_jobs_on(node).await?;
-            // Files that were on their way to S3 are left for the next round.
+            // Files with an S3 request in flight couldn't be given up yet. Recording the time
+            // schedules another attempt for this node after the wait.
             rounds.insert(node, Instant::now());
         }
         Ok(())
     }
 
-    /// If a node is cut off, gives up the job files whose only copy it may have, in all metadata
-    /// shards.
+    /// If a data node's lease has ended, gives up the job files whose only copy that node may have,
+    /// in all metadata shards.
     pub(crate) async fn give_up_jobs_on(&self, node: NodeId) -> FsResult<()> {
         let map = self.map()?;
         let Some((_, cut_off)) = self.cut_off(node).await? else { return Ok(()) };
@@ -87,7 +90,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Reports what would be lost. With `yes`, gives it up and removes the node from the map.
+    /// Reports which files would lose data if a data node never returns. With `yes`, gives that
+    /// data up and removes the node from the cluster map.
     pub(crate) async fn abandon(&self, node: NodeId, yes: bool) -> FsResult<AbandonReport> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         if map.node(node).is_none() {
@@ -100,8 +104,8 @@ impl Nodes {
             ))
         };
         let wait = self.lease_wait();
-        // The node is barred from a lease until the end, because new data that it accepted would be
-        // lost, too.
+        // The node must get no new lease until this call ends. Otherwise it could return and accept
+        // new data, which would be lost, too.
         let bar = match yes {
             true => Some(self.liveness.bar(node, wait).ok_or_else(alive)?),
             false => None,
@@ -170,7 +174,8 @@ impl Nodes {
         Ok(report)
     }
 
-    /// Removes a node that is cut off and holds no group from the map.
+    /// Removes a data node from the cluster map. The node's lease must have ended, and it must be a
+    /// member of no placement group.
     pub(crate) async fn forget_node(&self, node: NodeId) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         if map.groups_of(node).next().is_some() {
@@ -179,7 +184,8 @@ impl Nodes {
         self.abandon(node, true).await.map(drop)
     }
 
-    /// Inodes whose only copy a node may have.
+    /// Returns the inodes whose dirty data may exist only on `node`. `cut_off` is the state
+    /// machine's sequence number from after the node's lease ended.
     fn inodes_only_on(&self, node: NodeId, cut_off: u64) -> FsResult<BTreeSet<InodeId>> {
         let found = self.voter.peek(|_, r| -> FsResult<_> {
             let mut found = BTreeSet::new();

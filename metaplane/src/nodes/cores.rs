@@ -9,42 +9,45 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The timeout to connect and authenticate.
+/// The timeout for connecting to a data node's core and authenticating.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// While a core uploads, it is pinged at this interval, with this timeout.
+/// While a core uploads to S3, the leader pings that core at this interval, with the timeout below.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(50);
-/// The timeout of a call for uploads. The node itself ends each upload much sooner.
+/// The timeout of a call that makes a core upload to S3. This is only a last resort: the data node
+/// itself ends each upload much sooner.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
-/// Most calls for parts at one core, and as many for large PUTs. A connection has 256 calls in
-/// flight at most, and seals and small PUTs need some of them (R146).
+/// Maximum number of concurrent calls to one core that upload parts. The same limit applies
+/// separately to large PUTs. A connection has at most 256 calls in flight, and seals and small PUTs
+/// need some of those (R146).
 const LARGE_CALLS_MAX: usize = 32;
 
-/// A failed call to a core.
+/// The error of a call from the leader to a data node's core.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CoreError {
-    /// The core isn't in the map (any more).
+    /// The core isn't in the cluster map, or no longer is.
     #[error("core {}.{} is not in the cluster map", .0.node, .0.core)]
     Unknown(CoreRef),
-    /// The call failed.
+    /// The RPC failed: connecting, sending, or waiting for the reply.
     #[error("core {}.{}: {source}", core.node, core.core)]
     Call {
-        /// The core.
+        /// The core that was called.
         core: CoreRef,
-        /// The error.
+        /// The error of the RPC layer.
         source: RpcError,
     },
     /// The core refused the request, or its reply has the wrong kind.
     #[error("core {}.{}: {why}", core.node, core.core)]
     Refused {
-        /// The core.
+        /// The core that was called.
         core: CoreRef,
-        /// The reason.
+        /// The core's reason for the refusal, or a description of the unexpected reply.
         why: String,
     },
 }
 
-/// The connection to one core, and the calls for large uploads on it.
+/// The connection to one core, with the semaphores that limit the calls for large uploads on that
+/// connection.
 struct CoreConnection {
     connection: tokio::sync::Mutex<Option<(String, Connection)>>,
     parts: Semaphore,
@@ -58,7 +61,7 @@ impl Default for CoreConnection {
     }
 }
 
-/// The connections to all cores.
+/// The leader's connections to the cores of all data nodes.
 pub(crate) struct Cores {
     identity: Identity,
     slots: Mutex<HashMap<CoreRef, Arc<CoreConnection>>>,
@@ -71,8 +74,8 @@ impl Cores {
 
     fn slot(&self, map: &ClusterMap, core: CoreRef) -> Arc<CoreConnection> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        // A slot in use stays: a long upload passes an old map, which lacks the nodes that have
-        // joined since.
+        // Drops the entries of nodes that have left the cluster map, unless an entry is in use. A
+        // long upload passes an old map, which lacks the nodes that have joined since.
         slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
         Arc::clone(slots.entry(core).or_default())
     }
@@ -134,7 +137,8 @@ impl Cores {
         let pings = async {
             loop {
                 tokio::time::sleep(PING_EVERY).await;
-                // A timeout closes the connection, which ends the call.
+                // The ping's result isn't needed: a timeout closes the connection, which makes the
+                // upload call fail.
                 let _ = self.call(map, core, &Control::Stats, PING_TIMEOUT).await;
             }
         };
@@ -144,7 +148,7 @@ impl Cores {
         }
     }
 
-    /// Sends a request whose only good reply is `Done`.
+    /// Sends a request to a core, and fails unless the reply is `Done`.
     pub(crate) async fn order(
         &self,
         map: &ClusterMap,
@@ -159,12 +163,13 @@ impl Cores {
     }
 }
 
-/// The error for a reply that doesn't fit the request.
+/// Builds the error for a core's reply whose kind doesn't fit the request.
 pub(crate) fn unexpected(core: CoreRef, reply: &ControlReply) -> CoreError {
     CoreError::Refused { core, why: format!("unexpected reply: {reply:?}") }
 }
 
-/// The primaries of all stripes below the offset `limit`. Groups without a member have none.
+/// Returns the primaries of all stripes of a file below the byte offset `limit`. A placement group
+/// without members contributes no primary.
 pub(crate) fn primaries(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,
@@ -178,8 +183,8 @@ pub(crate) fn primaries(
     for stripe in 0..StripeIndex::count_for(limit) {
         found.extend(primary_of_stripe(map, inode, StripeIndex(stripe)));
         seen += 1;
-        // After so many stripes, nearly every group has occurred. Asking all groups is always
-        // correct.
+        // After this many stripes, nearly every placement group has occurred. So the loop stops and
+        // returns all primaries, which is always correct.
         if seen > map.pgs.len() * 16 {
             found.extend(map.pgs.iter().filter_map(|pg| pg.primary()));
             break;
@@ -188,7 +193,8 @@ pub(crate) fn primaries(
     found
 }
 
-/// The primary of a stripe.
+/// Returns the core that is the primary for one stripe of a file. `None` if the stripe's placement
+/// group has no member.
 pub(crate) fn primary_of_stripe(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,

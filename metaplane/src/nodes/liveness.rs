@@ -1,15 +1,15 @@
-//! The data nodes' heartbeats, in memory, and which nodes are *cut off*: their lease has certainly
-//! ended (PROTOCOL R23, I5).
+//! Tracks the data nodes' heartbeats in memory, and decides which nodes are *cut off*: their lease
+//! has certainly ended (PROTOCOL R23, I5).
 //!
 //! A lease counts from when its heartbeat was sent. The leader records the heartbeat's arrival
-//! before it reads the map for the reply. So the lease has ended when lease + drift have passed
-//! since that record. Without a new lease the node's process serves nothing. A new leader doesn't
-//! know the leases that the last one gave, and counts from its own start. Its own stalls don't
-//! count (R101).
+//! before it reads the cluster map for the reply. So the lease has ended when the lease time and a
+//! margin for clock drift have passed since that record. Without a new lease the node's process
+//! serves nothing. A new leader doesn't know the leases that the last leader gave, and counts from
+//! its own start. The leader's own stalls don't count (R101).
 //!
-//! While groups of a node get a replacement, the node is *barred* from new leases: a lease given
-//! between the decision and the new epoch would be under the old map. Silence has no other effect:
-//! only the node itself or an operator can declare it gone.
+//! While a node's placement groups are given to other nodes, the node is *barred* from new leases:
+//! a lease given between the decision and the new epoch would be under the old map. Silence has no
+//! other effect: only the node itself or an operator can declare the node gone.
 
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::MembershipRequests;
@@ -20,25 +20,27 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// At this pressure, dirty data is flushed before it is due.
+/// When dirty data fills this many thousandths of a core's capacity, dirty files are flushed
+/// earlier than usual.
 const PRESSURE_PERMILLE: u16 = 500;
-/// Older reports of a node's pressure are ignored.
+/// A data node's report of how full it is gets ignored once it is older than this.
 const PRESSURE_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// The last heartbeat of a node.
+/// What a data node reported in its last heartbeat, and when.
 #[derive(Clone, Debug)]
 pub(crate) struct LastHeartbeat {
     pub(crate) at: Instant,
     /// When the last heartbeat arrived. A slow leader may not have answered that one yet.
     pub(crate) arrived: Instant,
     pub(crate) boot: u128,
-    /// The node is a memory node. A flush frees no space there.
+    /// The data node stores its data in memory, not on a device. A flush frees no space on such a
+    /// node.
     pub(crate) is_in_memory: bool,
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,
     pub(crate) dirty_groups: Vec<PgId>,
     pub(crate) membership_requests: MembershipRequests,
-    /// The last S3 error, with its age in ms when the heartbeat was sent.
+    /// The data node's last S3 error, with the error's age in ms when the heartbeat was sent.
     pub(crate) s3_error: Option<(String, u64)>,
     /// The node's last S3 request failed.
     pub(crate) s3_failing: bool,
@@ -46,16 +48,20 @@ pub(crate) struct LastHeartbeat {
     pub(crate) clock_ahead_ms: i64,
 }
 
-/// The leader's knowledge of a node's lease.
+/// The leader's record of a data node's lease.
 #[derive(Clone, Debug)]
 struct Lease {
-    /// Lease + drift after this time, the node's last lease has ended.
+    /// When the lease was last renewed. The lease has certainly ended once the lease time and the
+    /// margin for clock drift have passed since.
     from: Instant,
-    /// The state machine's sequence, read after the lease had ended.
+    /// The state machine's sequence number, read after the lease had ended. The node can't have
+    /// used a grant from a later command.
     sequence_at_expiry: Option<u64>,
-    /// The sequences of the other metadata shards, read after the lease had ended.
+    /// The sequence number of each other metadata shard's state machine, by shard, read after the
+    /// lease had ended.
     sequence_elsewhere: BTreeMap<u8, u64>,
-    /// The number of [`LeaseBar`]s. While it is above zero, the node gets no lease.
+    /// The number of [`LeaseBar`] guards for this node. While the number is above zero, the node
+    /// gets no lease.
     barred: u32,
 }
 
@@ -66,13 +72,15 @@ struct LivenessTable {
     term: u64,
     heartbeats: HashMap<NodeId, LastHeartbeat>,
     leases: HashMap<NodeId, Lease>,
-    /// The leader of the first metadata shard reported that nodes are almost full.
+    /// The leader of the first metadata shard has reported that a data node is filling up with
+    /// dirty data.
     is_under_pressure: bool,
-    /// The leader of the first metadata shard reported that a memory node is half full.
+    /// The leader of the first metadata shard has reported that a data node which stores in memory
+    /// is half full.
     is_memory_short: bool,
 }
 
-/// The heartbeats and leases of all nodes.
+/// The leader's in-memory record of the heartbeats and leases of all data nodes.
 #[derive(Debug)]
 pub(crate) struct Liveness(Mutex<LivenessTable>);
 
@@ -112,7 +120,7 @@ impl LivenessTable {
     }
 }
 
-/// While this exists, the node gets no lease.
+/// A guard that keeps a data node from getting a new lease for as long as the guard exists.
 #[derive(Debug)]
 pub(crate) struct LeaseBar<'a> {
     liveness: &'a Liveness,
@@ -121,12 +129,12 @@ pub(crate) struct LeaseBar<'a> {
 }
 
 impl LeaseBar<'_> {
-    /// Whether the leadership in which this bar was made still lasts.
+    /// Whether this guard is still in force: the leadership in which it was made still lasts.
     pub(crate) fn holds(&self) -> bool {
         self.liveness.table().term == self.term
     }
-    /// Bars the node for the rest of this leadership, because a command with an unknown outcome may
-    /// still begin the new epoch.
+    /// Keeps the node from getting a lease for the rest of this leadership. Used when a command
+    /// that takes the node's placement group away has an unknown outcome, and may still be applied.
     pub(crate) fn keep(self) {
         std::mem::forget(self);
     }
@@ -147,7 +155,7 @@ impl Liveness {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins another leadership: forgets all heartbeats and leases.
+    /// Forgets all heartbeats and leases of data nodes. Called when a new leadership begins.
     pub(crate) fn clear(&self) {
         let mut table = self.table();
         table.since = Instant::now();
@@ -156,8 +164,8 @@ impl Liveness {
         table.leases.clear();
     }
 
-    /// Begins a lease when a heartbeat arrives. Must be called before the map for the reply is
-    /// read. Returns `false` if the node gets no lease.
+    /// Renews a data node's lease when its heartbeat arrives. Must be called before the cluster map
+    /// for the reply is read. Returns `false` if the node is barred from leases.
     pub(crate) fn begin_lease(&self, node: NodeId) -> bool {
         let mut table = self.table();
         if table.lease(node).barred > 0 {
@@ -172,7 +180,8 @@ impl Liveness {
         self.table().since.elapsed()
     }
 
-    /// Notes that a node's process lives, before its heartbeat is answered (R101).
+    /// Records that a data node's heartbeat has arrived. Called before the heartbeat is answered,
+    /// so that a slow leader doesn't take the node for dead (R101).
     pub(crate) fn arrived(&self, node: NodeId, boot: u128) {
         if let Some(heartbeats) = self.table().heartbeats.get_mut(&node).filter(|h| h.boot == boot)
         {
@@ -199,8 +208,8 @@ impl Liveness {
         some.map(|(node, h)| (*node, h.membership_requests.clone())).collect()
     }
 
-    /// The cores whose groups have complete copies at all members, with the map version at which
-    /// they reported that.
+    /// Returns the cores that report no member still syncing in any of their placement groups, each
+    /// with the cluster map version of that report.
     pub(crate) fn fully_replicated(&self) -> BTreeMap<CoreRef, MapVersion> {
         let mut fully_replicated = BTreeMap::new();
         for (node, h) in &self.table().heartbeats {
@@ -212,8 +221,8 @@ impl Liveness {
         fully_replicated
     }
 
-    /// A node registered with a new process: forgets the heartbeats of its last one. The node will
-    /// soon ask for a lease.
+    /// Records that a data node has registered. Forgets the heartbeat of the node's previous
+    /// process, and renews the lease, for which the node will soon ask.
     pub(crate) fn registered(&self, node: NodeId, boot: u128) {
         let mut table = self.table();
         if table.heartbeats.get(&node).is_some_and(|h| h.boot != boot) {
@@ -224,17 +233,18 @@ impl Liveness {
         }
     }
 
-    /// Returns how long a node has been cut off, and the sequence that [`Liveness::record_expiry`]
-    /// has recorded, if any. `None`: the node may still have a lease. `wait` is lease + drift.
+    /// Returns how long ago a data node's lease ended, and the sequence number that
+    /// [`Liveness::record_expiry`] has recorded, if any. Returns `None` if the node may still have
+    /// a lease. `wait` is the lease time plus the margin for clock drift.
     pub(crate) fn cut_off(&self, node: NodeId, wait: Duration) -> Option<(Duration, Option<u64>)> {
         let table = self.table();
         let since = table.silent_for(node).checked_sub(wait)?;
         Some((since, table.leases.get(&node).and_then(|l| l.sequence_at_expiry)))
     }
 
-    /// Records the state machine's sequence, read after [`Liveness::cut_off`] reported the node.
-    /// Only the first call records its sequence, and all calls return that one. `None`: the node is
-    /// back.
+    /// Records the state machine's sequence number, which the caller has read after the node's
+    /// lease ended. Only the first call records its number, and all calls return that first number.
+    /// Returns `None` if the node has a lease again.
     pub(crate) fn record_expiry(&self, node: NodeId, wait: Duration, sequence: u64) -> Option<u64> {
         let mut table = self.table();
         if table.silent_for(node) < wait {
@@ -243,13 +253,14 @@ impl Liveness {
         Some(*table.lease(node).sequence_at_expiry.get_or_insert(sequence))
     }
 
-    /// The sequence that [`Liveness::record_expiry_elsewhere`] has recorded for another metadata
-    /// shard.
+    /// Returns the sequence number that another metadata shard had after the node's lease ended, if
+    /// [`Liveness::record_expiry_elsewhere`] has recorded it.
     pub(crate) fn sequence_elsewhere(&self, node: NodeId, shard: u8) -> Option<u64> {
         self.table().leases.get(&node)?.sequence_elsewhere.get(&shard).copied()
     }
 
-    /// [`Liveness::record_expiry`] of another metadata shard.
+    /// Like [`Liveness::record_expiry`], but records the sequence number of another metadata
+    /// shard's state machine.
     pub(crate) fn record_expiry_elsewhere(
         &self,
         node: NodeId,
@@ -264,8 +275,8 @@ impl Liveness {
         Some(*table.lease(node).sequence_elsewhere.entry(shard).or_insert(sequence))
     }
 
-    /// Records the nodes' pressure as the first metadata shard reports it. Only that shard gets
-    /// heartbeats.
+    /// Records whether data nodes are filling up, as the first metadata shard reports it. Only that
+    /// shard gets the nodes' heartbeats.
     pub(crate) fn record_pressure(&self, is_under_pressure: bool, is_memory_short: bool) {
         let mut table = self.table();
         (table.is_under_pressure, table.is_memory_short) = (is_under_pressure, is_memory_short);
@@ -276,7 +287,8 @@ impl Liveness {
         self.table().is_memory_short
     }
 
-    /// Bars a node from new leases. `None`: the node isn't cut off, and so can't be barred.
+    /// Returns a guard that keeps a data node from getting a new lease. Returns `None` if the node
+    /// may still have a lease.
     pub(crate) fn bar(&self, node: NodeId, wait: Duration) -> Option<LeaseBar<'_>> {
         let mut table = self.table();
         if table.silent_for(node) < wait {
@@ -291,7 +303,8 @@ impl Liveness {
         self.table().heartbeats.get(&node).is_some_and(|h| h.arrived.elapsed() <= limit)
     }
 
-    /// Whether a node reported no dirty data and no pins, under this map or a newer one.
+    /// Whether a data node has reported that it has no dirty data and no pins, while it knew the
+    /// cluster map version `map` or a newer one.
     pub(crate) fn is_clean(&self, node: NodeId, map: MapVersion) -> bool {
         self.table().heartbeats.get(&node).is_some_and(|h| {
             h.map_version >= map
@@ -300,8 +313,9 @@ impl Liveness {
         })
     }
 
-    /// The groups in which a node reported dirty data, although this map gives them to other nodes.
-    /// The data is left from before the groups got a replacement.
+    /// Returns each pair of a data node and a placement group in which the node reports dirty data,
+    /// although it is no member of that group. Such data is left from before the group was given to
+    /// other nodes.
     pub(crate) fn stale_groups(&self, map: &ClusterMap) -> Vec<(NodeId, PgId)> {
         let table = self.table();
         let current = table.heartbeats.iter().filter(|(_, h)| h.map_version >= map.version);
@@ -314,7 +328,8 @@ impl Liveness {
             .collect()
     }
 
-    /// Whether dirty data fills a node so far that it must be flushed before it is due.
+    /// Whether dirty data fills some data node so far that files must be flushed earlier than
+    /// usual.
     pub(crate) fn is_under_pressure(&self) -> bool {
         let table = self.table();
         if table.is_under_pressure {
@@ -325,7 +340,8 @@ impl Liveness {
         stats.any(|c| c.pressure_permille >= PRESSURE_PERMILLE)
     }
 
-    /// The cores with this pressure or more, by heartbeats that arrived after `since`.
+    /// Returns the cores whose dirty data fills at least `permille` thousandths of their capacity.
+    /// Only recent heartbeats that arrived after `since` count.
     pub(crate) fn cores_above(
         &self,
         permille: u16,
@@ -342,7 +358,7 @@ impl Liveness {
         full
     }
 
-    /// Dirty bytes of all nodes.
+    /// Returns the sum of the dirty bytes that all data nodes reported in their last heartbeats.
     pub(crate) fn dirty_bytes(&self) -> u64 {
         self.table().heartbeats.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()
     }

@@ -19,70 +19,80 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::placement::{members_of, spread};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most members that are being copied to at once, in the whole cluster.
+/// Maximum number of new placement group members that receive their copy at the same time, in the
+/// whole cluster.
 pub(crate) const COPIES_MAX: usize = 16;
-/// Most groups that may be frozen at once.
+/// Maximum number of placement groups that may be frozen (refuse writes) at once, for a planned
+/// change of their primary.
 pub(crate) const FROZEN_MAX: usize = 16;
 
-/// The members that groups should have, the primary first.
+/// The members that each placement group should have, the primary first.
 pub(crate) type Targets = BTreeMap<PgId, Vec<CoreRef>>;
 
-/// The state that a plan is based on.
+/// The state of the cluster from which changes to the placement groups' members are planned.
 #[derive(Debug)]
 pub(crate) struct PlanInput<'a> {
     pub(crate) map: &'a ClusterMap,
-    /// Wanted members of a group whose pool has no number of its own.
+    /// The default number of members of a placement group, used if the group's pool doesn't set a
+    /// number.
     pub(crate) replicas: u8,
-    /// Nodes with a heartbeat within the last lease.
+    /// The data nodes that have sent a heartbeat within the last lease time.
     pub(crate) alive: &'a BTreeSet<NodeId>,
     /// Nodes whose leases have ended (R23).
     pub(crate) cut_off: &'a BTreeSet<NodeId>,
     /// The membership changes that primaries have requested.
     pub(crate) membership_requests: &'a [(NodeId, MembershipRequests)],
-    /// Groups that must wait for a node that is cut off, because it may have the only copy of some
-    /// data (R24).
+    /// The placement groups that must wait for a node whose lease has ended, because that node may
+    /// have the only copy of some data (R24).
     pub(crate) waiting: &'a BTreeSet<PgId>,
-    /// Targets that an operator has asked for.
+    /// The members that an operator has asked for, by placement group. They override the computed
+    /// placement.
     pub(crate) manual_targets: &'a Targets,
-    /// Groups whose last step is under way, or has just failed: only their failures are handled.
+    /// The placement groups whose last step is still running, or has just failed. For these groups
+    /// only steps that handle a node's failure are planned.
     pub(crate) busy: &'a BTreeSet<PgId>,
-    /// The primaries whose groups have complete copies at all members, each with the map version of
-    /// that report. At any other primary, a freeze would wait for the copying, and writers for the
-    /// freeze.
+    /// The primaries whose placement groups have complete copies at all members, each with the
+    /// cluster map version of that report. Only these primaries hand a replicated group over: at
+    /// others, writers would be blocked until the copying ends.
     pub(crate) fully_replicated: &'a BTreeMap<CoreRef, MapVersion>,
-    /// Number of groups whose step is under way.
+    /// The number of placement groups with a step that is still running.
     pub(crate) running: usize,
-    /// The wanted number of nodes is above zero. Otherwise groups leave their nodes and get no new
-    /// ones.
+    /// Whether the desired number of data nodes is above zero. If it isn't, placement groups leave
+    /// their nodes and get no new members.
     pub(crate) wants_nodes: bool,
-    /// The cluster is shutting down: only failures are handled.
+    /// Whether the cluster is shutting down. Then placement groups aren't rebalanced; only node
+    /// failures are handled.
     pub(crate) is_shutting_down: bool,
 }
 
-/// The next change to a group.
+/// The next change to the members of a placement group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// The primary is cut off: this member becomes the primary.
+    /// The primary's lease has ended, so this backup becomes the primary.
     TakeOver(CoreRef),
-    /// The primary freezes, hands over to this member, and stays a member.
+    /// A planned change: the primary stops accepting writes, this backup becomes the primary, and
+    /// the old primary stays as a backup.
     HandOver(CoreRef),
-    /// Begin to copy to this core.
+    /// This core becomes a new member, and the primary begins to copy the placement group's data to
+    /// it.
     Add(CoreRef),
-    /// This member has a complete copy now.
+    /// This new member now has a complete copy, and becomes an in-sync backup.
     InSync(CoreRef),
-    /// This member can't be reached.
+    /// This member can't be reached, and is removed from the placement group.
     Lost(CoreRef),
-    /// This member is no longer wanted.
+    /// This member is no longer needed, and is removed from the placement group.
     Surplus(CoreRef),
-    /// This core, or no core, replaces all members without getting a copy. This happens if the
-    /// group has no members, if they are all cut off, or if the new core is on the primary's node.
-    /// The group's data must be in S3 by then.
+    /// This core replaces all members without getting a copy; with `None`, the placement group is
+    /// left without members. This happens if the group has no members, if all their leases have
+    /// ended, or if the new core is on the primary's node. The group's data must be in S3 by then.
     Replace(Option<CoreRef>),
-    /// Unfreezes the group, after a step has failed or the leader that began it has stopped.
+    /// Lets a frozen placement group accept writes again with the same members, after a step has
+    /// failed or the leader that began the step has stopped.
     Stay,
 }
 
-/// The next steps: failures first, then new members where most are missing, then the rest.
+/// Returns the next step for each placement group that needs one. Steps for node failures have
+/// priority. New members go first to the groups with the fewest copies.
 pub(crate) fn plan(known: &PlanInput<'_>, targets: &Targets) -> Vec<(PgId, Step)> {
     let (mut steps, mut missing) = (Vec::new(), Vec::new());
     let mut running = known.running;
@@ -97,7 +107,8 @@ pub(crate) fn plan(known: &PlanInput<'_>, targets: &Targets) -> Vec<(PgId, Step)
             continue;
         }
         match targets.get(&pg).and_then(|want| known.step_towards_target(pg, entry, want)) {
-            // A lost group has no member to freeze, so `FROZEN_MAX` doesn't apply.
+            // A placement group without a live member has nothing to freeze, so the limit
+            // `FROZEN_MAX` doesn't apply.
             Some(step) if known.is_lost(entry) => steps.push((pg, step)),
             Some(step @ (Step::HandOver(_) | Step::Replace(_))) if running < FROZEN_MAX => {
                 running += 1;
@@ -125,12 +136,13 @@ impl PlanInput<'_> {
         self.alive.contains(&node) && !self.cut_off.contains(&node)
     }
 
-    /// Whether all members are cut off, or there is none.
+    /// Whether the placement group has no live member: it has no members, or all their leases have
+    /// ended.
     fn is_lost(&self, entry: &PgEntry) -> bool {
         entry.members.iter().all(|m| self.cut_off.contains(&m.node))
     }
 
-    /// The groups that should have other members than they have.
+    /// Returns the target members of each placement group whose present members differ from them.
     pub(crate) fn targets(&self) -> Targets {
         let is_eligible =
             |n: &&NodeInfo| n.state == NodeState::Active && !self.cut_off.contains(&n.id);
@@ -147,8 +159,9 @@ impl PlanInput<'_> {
                 0 | 1 => Vec::from_iter(spread.get(&pg).copied()),
                 n => members_of(pg, &eligible, usize::from(n)),
             };
-            // A silent node keeps its groups if there is no other node: its process will be
-            // restarted.
+            // If no node is eligible, the placement group loses its members only if its primary's
+            // node is being drained. A node that is merely silent keeps its groups, because its
+            // process will be restarted.
             let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
             let leaves = leaves.is_some_and(|n| n.state.drains()) && !self.is_lost(entry);
             if want.is_empty() { leaves } else { self.wants_nodes }.then_some(want)
@@ -162,10 +175,12 @@ impl PlanInput<'_> {
         self.map.groups().filter_map(differs).collect()
     }
 
-    /// The step for a failure, or for a request of the primary.
+    /// Returns the step that handles a failed member of the placement group, or a membership change
+    /// that the group's primary has requested.
     fn step_for_failure(&self, pg: PgId, entry: &PgEntry, primary: CoreRef) -> Option<Step> {
         if self.cut_off.contains(&primary.node) {
-            // R44: the first member in contact. Without one, the group waits or gets a replacement.
+            // The first in-sync backup that is in contact becomes the primary (R44). Without such a
+            // backup, the placement group waits for its nodes or is given to other nodes.
             let next_primary = entry.members[1..].iter().find(|m| self.in_contact(m.node))?;
             return Some(Step::TakeOver(*next_primary));
         }
@@ -188,7 +203,8 @@ impl PlanInput<'_> {
         membership_requests.in_sync.iter().find(synced).map(|w| Step::InSync(w.member))
     }
 
-    /// A step towards the members that the group should have.
+    /// Returns the next step that brings a placement group closer to the members `want`, if a step
+    /// is possible now.
     fn step_towards_target(&self, pg: PgId, entry: &PgEntry, want: &[CoreRef]) -> Option<Step> {
         let Some(&first) = want.first() else { return Some(Step::Replace(None)) };
         let replace = self.in_contact(first.node).then_some(Step::Replace(Some(first)));
@@ -212,7 +228,8 @@ impl PlanInput<'_> {
             return None;
         }
         if let Some(new) = want.iter().find(|m| !entry.members.contains(m)) {
-            // Another core of the same node is a member. It must leave first, if possible.
+            // A placement group has at most one member on each node. So a backup on another core of
+            // the new member's node must leave first.
             if let Some(other) = entry.members[1..].iter().find(|m| m.node == new.node) {
                 return Some(Step::Surplus(*other));
             }
@@ -220,8 +237,9 @@ impl PlanInput<'_> {
             return free.then_some(Step::Add(*new));
         }
         if first != primary {
-            // With one copy wanted, the backup has just got this group's copy. So the hand-over
-            // needn't wait for the primary's other groups.
+            // A hand-over normally waits until all of the primary's placement groups are fully
+            // copied. A group that is to have one copy needn't wait, because its backup has only
+            // just received the copy.
             let fully_replicated =
                 self.fully_replicated.get(&primary).is_some_and(|v| *v >= entry.since_map_version)
                     || self.replicas(pg) <= 1;

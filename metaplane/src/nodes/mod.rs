@@ -37,16 +37,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The timeout of a call.
+/// The timeout of a control call from the leader to a data node's core.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the leader knows of the data nodes, and its connections to them.
+/// The leader's access to the data nodes: their liveness and counters, and the connections to their
+/// cores.
 pub(crate) struct Nodes {
     base: Arc<Base>,
     pub(crate) cores: Cores,
     pub(crate) liveness: Liveness,
     pub(crate) tally: tally::Tally,
-    /// A client asked for data that no node holds.
+    /// Set when a client or a flush needs a placement group that has no data node. The controller
+    /// then starts nodes.
     pub(crate) wake_wanted: AtomicBool,
     pub(crate) group_moves: move_queue::MoveQueue,
 }
@@ -66,14 +68,15 @@ impl Nodes {
         Self { base, cores, liveness, tally, wake_wanted, group_moves }
     }
 
-    /// Whether nodes must be started because a client needs one. That ends when each group has a
-    /// member.
+    /// Whether data nodes must be started because a client needs one. The request is cleared once
+    /// every placement group has a member.
     pub(crate) fn is_wake_wanted(&self, map: &ClusterMap) -> bool {
         let unheld = map.groups().any(|(_, g)| g.members.is_empty());
         self.wake_wanted.fetch_and(unheld, Ordering::AcqRel) && unheld
     }
 
-    /// Sends an order to a core, and waits until it is carried out.
+    /// Sends a control request to a core, and waits until the core has carried it out. Any failure
+    /// becomes `FsError::Again`.
     pub(crate) async fn order(
         &self,
         map: &ClusterMap,
@@ -83,7 +86,7 @@ impl Nodes {
         self.cores.order(map, core, request, TIMEOUT).await.map_err(|e| again(&e.to_string()))
     }
 
-    /// Asks a core for the dirty data and the pins that it has of a group.
+    /// Asks a core for the dirty data and the pins that it holds for a placement group.
     pub(crate) async fn holding(
         &self,
         map: &ClusterMap,

@@ -1,5 +1,5 @@
-//! The state of the groups' moves that is only in the leader's memory, not in the map. A new leader
-//! begins without it.
+//! Tracks the membership changes of placement groups that are in progress. This state is only in
+//! the leader's memory, not in the cluster map, so a new leader begins without it.
 
 use super::members::Targets;
 use ebb_dataplane_protocol::{CoreRef, PgId};
@@ -9,26 +9,29 @@ use std::time::Instant;
 
 #[derive(Debug, Default)]
 pub(crate) struct MoveState {
-    /// The members that an operator has asked for. An entry stays until its group has them, or
-    /// can't get them.
+    /// The members that an operator has asked for, by placement group. An entry stays until the
+    /// group has those members, or can't get them.
     pub(crate) manual_targets: Targets,
-    /// The wanted members of the groups, as of the last plan.
+    /// The target members of the placement groups, as of the last planning round.
     pub(crate) targets: Targets,
-    /// Groups whose step is under way.
+    /// The placement groups whose membership change is running in the background.
     pub(crate) running: BTreeSet<PgId>,
-    /// Groups whose last step has failed, with the time of their next attempt.
+    /// The placement groups whose last membership change has failed, with the time of their next
+    /// attempt.
     pub(crate) paused: BTreeMap<PgId, Instant>,
-    /// Old members that still have to release a group, and how.
+    /// The former members that must still be told to drop a placement group's data, and how to drop
+    /// it.
     pub(crate) releases: Vec<(PgId, CoreRef, Leave)>,
 }
 
-/// How an old member leaves a group.
+/// How a former member of a placement group drops the group's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leave {
-    /// The member has only clean data.
+    /// The former member has only clean data of the placement group, so nothing is discarded that
+    /// S3 lacks.
     Release,
-    /// The member drops its dirty data, too: other members have it, or this member was still
-    /// syncing.
+    /// The former member drops its dirty data, too. That is safe, because other members have the
+    /// data, or this member was still syncing.
     Discard { was_in_sync: bool },
 }
 

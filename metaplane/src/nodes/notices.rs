@@ -1,8 +1,10 @@
-//! Delivers notices to primaries, and repeats each until all have acknowledged it.
+//! Delivers *notices* to primaries: instructions that the state machine has queued, such as that a
+//! flush is done, a file was truncated, or a file was deleted. Each notice is repeated until all
+//! primaries of the file have acknowledged it.
 //!
 //! Each core gets its notices in the order of their ids. A core that doesn't reply delays only its
-//! own notices, and the next round tries it again. Groups without a member and nodes that are gone
-//! need no notices.
+//! own notices, and the next round tries that core again. Placement groups without a member and
+//! nodes that are gone need no notices.
 
 use super::Nodes;
 use super::cores;
@@ -18,20 +20,23 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Notices of one page.
+/// Number of notices (queued instructions to primaries) that are read from the state machine and
+/// delivered at once.
 const PAGE: usize = 1_000;
-/// Most pages of one round, so that unreachable cores don't delay the others.
+/// Maximum number of pages of notices in one delivery round. The next round starts again at the
+/// oldest undelivered notice.
 const PAGES_MAX: usize = 64;
-/// The timeout of a call.
+/// The timeout of a call that delivers notices (queued instructions) to a core.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A message to a core, and the notices it carries.
+/// One message to a core, with the ids of the notices (queued instructions) that it carries.
 struct Message {
     ids: Vec<u64>,
     payload: Payload,
 }
 
-/// Most layouts in one message. A layout with inline data counts once for each 2 KiB.
+/// Maximum number of file layouts in one message to a core. A layout with inline data counts once
+/// for each 2 KiB.
 const LAYOUTS_MAX: usize = 48;
 const _: () = assert!(
     (LAYOUTS_MAX + 1) * 2048 + InlineData::BYTES_MAX
@@ -54,8 +59,8 @@ impl Payload {
             Self::Drop(v) => v.len(),
         }
     }
-    /// Builds the request. `map` is the version of the cluster map by which the receiving cores
-    /// were chosen.
+    /// Converts the payload into a request to a core. `map` is the version of the cluster map by
+    /// which the receiving cores were chosen.
     fn into_control(self, map: MapVersion) -> Control {
         match self {
             Self::Done(v) => Control::FlushDone(map, v),
@@ -64,8 +69,8 @@ impl Payload {
             Self::Drop(v) => Control::DropInodes(map, v),
         }
     }
-    /// Most items of one message. A signed layout may take 2 KiB (a key, an etag, eight pending
-    /// truncates), and a core accepts messages of 256 KiB.
+    /// Returns the maximum number of items in one message of this kind. A signed layout may take 2
+    /// KiB (a key, an etag, eight pending truncates), and a core accepts messages of 256 KiB.
     fn items_max(&self) -> usize {
         match self {
             Self::Layouts(_) => LAYOUTS_MAX,
@@ -103,12 +108,14 @@ fn inode_and_limit(notice: &Notice) -> (InodeId, u64) {
 }
 
 impl Nodes {
-    /// The leader's loop that delivers notices.
+    /// The leader's loop that delivers notices to primaries: the state machine's queued
+    /// instructions about flushed, truncated and deleted files.
     pub(crate) async fn run_notices(&self, stop: Stop) {
         let tick = self.config.timings.tick();
         loop {
             match self.deliver_round(&stop).await {
-                // Some notices can't be delivered: the next attempt waits for the full pause.
+                // Some primaries didn't acknowledge. The loop sleeps for a whole tick and ignores
+                // wake-ups, so that it doesn't spin on an unreachable core.
                 Ok(true) => {
                     if stop.sleep(tick).await {
                         return;
@@ -129,7 +136,8 @@ impl Nodes {
         }
     }
 
-    /// Delivers the pending notices. Returns `true` if some couldn't be delivered.
+    /// Delivers the pending notices (queued instructions) to their primaries. Returns `true` if
+    /// some couldn't be delivered.
     async fn deliver_round(&self, stop: &Stop) -> FsResult<bool> {
         let mut after = 0;
         let mut stuck = false;
@@ -156,7 +164,8 @@ impl Nodes {
         Ok(stuck)
     }
 
-    /// Sends a page of notices to their cores. Returns the ids that all cores acknowledged.
+    /// Sends a page of notices (queued instructions) to the primaries of their files. Returns the
+    /// ids of the notices that all those primaries acknowledged.
     async fn deliver(
         &self,
         page: Vec<(u64, Notice)>,
@@ -235,7 +244,8 @@ impl Nodes {
             Notice::ApplyLayout { inode, .. } => {
                 match self.voter.peek(|_, r| r.control_grant(*inode)).map_err(fs_error)? {
                     Ok(grant) => Payload::Layouts(vec![SignedGrant::sign(&grant, &self.key)]),
-                    // The inode is gone. A `Drop` notice follows.
+                    // The inode was deleted, so its layout needn't be sent. A later `Drop` notice
+                    // tells the primaries to drop its data.
                     Err(FsError::Stale) => return Ok(None),
                     Err(e) => return Err(e),
                 }
@@ -245,15 +255,16 @@ impl Nodes {
         }))
     }
 
-    /// Seals the files that ended sessions were writing, and commits their sizes. Returns the ids
-    /// of the notices that failed.
+    /// Fences the writers of ended sessions: seals the files that those sessions were writing, and
+    /// commits the files' sizes. Returns the ids of the fence notices whose seal failed.
     async fn fence(&self, fences: &[(u64, ToSeal)]) -> FsResult<Vec<u64>> {
         if fences.is_empty() {
             return Ok(Vec::new());
         }
         let mut missed = Vec::new();
         let mut reports = Vec::new();
-        // Two fences of one inode are sealed in turn, because replies are found by inode.
+        // Each round seals an inode at most once, because the replies to a seal are matched by
+        // inode. A second fence of the same inode waits for the next round.
         let mut rest: Vec<&(u64, ToSeal)> = fences.iter().collect();
         while !rest.is_empty() {
             let mut seen = HashSet::new();

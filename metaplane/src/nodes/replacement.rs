@@ -1,13 +1,15 @@
-//! Replaces the members of a group if all of them are cut off (PROTOCOL R23, R24). The group gets
-//! another primary only if S3 has all its data, which the state machine decides in one command with
-//! the new epoch. If the old node comes back, its data of such groups is dropped.
+//! Gives a placement group to other nodes if all its members are cut off, that is, their leases
+//! have ended (PROTOCOL R23, R24). The group gets another primary only if S3 has all its data,
+//! which the state machine decides in one command with the new epoch. If the old node comes back,
+//! its data of such groups is dropped.
 //!
-//! The replacement gets no session windows (R27). The map says since which epoch it has windows,
-//! and a client doesn't repeat an unanswered write from before that.
+//! The new primary gets no record of the writes that were applied (no session windows, R27). The
+//! cluster map says since which epoch that record is complete, and a client doesn't repeat an
+//! unanswered write from before that epoch.
 //!
 //! Limit: a leader isn't fenced if it is paused between its last check and its proposal, while
-//! another voter leads and then it leads again. This needs the votes of others, so it can't happen
-//! with one voter.
+//! another voter leads and then the first leads again. This needs the votes of others, so it can't
+//! happen with one voter.
 
 use super::Nodes;
 use super::liveness::LeaseBar;
@@ -20,11 +22,12 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Added when the leader waits for the end of a node's lease: clocks run at different rates.
+/// The safety margin that the leader adds when it waits for a data node's lease to end, because
+/// clocks run at different rates.
 const DRIFT: Duration = Duration::from_millis(500);
 
 impl Nodes {
-    /// How long after this leader last gave a node a lease the node certainly has none (R23).
+    /// Returns how long after its last renewal a data node's lease has certainly ended (R23).
     pub(crate) fn lease_wait(&self) -> Duration {
         Duration::from_millis(self.config.timings.lease_ms) + DRIFT
     }
@@ -33,9 +36,9 @@ impl Nodes {
         self.liveness.cut_off(node, self.lease_wait()).is_some()
     }
 
-    /// Returns how long a node has been cut off, and a sequence of the state machine that was read
-    /// after its lease ended. The node can't have used grants of later commands. `None`: it isn't
-    /// cut off.
+    /// Returns how long ago a data node's lease ended, and a sequence number of the state machine
+    /// that was read after that end. The node can't have used grants from later commands. Returns
+    /// `None` if the node may still have a lease.
     pub(crate) async fn cut_off(&self, node: NodeId) -> FsResult<Option<(Duration, u64)>> {
         let wait = self.lease_wait();
         let Some((since, over)) = self.liveness.cut_off(node, wait) else { return Ok(None) };
@@ -47,7 +50,8 @@ impl Nodes {
         Ok(self.liveness.record_expiry(node, wait, now).map(|over| (since, over)))
     }
 
-    /// The sequences of the other metadata shards' state machines after a node was cut off.
+    /// Returns, for each other metadata shard, a sequence number of its state machine that was read
+    /// after the data node's lease ended.
     pub(crate) async fn cut_off_elsewhere(&self, node: NodeId) -> FsResult<Vec<(u8, u64)>> {
         let mut found = Vec::new();
         for shard in self.shard.others() {
@@ -66,8 +70,8 @@ impl Nodes {
         Ok(found)
     }
 
-    /// Asks the other metadata shards in which of these groups a member may have the only copy of
-    /// some data. All members of these groups must be cut off.
+    /// Asks the other metadata shards which of these placement groups may have data that S3 lacks.
+    /// The leases of all members of these groups must have ended.
     async fn dirty_in_other_shards(&self, groups: &[(PgId, &PgEntry)]) -> FsResult<Vec<PgId>> {
         let mut by_shard: BTreeMap<u8, Vec<(PgId, u64)>> = BTreeMap::new();
         for (pg, group) in groups {
@@ -92,7 +96,8 @@ impl Nodes {
         Ok(held)
     }
 
-    /// Gives a group of a node that is cut off to other cores.
+    /// Gives a placement group to the cores `to`, after the leases of all its members have ended.
+    /// Fails if the old members may have data that S3 lacks.
     pub(crate) async fn replace_lost_members(
         &self,
         map: &ClusterMap,
@@ -107,21 +112,24 @@ impl Nodes {
         self.clear_new_members(map, pg, group, to).await?;
         let next = PgEpoch(group.epoch.0 + 1);
         for core in to {
-            // The list is empty, but it tells the core the new epoch. So a late release of an older
-            // epoch doesn't drop the windows of this one.
+            // Sends an empty record of applied writes (session windows), only to tell the core the
+            // new epoch. A delayed release from an older epoch then can't make the core drop this
+            // epoch's record.
             let take = Control::TakeWindows(pg, next, Vec::new());
             self.order(map, *core, &take).await?;
         }
         let back = || again("the group's old node is back");
-        // All in-sync members must be cut off: one in contact would take over instead.
+        // The leases of all in-sync members must have ended, and none may get a new lease. A member
+        // that is still in contact would be promoted instead.
         let mut bars = Vec::with_capacity(group.members.len());
         let mut cut_off = 0;
         for m in &group.members {
             bars.push(self.liveness.bar(m.node, self.lease_wait()).ok_or_else(back)?);
             cut_off = cut_off.max(self.cut_off(m.node).await?.ok_or_else(back)?.1);
         }
-        // The result of this check stays true: later grants of another metadata shard need a newer
-        // map than the one in which the replacement takes the group (R26).
+        // The result of this check can't become outdated: another metadata shard's later grants
+        // need a newer cluster map than the one in which the new members take the placement group
+        // (R26).
         if !self.dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }
@@ -144,8 +152,8 @@ impl Nodes {
         }
     }
 
-    /// Makes a group's new members drop stale data. They have some if they held the group before,
-    /// and lost it while they were cut off.
+    /// Tells a placement group's new members to drop any stale data of that group. A core has stale
+    /// data if it was a member before, and lost the group while it had no lease.
     pub(crate) async fn clear_new_members(
         &self,
         map: &ClusterMap,
@@ -162,8 +170,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Makes nodes that came back drop dirty data and pins of groups that got a replacement. All of
-    /// it is in S3 or was given up.
+    /// Tells data nodes that have returned to drop their dirty data and pins of placement groups
+    /// that went to other nodes meanwhile. All of that data is in S3 or was given up.
     pub(crate) async fn discard_stale_groups(&self, map: &ClusterMap) {
         for (node, pg) in self.liveness.stale_groups(map) {
             let (Some(info), Some(group)) = (map.node(node), map.pgs.get(usize::from(pg.0))) else {
@@ -180,7 +188,8 @@ impl Nodes {
         }
     }
 
-    /// The nodes that are cut off, and which of their groups wait for them.
+    /// Returns the data nodes whose leases have ended, each with the placement groups that must
+    /// wait for the node because it may have their only copy.
     pub(crate) async fn cut_offs(&self, map: &ClusterMap) -> FsResult<Vec<CutOff>> {
         let mut found = Vec::new();
         let mut cut_off_nodes = BTreeMap::new();
@@ -192,7 +201,8 @@ impl Nodes {
             let waiting = self.voter.peek(|_, r| -> FsResult<(Vec<PgId>, Vec<_>)> {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
                 for (pg, group) in map.groups_of(node) {
-                    // A group with an in-sync member in contact doesn't wait for this node.
+                    // A placement group that still has an in-sync member in contact doesn't wait
+                    // for this node.
                     let over = group.members.iter().map(|m| Some(cut_off_nodes.get(&m.node)?.1));
                     let Some(over) = over.collect::<Option<Vec<u64>>>() else { continue };
                     let over = over.into_iter().max().unwrap_or_default();
@@ -207,7 +217,8 @@ impl Nodes {
                 Ok((waiting, others))
             });
             let (mut waiting, others) = waiting.map_err(fs_error)??;
-            // An error is ignored here: the replacement itself checks again.
+            // If another metadata shard doesn't answer, its placement groups are reported as not
+            // waiting. That is safe, because `replace_lost_members` asks again before it acts.
             waiting.extend(self.dirty_in_other_shards(&others).await.unwrap_or_default());
             waiting.sort_unstable();
             found.push(CutOff { node, since_ms: since.as_millis() as u64, waiting });

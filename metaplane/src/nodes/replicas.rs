@@ -13,7 +13,8 @@ use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 
 impl Nodes {
-    /// Replaces a primary that is cut off by an in-sync member.
+    /// Promotes the in-sync backup `to` to primary of a placement group, after the old primary's
+    /// lease has ended.
     pub(crate) async fn take_over(&self, pg: PgId, group: &PgEntry, to: CoreRef) -> FsResult<()> {
         let Some(lost) = group.primary() else { return Err(again("the group has no primary")) };
         let back = || again("its primary is back");
@@ -30,21 +31,23 @@ impl Nodes {
                 Ok(())
             }
             Err(e) => {
-                // The new epoch may still be committed.
+                // The command's outcome is unknown, and the new epoch may still be committed. So
+                // the old primary must get no lease for the rest of this leadership.
                 bar.keep();
                 Err(e)
             }
         }
     }
 
-    /// Whether the group's epoch has changed.
+    /// Whether the placement group's epoch is no longer `from`.
     fn has_moved_on(&self, pg: PgId, from: PgEpoch) -> bool {
         let group = self.map().ok().and_then(|map| map.pgs.get(usize::from(pg.0)).cloned());
         group.is_some_and(|group| group.epoch != from)
     }
 
-    /// Makes an in-sync member the primary. The old one stays a member. Its journaled freeze lasts
-    /// until the new epoch, even over a restart. It is lifted if that epoch doesn't come.
+    /// Makes the in-sync backup `to` the primary of a placement group, as a planned change. The old
+    /// primary stays a member. It first journals a freeze, and then refuses writes until the new
+    /// epoch, even after a restart. If the hand-over fails, the freeze is lifted.
     pub(crate) async fn hand_over(
         &self,
         map: &ClusterMap,
@@ -54,7 +57,8 @@ impl Nodes {
     ) -> FsResult<()> {
         let Some(old) = group.primary() else { return Err(again("the group has no primary")) };
         let from = group.epoch;
-        // Tells a later leader that the group may be frozen.
+        // Marks the placement group as moving in the cluster map, so that a later leader knows that
+        // the group may be frozen.
         self.submit_internal(Command::PgMoving(pg)).await?;
         let frozen = async {
             for request in [Control::Freeze(pg, from), Control::Yield(pg, from)] {
@@ -73,11 +77,13 @@ impl Nodes {
         };
         if let Err(e) = done {
             if self.has_moved_on(pg, from) {
-                // The members changed meanwhile. The next round plans again.
+                // The placement group's members have changed meanwhile, so the error doesn't
+                // matter. The next planning round starts from the new members.
                 tracing::debug!(%pg, error = %e, "a hand-over ended: the group's members changed");
                 return Ok(());
             }
-            // A new epoch with the same members ends the freeze.
+            // The hand-over failed. A new epoch with the same members lets the primary accept
+            // writes again.
             self.submit_internal(Command::Stay { pg, from }).await?;
             return Err(e);
         }

@@ -14,19 +14,22 @@ use ebb_metaplane_protocol::FsResult;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// The timeout for a seal at all primaries.
+/// The timeout of a call that seals files at one primary. The calls to all primaries run
+/// concurrently.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The merged replies of an inode's primaries.
+/// The result of sealing one file: the replies of all its primaries, merged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sealed {
-    /// Dirty ranges of the sealed generation and older ones.
+    /// The file's dirty byte ranges, from the sealed generation of writes and from older
+    /// generations.
     pub(crate) extents: Vec<ByteRange>,
-    /// The end of the highest write.
+    /// The highest end offset of any write to the file, in bytes.
     pub(crate) high_water: u64,
 }
 
-/// An inode to be sealed.
+/// A file to seal, with the generation of writes that ends, and the offset below which the file may
+/// have data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ToSeal {
     pub(crate) inode: InodeId,
@@ -35,7 +38,8 @@ pub(crate) struct ToSeal {
 }
 
 impl Nodes {
-    /// Seals inodes. An inode whose primaries didn't all reply in time has an error.
+    /// Seals files at all their primaries, so that the given generation accepts no more writes.
+    /// Returns each file's dirty ranges, or an error if one of its primaries didn't reply in time.
     pub(crate) async fn seal(
         &self,
         items: &[ToSeal],

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A process is forgotten after it has reported nothing for this time.
+/// A process's last counter values are forgotten after it has reported nothing for this time.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 /// A process that reports counters.
@@ -17,14 +17,14 @@ const KEPT_FOR: Duration = Duration::from_secs(3_600);
 pub(crate) enum Source {
     /// A data node, identified by its boot id.
     Node(u128),
-    /// Another metadata server, by its voter's number and its process id.
+    /// Another metadata server, identified by its voter id and its process id.
     Server(u64, u32),
 }
 
 #[derive(Debug, Default)]
 struct TallyState {
     sum: Totals,
-    /// The values of this process's own counters that were already added to a sum.
+    /// The values that this process's own counters had when they were last added to the sum.
     own: Totals,
     counted: HashMap<Source, (Totals, Instant)>,
 }
@@ -32,7 +32,8 @@ struct TallyState {
 #[derive(Debug, Default)]
 pub(crate) struct Tally(Mutex<TallyState>);
 
-/// Adds the growth from `counted` to `now` to `sum`. An outdated report adds nothing.
+/// Adds to `sum` how much a process's counters have grown from `counted` to `now`, and updates
+/// `counted`. An outdated report adds nothing.
 fn add(sum: &mut Totals, counted: &mut Totals, now: Totals) {
     *sum = sum.zip(now.zip(*counted, u64::saturating_sub), u64::saturating_add);
     *counted = counted.zip(now, u64::max);
@@ -43,14 +44,15 @@ impl Tally {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins another leadership.
+    /// Resets the cluster-wide sum of counters to zero. Called when a new leadership begins.
     pub(crate) fn clear(&self) {
         let mut state = self.state();
         state.sum = Totals::default();
         state.counted.clear();
     }
 
-    /// Adds a process's report. A process that has just started reports zeros.
+    /// Adds the growth of a process's counters to the cluster-wide sum. The first report of a
+    /// process only sets its baseline, so a process that has just started should report zeros.
     pub(crate) fn report(&self, source: Source, now: Totals) {
         let TallyState { sum, counted, .. } = &mut *self.state();
         if !counted.contains_key(&source) {
@@ -61,7 +63,8 @@ impl Tally {
         add(sum, counted, now);
     }
 
-    /// The sum, with the present counters of this process.
+    /// Returns the cluster-wide sum of counters, after adding the growth of this process's own
+    /// counters.
     pub(crate) fn sum(&self, own_now: Totals) -> Totals {
         let TallyState { sum, own, .. } = &mut *self.state();
         add(sum, own, own_now);

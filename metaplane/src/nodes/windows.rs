@@ -16,12 +16,14 @@ use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgEntry, PgEpoch, PgId, Sequen
 use ebb_metaplane_protocol::{Command, FsResult};
 use std::time::Duration;
 
-/// The timeout of a call.
+/// The timeout of a call that fetches or stores a page of session windows (a primary's record of
+/// applied writes).
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Nodes {
-    /// Hands the windows of a group over. `group` is its entry in the map. Its primary, if there is
-    /// one, is frozen and has no dirty data.
+    /// Transfers a placement group's session windows (its record of applied writes) to the cores
+    /// `to`, or into the state machine if `to` is empty. `group` is the group's entry in the
+    /// cluster map. Its primary, if there is one, must be frozen and have no dirty data.
     pub(crate) async fn transfer_windows(
         &self,
         map: &ClusterMap,
@@ -44,7 +46,8 @@ impl Nodes {
             if to.is_empty() {
                 let from = group.epoch;
                 let keep = Command::KeepWindows { pg, from, entries: page.clone() };
-                // The refusal concerns the present state, not the target: the caller tries again.
+                // A refusal becomes `Again`, so that the caller retries. `Invalid` would mean that
+                // the placement group can't move to its target at all.
                 self.submit_internal(keep).await.map_err(|e| again(&e.to_string()))?;
             }
             for core in to {

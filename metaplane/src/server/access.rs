@@ -24,24 +24,25 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Most tokens whose rights are cached. When there are more, the cache is cleared.
+/// Maximum number of tokens whose rights are cached. At the limit, the cache is cleared.
 const RIGHTS_KEPT_MAX: usize = 4_096;
-/// Any metadata shard but the first serves tokens only for this long after it last got the user
-/// table from the first. So a revoked token stops working there even if the shards can't reach each
-/// other.
+/// Maximum age of a metadata shard's copy of the user table, which comes from the first shard. With
+/// an older copy the shard serves no tokens. So a revoked token stops working even if the shards
+/// can't reach each other.
 const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// Stands for no session.
+/// The session id that marks a request as having no session.
 const NO_SESSION: SessionId = SessionId(0);
 
-/// The user table, and the rights that follow from it.
+/// A cached copy of the user table, and the tokens' rights that were computed from that copy.
 #[derive(Default)]
 struct RightsCache {
     user_table: Arc<UserTable>,
-    /// The cached rights, by [`Claims::principal`].
+    /// The cached rights of each token, by the token's identity ([`Claims::principal`]).
     rights: HashMap<u128, Arc<Rights>>,
-    /// When this shard sent the last request for the user table that the first shard answered. That
-    /// begins a lease which this process holds, so the time is by the machine's clock.
+    /// When this metadata shard sent the last request for the user table that the first shard
+    /// answered. The table may be used for [`USER_TABLE_AGE_MAX`] from then. This is the system's
+    /// monotonic clock, so stalls of this process count.
     followed: Option<Instant>,
 }
 
@@ -65,16 +66,17 @@ pub(crate) struct Caller {
     pub(crate) holder: Holder,
     pub(crate) rights: Arc<Rights>,
     user_table: Arc<UserTable>,
-    /// The token is for some volumes only.
+    /// Whether the token has a caveat that limits it to some volumes.
     is_restricted: bool,
-    /// The request is a query whose session and needs are checked already.
+    /// Whether the request is a query that has already passed the checks of its session and its
+    /// access rights.
     pub(super) is_query_checked: bool,
 }
 
 impl Caller {
-    /// Whether this token may use a session that `opener` opened, and the session hasn't lost a
-    /// right. A token that expires before the opener's may not: it may be a restricted copy for
-    /// another person.
+    /// Whether this caller may use a session that the token `opener` opened. Both must have the
+    /// same identity, and the opener must not have lost a right. A token that expires before the
+    /// opener's is refused: it may be a restricted copy made for another person.
     fn owns(&self, opener: &Holder) -> bool {
         let is_same_token =
             opener.principal == self.holder.principal && opener.until <= self.holder.until;
@@ -105,7 +107,7 @@ impl Caller {
     }
 }
 
-/// The session that a request acts in.
+/// Returns the session id that a request carries, if any.
 fn session_of(request: &Request) -> Option<SessionId> {
     match request {
         Request::Mutate { session, .. }
@@ -131,7 +133,7 @@ pub(super) fn failure(request: &Request, error: FsError) -> Response {
 }
 
 impl Service {
-    /// The present user table.
+    /// Returns the present user table, from the cache if the table's version hasn't changed.
     pub(crate) fn user_table(&self) -> FsResult<Arc<UserTable>> {
         self.voter.peek(|_, r| self.user_table_in(r)).map_err(fs_error)?
     }
@@ -145,9 +147,9 @@ impl Service {
         Ok(Arc::clone(&known.user_table))
     }
 
-    /// Returns the token's present rights. `Denied` if it was revoked or has expired. If `request`
-    /// is a query, it is checked in the same read of the state, because each read costs a tenth of
-    /// a query's time.
+    /// Validates a token and returns its present rights. Fails with `Denied` if the token was
+    /// revoked or has expired. If `request` is a query, also checks the query's rights in the same
+    /// read of the state, because each read costs a tenth of a query's time.
     pub(super) fn caller(
         &self,
         claims: &Claims,
@@ -218,8 +220,9 @@ impl Service {
             known => known,
         };
         match opener.filter(|opener| caller.owns(opener)) {
-            // This shard's user table is older than the session. It may allow more than the newer
-            // table, and no later change would end this session (R118).
+            // This metadata shard's user table is older than the one under which the session was
+            // opened. The old table may allow more than the newer one, and no later change would
+            // end this session. So the client must retry (R118).
             Some(opener) if opener.user_table_version > caller.holder.user_table_version => {
                 Err(ebb_namespace::again("this metadata shard has an old user table"))
             }
@@ -236,8 +239,9 @@ impl Service {
         let read = self.voter.peek(|_, r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
                 match caller.check(r, session, need) {
-                    // The first inode is in this shard, and a volume lies within one shard. So this
-                    // inode is in another volume.
+                    // The request's first inode is in this metadata shard, and a volume lies within
+                    // one shard. So this further inode, which is in another shard, is in another
+                    // volume.
                     Err(FsError::Elsewhere { .. }) if i > 0 => Err(FsError::CrossDevice),
                     checked => checked,
                 }
@@ -246,7 +250,8 @@ impl Service {
         read.map_err(fs_error)?
     }
 
-    /// Checks an operation's rights, and its user's limits (R122, R123).
+    /// Checks that the caller's token allows an operation, and that the user is within the limits
+    /// for handles, locks and dirty data (R122, R123).
     fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
         let needs = op.needs();
         self.check_all(caller, session, needs.iter().copied())?;
@@ -262,8 +267,9 @@ impl Service {
         self.users.check_dirty(volume.map_err(fs_error)??)
     }
 
-    /// Answers the request of a token. If the operation isn't allowed, sets `refusal` for the audit
-    /// trail, even if the client gets a reply that the log remembers from an earlier attempt.
+    /// Checks and answers a request that was sent with a token. If the operation isn't allowed,
+    /// sets `refusal` for the audit trail, even if the client gets the remembered reply of an
+    /// earlier attempt.
     pub(super) async fn respond_to_token(
         self: &Arc<Self>,
         peer: &Peer,
@@ -274,7 +280,8 @@ impl Service {
         if let Some(session) = session_of(&request).filter(|_| !caller.is_query_checked) {
             match (self.is_callers_session(caller, session).await, &mut request) {
                 (Ok(true), _) => {}
-                // A read needs no session.
+                // The session isn't the caller's, or has ended. A query is still answered, without
+                // a session, and so without leases.
                 (Ok(false), Request::Query { session, .. }) => *session = NO_SESSION,
                 (Ok(false), _) => return failure(&request, FsError::SessionExpired),
                 (Err(e), _) => return failure(&request, e),
@@ -285,8 +292,9 @@ impl Service {
             batch.wanted.dirs.truncate(WANTED_MAX);
             batch.wanted.dirs.retain(|dir| self.check_all(caller, *session, needs(dir)).is_ok());
             if batch.is_late_in(*session) {
-                // The user may have lost a right since it queued these changes (R118). Such a
-                // change is redirected to the root, where the state machine drops it.
+                // The batch was queued in an earlier session, and the user may have lost a right
+                // since (R118). A change in a directory that the user may no longer write gets the
+                // root directory as its target, which makes the state machine drop that change.
                 for dir in batch.changes.iter_mut().take(CHANGES_MAX).map(|change| &mut change.dir)
                 {
                     let is_new = self.voter.peek(|_, r| r.attr(*dir) == Err(FsError::Stale));
@@ -303,7 +311,8 @@ impl Service {
                 Response::Query(self.query_of(caller, session, query).await)
             }
             Request::Mutate { session, sequence, answered_below, ref op, .. } => {
-                // This limit is checked first, because a refusal adds a remembered reply, too.
+                // The limit of remembered replies is checked before the rights, because a refusal
+                // of the operation would add a remembered reply, too.
                 let distance = sequence.0.saturating_sub(answered_below.0);
                 if let Err(again) = self.users.check_replies(caller.rights.user, distance) {
                     return Response::Op(Err(again));
@@ -369,10 +378,11 @@ impl Service {
         }
     }
 
-    /// The number of leading names of a path that leadership to one of the token's volumes or jobs.
-    /// `NotFound` if the path is in none of them.
+    /// Returns how many leading components of `path` name the top directory of a volume or job that
+    /// the token may access. Fails with `NotFound` if the path is in no such volume or job.
     fn volume_depth(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
-        // A name that isn't UTF-8 or has a '/' ends the text, so it can't pose as several names.
+        // The path's text stops before the first component that isn't UTF-8 or contains a '/'. So
+        // one component can't pose as several.
         let names = path.iter().map_while(|name| str::from_utf8(name).ok());
         let text = names.take_while(|name| !name.contains('/')).collect::<Vec<_>>().join("/");
         if let Some(volume) = rights.volume_at(&text) {
@@ -397,8 +407,9 @@ impl Service {
         let rights = &caller.rights;
         match &call {
             _ if rights.is_operator() => return self.admin(peer.hello.role, call).await,
-            // A token that is restricted to some volumes may change no rights. It is meant to be
-            // passed on, and a right that it granted would outlive it.
+            // A volume's owner may make some changes to the user table, but not with a token that
+            // is restricted to some volumes. Such a token is meant to be passed on, and a right
+            // that it granted would outlive the token.
             AdminCall::Change(change)
                 if !caller.is_restricted && caller.user_table.is_owners_to_make(rights, change) => {
             }
@@ -410,15 +421,15 @@ impl Service {
             _ => self.check_all(caller, NO_SESSION, call.needs())?,
         }
         if let AdminCall::Store { .. } = call {
-            // This call doesn't count as a long call, because each close in a write-through
+            // `Store` takes no permit for long admin calls, because each close in a write-through
             // directory sends it.
             return self.admin(peer.hello.role, call).await;
         }
         let permit = self.users.permits_of(rights.user).long_call_permit()?;
         let (service, rights) = (Arc::clone(self), Arc::clone(rights));
         match call {
-            // Not an operator's flush: that also waits for the deletes of other users, and names
-            // those that fail.
+            // A user's flush covers only the user's volume. An operator's flush would also wait for
+            // the deletes of other users, and reveal their keys if those deletes fail.
             AdminCall::Flush { inode, wait: true } => {
                 self.flush_in_volume(inode, &rights).await.map(AdminReply::Flushed)
             }
@@ -438,7 +449,8 @@ impl Service {
                     return Err(FsError::Denied("a user sees only their own bill".into()));
                 }
                 let mut lines = self.usage(since, Some(rights.user)).await?;
-                // A token that is restricted to some volumes sees only their lines.
+                // A token that is restricted to some volumes sees only the billing lines of those
+                // volumes.
                 lines.retain(|line| match line.path.trim_start_matches('/') {
                     _ if !caller.is_restricted => true,
                     path if is_within(path, JOBS_PATH) => rights.jobs.is_some(),

@@ -25,37 +25,36 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-/// Inodes visited by one step of a walk.
+/// Number of inodes that a subtree traversal visits in one read of the state.
 const WALK_STEP: usize = 1_000;
-/// Most failures named in a report.
+/// Maximum number of failures that a flush report lists by name.
 const FAILURES_NAMED_MAX: usize = 20;
-/// Attempts for one inode in one flush.
+/// Number of failed attempts after which a requested flush gives an inode up.
 const FLUSH_ATTEMPTS: usize = 4;
 /// An inode is given up only after failing for this long: a busy node or a late notice may refuse
 /// now and accept a moment later.
 const FAILING_MIN: Duration = Duration::from_secs(3);
-/// A flush gives up a file or a key that has waited this long: for its key, for an unanswered
-/// request, or for a node. Time in which another flush uploads the file doesn't count.
+/// How long a requested flush waits for a file or key that is blocked by an occupied S3 key, an
+/// unanswered S3 request, or a data node. Time in which another flush uploads it doesn't count.
 pub(super) const BLOCKED_MAX: Duration = Duration::from_secs(60);
-/// A shutdown that drops dirty data waits this long for S3 to take the owner object.
+/// How long a shutdown that drops dirty data waits for its last writes to the bucket.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A new leader owns the bucket within this time, unless S3 or another cluster prevents it.
+/// How long a requested flush waits for a new leader to take ownership of the bucket.
 const OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The pause while another flush has the files, and the shortest pause between two attempts. It
-/// doubles after failures.
+/// The first pause between two attempts of a requested flush. It doubles after each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(800);
 /// One shutdown call works for this long, then reports its progress. The caller calls again.
 const SHUTDOWN_SLICE: Duration = Duration::from_secs(1);
 /// How often a waiting shutdown checks which sessions have unlinked files open.
 const READERS_EVERY: Duration = Duration::from_millis(500);
-/// Timeout of a control call.
+/// The timeout of a call that tells a core to evict clean data.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Most warm calls in flight, and the timeout of one (it reads from S3).
+/// Maximum number of concurrent calls that load S3 data into a core's cache, and their timeout.
 const WARM_CONCURRENCY: usize = 16;
 const WARM_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A file that a flush couldn't store yet.
+/// The failure record of a file that a requested flush couldn't upload yet.
 struct FailingFile {
     since: Instant,
     /// The number of failed attempts. Waits aren't counted.
@@ -67,7 +66,7 @@ struct FailingFile {
 #[derive(Default)]
 pub(crate) struct ShutdownProgress {
     since: Option<Instant>,
-    /// When it last checked which sessions have unlinked files open.
+    /// When the shutdown last checked which sessions have unlinked files open.
     readers_checked: Option<Instant>,
 }
 
@@ -251,10 +250,10 @@ impl Service {
         }
     }
 
-    /// Refuses a number of nodes above zero that can't hold the copies that writes need.
+    /// Fails if `nodes` data nodes (unless zero) are too few for the copies that writes need.
     async fn check_copies(&self, nodes: u32) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
-        // Includes the copies that single directories require.
+        // Includes the copies that single directories require with `user.ebb.replicas`.
         let asked = map.groups().map(|(_, g)| g.min_in_sync).max();
         let min = u32::from(self.config.min_in_sync.max(asked.unwrap_or(0)));
         if nodes > 0 && nodes < min {
@@ -278,8 +277,8 @@ impl Service {
             if map.groups_of(node).next().is_some() {
                 return Err(FsError::Invalid(format!("node {node} still holds groups")));
             }
-            // I8: the node itself must have reported that it is clean, under a map in which it has
-            // no group.
+            // The node itself must have reported that it has no dirty data, under a cluster map in
+            // which it has no placement group. Otherwise removing it could lose data (I8).
             if !self.nodes.liveness.is_clean(node, map.version) {
                 return Err(FsError::Again {
                     retry_after_ms: 500,
@@ -295,8 +294,9 @@ impl Service {
         Ok(())
     }
 
-    /// Flushes everything in a subtree that is dirty now. Also waits until earlier renames and
-    /// removals, anywhere, have left their old keys: then the bucket matches the tree.
+    /// Flushes everything in a subtree that is dirty now. Also waits until the old S3 objects of
+    /// all earlier renames and removals, in any directory, are deleted: then the bucket matches the
+    /// tree.
     pub(crate) async fn flush_under(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
@@ -345,8 +345,7 @@ impl Service {
         }
     }
 
-    /// Waits until the objects at these keys are deleted, or until `end`. Returns the keys that
-    /// remain.
+    /// Waits until the S3 objects at `due` are deleted, or until `end`. Returns the keys left.
     pub(crate) async fn wait_for_deletes(
         &self,
         mut due: Vec<String>,
@@ -371,7 +370,7 @@ impl Service {
         }
     }
 
-    /// Adds keys to a report whose objects should have been deleted, but still exist.
+    /// Adds to a flush report the S3 keys whose objects should have been deleted, but still exist.
     fn report_undeleted(&self, report: &mut FlushReport, keys: Vec<String>) {
         report.remaining += keys.len() as u64;
         for key in keys.into_iter().take(FAILURES_NAMED_MAX.saturating_sub(report.failed.len())) {
@@ -383,8 +382,9 @@ impl Service {
         }
     }
 
-    /// Waits for the pending deletes, for each key once. Includes the old objects of files that
-    /// were renamed to this metadata shard from another.
+    /// Waits for the pending deletes of S3 objects, and adds those that fail to `report`. This
+    /// includes the old objects of files that were renamed into this metadata shard from another
+    /// shard.
     async fn finish_deletes(&self, term: Option<u64>, report: &mut FlushReport) -> FsResult<()> {
         let (failures, asked) = (&self.flusher.flushes.key_failures, std::time::Instant::now());
         failures.try_again(|_| true);
@@ -415,7 +415,7 @@ impl Service {
         self.finish_deletes_elsewhere(term, report).await
     }
 
-    /// Waits until other metadata shards have deleted the old objects of files that moved here.
+    /// Waits until other metadata shards have deleted the old objects of files renamed to this one.
     pub(super) async fn finish_deletes_elsewhere(
         &self,
         term: Option<u64>,
@@ -476,7 +476,7 @@ impl Service {
                     continue;
                 };
                 if self.flusher.flushes.is_active(id) {
-                    // Another flush has the file, and has its own timeouts.
+                    // Another flush is uploading the file. That time doesn't count as failing.
                     failures.entry(id).and_modify(|f| f.since = Instant::now());
                 } else if d.needs_attrs {
                     attrs.push(id);
@@ -536,7 +536,7 @@ impl Service {
                 }
             }
             if (paused || failed) && !waiting.is_empty() {
-                // Each attempt leaves pins at the cores, which the notices remove.
+                // Each attempt pins data at the cores, until they are told its outcome.
                 self.wakes.notices.notify_one();
                 tokio::time::sleep(pause).await;
                 pause = if failed { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
@@ -604,8 +604,8 @@ impl Service {
         }
     }
 
-    /// Asks for nodes if some group has none, as a read does. Then waits until all of them have
-    /// their groups: a group that moves leaves its clean data behind.
+    /// Asks for data nodes if a placement group has none. Then waits until the groups have reached
+    /// their final nodes, because a group that moves later leaves its cached data behind.
     async fn wake_nodes(&self) -> FsResult<()> {
         self.nodes.wake_wanted.store(true, Ordering::Release);
         if !self.nodes.is_wake_wanted(&self.map()?) {
@@ -648,8 +648,8 @@ impl Service {
         Ok(())
     }
 
-    /// Shuts the cluster down as far as one call gets. When the report has zero remaining, the
-    /// bucket has everything.
+    /// Advances the cluster's shutdown for a limited time, and reports the progress. When the
+    /// report's `remaining` is zero, the bucket has everything.
     async fn shut_down(self: &Arc<Self>, abandon: bool) -> FsResult<FlushReport> {
         let term = self.voter.leading_term();
         let read_only = self.config.bucket.read_only;
@@ -664,7 +664,8 @@ impl Service {
         }
         if abandon {
             let release = async {
-                // Even a shutdown that drops dirty data must not lose a token's revocation (R119).
+                // The user table is stored even by a shutdown that drops dirty data. Otherwise a
+                // revoked token would work again after the next start (R119).
                 self.objects.store_user_table(false).await?;
                 self.objects.mark_asleep().await
             };
@@ -676,7 +677,7 @@ impl Service {
         if !self.objects.owns_bucket()
             && self.counts_now()?.dirty_inodes + self.work_left_in_other_shards().await? == 0
         {
-            // An earlier call has put the bucket to sleep.
+            // An earlier call has already finished the shutdown, and marked the bucket as asleep.
             return Ok(FlushReport::default());
         }
         if !self.flusher.flushes.all.swap(true, Ordering::AcqRel) {
@@ -703,8 +704,7 @@ impl Service {
                 break FlushReport::default();
             }
             was_done = left == 0;
-            // Only with work left: a report of zero would tell the caller that the bucket is
-            // asleep.
+            // Work must be left: a report of zero would tell the caller that the shutdown is done.
             if !was_done && begun.elapsed() >= SHUTDOWN_SLICE {
                 break FlushReport {
                     remaining: left,
@@ -720,10 +720,10 @@ impl Service {
         Ok(report)
     }
 
-    /// Counts what is left to do before the bucket has everything, and wakes the loops for it.
+    /// Counts the work items that a shutdown still waits for, and wakes the loops that do them.
     pub(crate) async fn left_to_store(&self, stored: &mut ShutdownProgress) -> FsResult<u64> {
-        // This comes before the counts, which include all changes only when no session has a
-        // delegation.
+        // Delegations are recalled before the counts are read. While a session has a delegation, it
+        // may have queued changes that the counts lack.
         let holders = self.recall_below(InodeId::ROOT)?.len() as u64;
         let c = self.counts_now()?;
         let transfers = self.voter.peek(|_, r| r.has_transfers()).map_err(fs_error)?;
@@ -746,8 +746,8 @@ impl Service {
         let since = *stored.since.get_or_insert_with(Instant::now);
         let mut left = self.lingering()?;
         // After the shutdown only the bucket remains, and an unlinked file's object must not stay
-        // there. So the sessions that have such files open are ended. Finding them reads the record
-        // of every open file.
+        // in it. So the sessions that have unlinked files open are ended. This check is
+        // rate-limited, because it reads the record of every open file.
         if left == 0 || stored.readers_checked.is_none_or(|at| at.elapsed() >= READERS_EVERY) {
             let readers = self.readers_of_unlinked(since.elapsed() >= LEASE)?;
             stored.readers_checked = Some(Instant::now());
@@ -760,7 +760,7 @@ impl Service {
         Ok(left)
     }
 
-    /// Dirty inodes whose flush failed, and why.
+    /// Lists what delays a shutdown, and why: failed flushes and deletes, jobs, lost S3 replies.
     fn failing(&self) -> FsResult<Vec<(String, String)>> {
         let everything = ebb_metaplane_protocol::Time(i64::MAX);
         let dirty = self

@@ -12,8 +12,8 @@ use ebb_metaplane_protocol::{
 use ebb_rpc::server::Peer;
 use ebb_rpc::{AUDIT, AUDIT_ADMIN};
 
-/// What a request is about. The paths are found before the request is executed, which may change
-/// them.
+/// One entry of the audit trail: a request's action and paths. The paths are looked up before the
+/// request is executed, because the request may change them.
 pub(super) struct Event {
     action: &'static str,
     path: Option<String>,
@@ -21,7 +21,8 @@ pub(super) struct Event {
     inode: Option<InodeId>,
     /// A second path, or the arguments of a call.
     detail: Option<String>,
-    /// The changes of a batch, each of which gets a line: directory, action and path.
+    /// The changes of a batch request, as directory, action and path. Each change gets its own line
+    /// in the audit trail.
     more: Vec<(InodeId, &'static str, String)>,
     /// The request is logged only if it is refused.
     is_quiet: bool,
@@ -60,7 +61,8 @@ fn name_of(op: &Op) -> (&'static str, bool) {
     (name, false)
 }
 
-/// Whether a call only reads, or is a step of the controller's own work.
+/// Whether an admin call is routine, and so left out of the audit trail: it only reads, or is a
+/// step of the controller's own work.
 fn is_routine(call: &AdminCall) -> bool {
     use AdminCall::*;
     matches!(call, Status | Voters | Shards | Users | Volumes | Usage { .. } | Store { .. })
@@ -68,7 +70,8 @@ fn is_routine(call: &AdminCall) -> bool {
         || matches!(call, Check(Some(_)) | Dump(Some(_)) | Strays | StoreLost { .. } | History)
 }
 
-/// Whether an error says that the token may not do this.
+/// Whether an error counts as a refusal for the audit trail: the token may not access the inode, or
+/// exceeds a quota.
 fn is_refusal(error: &FsError) -> bool {
     use FsError::*;
     matches!(error, Denied(_) | Stale | NotPermitted(_) | QuotaExceeded | CrossDevice | NoJob(_))
@@ -79,7 +82,8 @@ impl Service {
         format!("{}/{}", self.path_text(place.dir), String::from_utf8_lossy(place.name))
     }
 
-    /// The audit event of a request. `None`: the request is never audited, whatever the reply is.
+    /// Builds the audit event of a request. Returns `None` if the request is never audited,
+    /// whatever the reply is.
     pub(super) fn event_of(
         &self,
         peer: &Peer,
@@ -172,8 +176,8 @@ impl Service {
         })
     }
 
-    /// Reports each change of a batch, and each file that a token was sent ahead with an open. The
-    /// client may open those files without a request.
+    /// Writes an audit line for each change of a batch, and for each file that was prefetched to a
+    /// client with an open. The client may open prefetched files without another request.
     pub(super) fn audit_parts(&self, peer: &Peer, event: &Event, response: &Response) {
         if let Response::Op(Ok(OpReply::Batched(done))) = response {
             for (dir, action, path) in &event.more {
@@ -194,7 +198,8 @@ impl Service {
     }
 
     fn lines_of(&self, batch: &Batch) -> Vec<(InodeId, &'static str, String)> {
-        // The state doesn't have the inodes that the batch makes.
+        // Maps inodes to their path and whether they are directories. It includes the inodes that
+        // this batch creates, which the state machine doesn't have yet.
         let mut known = std::collections::HashMap::new();
         let mut lines = Vec::new();
         for change @ Change { dir, inode, act } in batch.changes.iter().take(CHANGES_MAX) {
@@ -220,10 +225,12 @@ impl Service {
                 Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),
                 None => find(*inode).0,
             };
-            // The names aren't validated yet, so they may be of any length.
+            // The path is truncated because the client's names aren't validated yet, and may be of
+            // any length.
             path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
             if let Act::Make { kind, .. } = act
-                // A client must not choose the path under which a change of an inode is reported.
+                // The new path is remembered only if the inode doesn't exist yet. Otherwise a
+                // client could make changes to an existing inode appear under a path of its choice.
                 && !matches!(self.voter.peek(|_, r| r.attr(*inode)), Ok(Ok(_)))
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
@@ -233,7 +240,8 @@ impl Service {
         lines
     }
 
-    /// Reports an event with its result.
+    /// Writes an event and the request's result to the audit trail. Skips errors after which the
+    /// client retries.
     pub(super) fn audit(&self, peer: &Peer, mut event: Event, error: Option<&FsError>) {
         let is_retried = matches!(
             error,
@@ -249,7 +257,7 @@ impl Service {
     }
 }
 
-/// Reports a request of a token that was revoked, or has ended.
+/// Writes an audit line for a request whose token was revoked or has expired.
 pub(super) fn report_invalid_token(peer: &Peer, why: &str) {
     let event = Event {
         action: "call",

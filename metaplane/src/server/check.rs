@@ -18,17 +18,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Most findings that wait to be fetched.
+/// Maximum number of findings of `ebb fsck` that wait to be fetched by the client. Further findings
+/// are only counted.
 const WAITING_MAX: usize = 10 * BATCH_MAX;
-/// A check that no client asked for in this time ends.
+/// A run of `ebb fsck` is stopped if no client has asked for its progress for this long.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
-/// How long a reply waits for the end of the check.
+/// How long a request for the progress of `ebb fsck` waits for the check to end, before it is
+/// answered.
 const PROGRESS_WAIT: Duration = Duration::from_secs(1);
-/// Cores asked at once, and the timeout of one reply.
+/// Maximum number of concurrent calls that ask cores for their dirty inodes, and the timeout of one
+/// such call.
 const CORES_AT_ONCE: usize = 64;
 const CORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The running check, or the last one.
+/// Holds the running consistency check (`ebb fsck`), or the last one.
 #[derive(Default)]
 pub(crate) struct Checks(Mutex<Option<Arc<RunningCheck>>>);
 
@@ -60,7 +63,7 @@ impl RunningCheck {
         state.progress.done || state.asked.elapsed() > FORGOTTEN_AFTER
     }
 
-    /// Checks the whole snapshot. Blocks on disk.
+    /// Runs the consistency check over a whole snapshot of the state. Does blocking disk I/O.
     fn work(&self, frozen_state: &FrozenState) {
         let view = frozen_state.view();
         let (mut check, mut found) = (Check::new(), Vec::new());
@@ -95,7 +98,8 @@ impl RunningCheck {
 }
 
 impl Service {
-    /// Begins a check, or reports the progress of a running one.
+    /// Begins a consistency check (`ebb fsck`) if `check` is `None`. Returns the progress and the
+    /// new findings of the check.
     pub(super) async fn check(&self, check: Option<u64>) -> FsResult<CheckProgress> {
         let running = match check {
             None => self.begin_check().await?,
@@ -112,7 +116,8 @@ impl Service {
         tokio::pin!(progressed);
         progressed.as_mut().enable();
         if !running.state().progress.done {
-            // Only the end of the check wakes this early.
+            // Waits for the full time unless the check ends, so that the client polls about once a
+            // second.
             drop(tokio::time::timeout(PROGRESS_WAIT, progressed).await);
         }
         let mut state = running.state();
@@ -140,7 +145,8 @@ impl Service {
             });
         }
         let number = current.as_ref().map_or(1, |r| r.number + 1);
-        // Three records per inode: the inode, its name, and its object's owner.
+        // Estimates the total for the progress display at three records per inode: the inode, its
+        // name, and the record of which inode owns its S3 object.
         let progress = CheckProgress { check: number, records: inodes * 3, ..Default::default() };
         let state = Mutex::new(CheckState { progress, asked: Instant::now(), failed: None });
         let running = Arc::new(RunningCheck { number, state, progressed: Notify::new() });
@@ -150,7 +156,8 @@ impl Service {
         Ok(running)
     }
 
-    /// Compares the dirty inodes of the nodes with those that the namespace expects there (I2).
+    /// Finds *strays*: inodes that have dirty data on a data node, although the namespace expects
+    /// none in that placement group (I2).
     pub(super) async fn strays(&self) -> FsResult<Strays> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
@@ -177,7 +184,8 @@ impl Service {
                 }
             };
             found.compared += holding.dirty_inodes.len() as u64;
-            // Read after the core's reply: a grant is committed before any write under it (I2).
+            // The state is read after the core's reply. A grant is committed before any write under
+            // it, so a file that was just written isn't taken for a stray (I2).
             let strays = self.voter.peek(|_, r| -> FsResult<Vec<Stray>> {
                 let mut strays = Vec::new();
                 for inode in holding.dirty_inodes {

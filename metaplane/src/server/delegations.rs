@@ -12,22 +12,24 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a call waits here for a delegation to be returned.
+/// Maximum time for which the leader holds a request while it waits for a recalled delegation to be
+/// returned.
 const RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Longest pause between two checks whether a delegation was returned.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// A directory that another session has waited for is not delegated for this time.
 const CONTENDED_FOR: Duration = Duration::from_secs(10);
-/// No directory is delegated for this time after a call has waited for a whole tree.
+/// No directory is delegated for this time after a request has had to wait for the delegations of a
+/// whole subtree.
 const PAUSE_ALL_FOR: Duration = Duration::from_millis(250);
-/// Most directories in [`DelegationBackoff`]. When there are more, all are forgotten.
+/// Maximum number of directories in [`DelegationBackoff`]. At the limit, all are forgotten.
 const SHARED_MAX: usize = 65_536;
 
-/// Stands for no session.
+/// The session id that marks a request as having no session.
 const NO_SESSION: SessionId = SessionId(0);
 
-/// The directories that are not delegated for now, each with the end of that time. [`ALL`] stands
-/// for all directories.
+/// The directories that must not be delegated for now, each with the time at which that ban ends.
+/// The key [`ALL`] stands for all directories.
 #[derive(Default)]
 pub(crate) struct DelegationBackoff(Mutex<HashMap<InodeId, Instant>>);
 
@@ -70,8 +72,9 @@ async fn wait_until(timeout: Duration, is_over: impl Fn() -> FsResult<bool>) -> 
 }
 
 impl Service {
-    /// Prepares a batch for the log: recalls what it waits for, and chooses which of the wanted
-    /// directories are delegated.
+    /// Prepares a client's batch of changes for the Raft log: recalls the delegations that the
+    /// batch must wait for, and chooses which of the requested directories are delegated to the
+    /// client.
     pub(super) async fn prepare_batch(
         self: &Arc<Self>,
         session: SessionId,
@@ -95,8 +98,8 @@ impl Service {
                 change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, inline_data };
             }
         }
-        // A holder sends no lookups in the directories where it makes names. So only this refresh
-        // finds the names that other programs make there.
+        // The holder of a delegation sends no lookups in the directories where it creates names. So
+        // only this refresh finds the names that other programs create under those prefixes in S3.
         let makes = batch.changes.iter().filter(|change| matches!(change.act, Act::Make { .. }));
         for dir in BTreeSet::from_iter(makes.map(|change| change.dir)) {
             if matches!(self.voter.peek(|_, r| r.stamp_of(session, dir)), Ok(Ok(Some(_)))) {
@@ -119,8 +122,9 @@ impl Service {
         Ok(())
     }
 
-    /// Recalls the delegations that a late batch (one from an earlier session) waits for, and
-    /// returns `Again` until they are back. `false`: the batch will change nothing.
+    /// Recalls the delegations that a late batch (one queued in an earlier session) must wait for,
+    /// and fails with `Again` until they are returned. Returns `false` if the batch will change
+    /// nothing.
     fn recall_for_late_batch(&self, session: SessionId, batch: &Batch) -> FsResult<bool> {
         let awaited = self.voter.peek(|_, r| r.awaited_by(session, batch)).map_err(fs_error)?;
         if let Err(FsError::Again { why, .. }) = &awaited {
@@ -144,8 +148,8 @@ impl Service {
         wait_until(RETURN_WAIT_MAX, are_returned).await.map(drop)
     }
 
-    /// Builds the reply to a batch. The listings are read now, because the remembered reply doesn't
-    /// include them.
+    /// Builds the reply to a batch of changes. The listings of the newly delegated directories are
+    /// read now, because the reply that the state machine remembers doesn't include them.
     pub(super) fn batched(&self, session: SessionId, applied: Applied) -> Batched {
         let listing =
             |dir: &InodeId| self.voter.peek(|_, r| r.listing(session, *dir)).ok()?.ok()?;
@@ -209,8 +213,9 @@ impl Service {
         Ok(())
     }
 
-    /// Recalls the delegation of a directory for a call of `asker`, unless the session `besides`
-    /// has it. Returns whether its holder has a lease, or `None` if there is nothing to recall.
+    /// Recalls the delegation of `dir` on behalf of the session `asker`, unless the session
+    /// `besides` holds that delegation. Returns whether the holder has a live lease, or `None` if
+    /// there is nothing to recall.
     pub(crate) fn recall(
         &self,
         dir: InodeId,
@@ -227,16 +232,16 @@ impl Service {
         }))
     }
 
-    /// Recalls all delegations that may be at an inode, or below it. Returns their holders, each
-    /// with its stamp.
+    /// Recalls all delegations that may cover an inode or its subtree. Returns the holding
+    /// sessions, each with the stamp that identifies its delegation.
     pub(crate) fn recall_below(&self, inode: InodeId) -> FsResult<Vec<(SessionId, u64)>> {
         let volume =
             |r: ebb_namespace::Reader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
         self.recall_in(self.voter.peek(|_, r| volume(r)).map_err(fs_error)?)
     }
 
-    /// If a change waits (`why`) because delegations have reserved the rest of a quota of names,
-    /// recalls these delegations (R152).
+    /// If the reason `why` says that a change waits because delegations have reserved the rest of a
+    /// quota of names, recalls those delegations (R152).
     pub(super) fn recall_reserved(&self, why: &str) -> FsResult<()> {
         match why.strip_prefix(ebb_namespace::why::RESERVED).and_then(|id| id.parse().ok()) {
             Some(account) => self.recall_in(VolumeId(account)).map(drop),

@@ -14,10 +14,11 @@ use ebb_voter::raft::kv::FrozenState;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A snapshot that no client asked for in this time is dropped.
+/// The state snapshot of `ebb meta dump` is dropped if no client has asked for a page for this
+/// long.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 
-/// The snapshot that is being dumped.
+/// Holds the state snapshot that `ebb meta dump` is reading, if a dump is running.
 #[derive(Default)]
 pub(crate) struct Dumps(Arc<Mutex<DumpSlot>>);
 
@@ -32,7 +33,8 @@ fn open(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
 }
 
 impl Service {
-    /// Returns a page: the first one of a new snapshot, or the next one of the snapshot in use.
+    /// Returns one page of a metadata dump. With `from` = `None`, takes a new snapshot and returns
+    /// its first page; otherwise continues at the given dump number and position.
     pub(super) async fn dump(&self, from: Option<(u64, Vec<u8>)>) -> FsResult<DumpPage> {
         let (number, walk) = match from {
             None => (self.begin_dump().await?, None),
@@ -71,7 +73,8 @@ impl Service {
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
         let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
         if Reader(&frozen_state.view()).has_prepared() {
-            // The name would be in the dump twice, or not at all.
+            // A rename between metadata shards is in progress, so the renamed file would be in the
+            // dump twice, or not at all.
             return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
         }
         let number = {
@@ -89,7 +92,8 @@ impl Service {
     }
 }
 
-/// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
+/// Drops a dump's snapshot once no client asks for its pages any more. While a snapshot is held,
+/// the state store's file can only grow.
 async fn drop_when_idle(slot: std::sync::Weak<Mutex<DumpSlot>>, number: u64) {
     loop {
         tokio::time::sleep(FORGOTTEN_AFTER / 3).await;

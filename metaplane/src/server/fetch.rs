@@ -1,9 +1,10 @@
-//! Opens a file for reading under a lease, without a log entry (docs/change/PROTOCOL.md, R59). The reply
-//! also has the files and listings that the client will probably need next. So has the reply to a
-//! lookup.
+//! Opens a file for reading under a lease, without a Raft log entry (docs/change/PROTOCOL.md, R59).
+//! The reply also prefetches the files and listings that the client will probably need next, and so
+//! does the reply to a lookup.
 //!
-//! An open may wait only for its own file. So a walk first chooses further files that need no
-//! request to S3 and no recall. Then one read of the state returns all of them, under one lease.
+//! An open may wait only for its own file. So the leader first chooses further files that need no
+//! request to S3 and no recall. Then one read of the state returns all of those files, under one
+//! lease.
 
 use super::query::is_delegated;
 use crate::base::fs_error;
@@ -18,17 +19,19 @@ use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryRe
 use ebb_namespace::{LookupState, Origin, Reader};
 use std::sync::Arc;
 
-/// A reply gets no further file once it has this many bytes of inline data.
+/// No further file is prefetched into a reply once the reply has this many bytes of inline data.
 const INLINE_BYTES_MAX: u32 = 512 << 10;
 
-/// A session, and the rights of its token.
+/// The session that asks for files, and the rights of its token (`None` if no rights need
+/// checking).
 #[derive(Clone, Copy)]
 struct Requester<'a>(SessionId, Option<&'a Rights>);
 
 /// A directory, and a name in it.
 type Place<'a> = (InodeId, &'a [u8]);
 
-/// The file at a name, if a lookup would wait neither for S3 nor for another session.
+/// Returns the regular file at a name, if looking the name up would wait neither for S3 nor for
+/// another session.
 fn file_at(r: Reader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Option<InodeId> {
     match r.lookup_for(session, dir, name).ok()? {
         (LookupState::Found { attr, needs_attrs: false }, None) if attr.kind == FileKind::File => {
@@ -58,7 +61,7 @@ fn entries_from(
     entries
 }
 
-/// Something that can be sent ahead.
+/// A file or a directory listing that can be sent to a client before the client asks for it.
 enum Prefetched {
     File(Box<(Attr, Grant)>),
     Listing(Vec<DirEntry>),
@@ -66,11 +69,13 @@ enum Prefetched {
 
 /// The result of an attempt to open a file under a lease.
 enum OpenOutcome {
-    /// The lease, the files and the listings. The file that the client opens is the first.
+    /// The file is opened: the lease, the files with their grants, and the prefetched listings. The
+    /// first file is the one that the client opens; the others are prefetched.
     Leased(Lease, Vec<(Attr, Grant)>, Vec<(InodeId, Vec<DirEntry>)>),
     /// The state machine must first record that the session may have open leases.
     NeedsRegistration,
-    /// The file needs a handle in the log.
+    /// The file can't be opened under a lease. The client must send a normal open, which records a
+    /// handle in the Raft log.
     NeedsHandle,
 }
 
@@ -87,8 +92,9 @@ impl Service {
         rights: Option<&Rights>,
     ) -> FsResult<QueryReply> {
         if self.objects.has_lower_age_limit(inode) == Some(true) {
-            // No open lease: the client could open the file again without a request, and so without
-            // a comparison with the bucket.
+            // The file's directory demands frequent checks for outside changes, so no open lease is
+            // given. With a lease the client could reopen the file without a request, and so
+            // without a comparison with the bucket.
             return Ok(QueryReply::Fetched(None));
         }
         Box::pin(self.refresh_for_open(inode)).await?;
@@ -133,13 +139,15 @@ impl Service {
         {
             Ok(reply @ QueryReply::Fetched(Some(_))) => Ok(Some(reply)),
             Err(e @ FsError::S3Unavailable(_)) => Err(e),
-            // The lookup, or the open after it, reports any other error.
+            // Any other error is dropped: the caller falls back to a plain lookup, and that lookup
+            // or the following open reports the error.
             _ => Ok(None),
         }
     }
 
-    /// Answers a lookup with its entry and the following ones. `None`: the entry itself would have
-    /// to wait, or no further entry is ready.
+    /// Answers a lookup with the entry for `name`, and prefetches up to `ahead` following entries
+    /// of the directory. Returns `None` if the entry itself would have to wait, or no further entry
+    /// is ready.
     pub(super) async fn look_up_ahead(
         &self,
         session: SessionId,
@@ -173,7 +181,8 @@ impl Service {
         read.await.map_err(fs_error)
     }
 
-    /// Chooses the files and directories to send ahead. Stops at the first that can't be sent.
+    /// Chooses the files and directories to prefetch to a client, depth first. Stops at the first
+    /// inode that can't be sent without waiting.
     fn walk_ahead(&self, requester: Requester<'_>, ahead: &Ahead) -> Vec<InodeId> {
         let leases = self.voter.leases();
         if ahead.next.is_empty() || !leases.has_few_leases(requester.0) {
@@ -210,9 +219,9 @@ impl Service {
         chosen
     }
 
-    /// Returns a file that can be opened under a lease, or a whole directory with at most
-    /// `entries_left` entries. `None` if the requester may not read the inode, or if S3 must be
-    /// asked first.
+    /// Reads one inode for prefetching: a file that can be opened under a lease, or a whole
+    /// directory with at most `entries_left` entries. Returns `None` if the requester may not read
+    /// the inode, or if S3 must be asked first.
     fn find(
         &self,
         r: Reader<'_>,
@@ -230,7 +239,9 @@ impl Service {
                 r.open_under_lease(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
             return Some(Prefetched::File(Box::new(file)));
         }
-        // Other metadata shards may have names in the root.
+        // The root directory is never prefetched, because other metadata shards may have some of
+        // its names. Nor is a directory that is delegated to another session, or not completely
+        // listed.
         if inode == InodeId::ROOT
             || r.delegated_to_another(inode, session).ok()?.is_some()
             || r.directory_origin(inode).ok()?.1 != Origin::Complete
@@ -247,8 +258,8 @@ impl Service {
         is_known.then_some(Prefetched::Listing(page.entries))
     }
 
-    /// Gives open leases on a file and on the `chosen` files. Runs within the read of the state
-    /// that `r` belongs to.
+    /// Grants an open lease on `inode`, and leases on the prefetched files and directories in
+    /// `chosen`. Must run within the read of the state that `r` belongs to.
     fn lease_all(
         &self,
         r: Reader<'_>,

@@ -10,9 +10,11 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsResult, QueryReply};
 use futures::future::join_all;
 use std::time::Duration;
 
-/// After this time without a reply, the cached bytes are unknown.
+/// How long a client waits for the cores to report a file's cached bytes. After that, the number is
+/// reported as unknown.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Timeout of a call to a core. It closes a connection that flushes use, too, so it is long.
+/// The timeout of a call that asks a core for a file's cached bytes. It is long, because a timeout
+/// closes the connection, which flushes use, too.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Service {
@@ -26,7 +28,7 @@ impl Service {
         let asked = join_all(cores.into_iter().map(|core| self.held_by(&map, core, &attr)));
         let parts = tokio::time::timeout(WAIT_MAX, asked).await.ok();
         let bytes: Option<u64> = parts.and_then(|parts| parts.into_iter().sum());
-        // Cores count whole blocks.
+        // Cores count whole blocks, so their sum may exceed the file's size.
         let bytes = bytes.map(|bytes| bytes.min(attr.size));
         Ok(QueryReply::Held(attr, bytes))
     }

@@ -10,20 +10,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long after a close its client may take to report that locks ended with it.
+/// How long after a descriptor's close the client may take to release the file locks that end with
+/// that close.
 const CLOSE_MAX: Duration = Duration::from_millis(500);
-/// Most closes remembered.
+/// Maximum number of recent closes of locked files that are remembered.
 const CLOSING_MAX: usize = 10_000;
 
-/// Most waits that one search for a deadlock follows. Linux follows 10.
+/// Maximum number of waiting lock requests that one search for a deadlock follows. Linux follows
+/// 10.
 const SEARCH_MAX: usize = 16;
-/// Most owners of one lock that the search for a deadlock follows.
+/// Maximum number of owners of conflicting locks that the search for a deadlock follows for one
+/// request.
 const OWNERS_MAX: usize = 64;
 
-/// An owner of locks, among all clients.
+/// Identifies an owner of file locks across all clients: the session, and the client's own id for
+/// the owner.
 pub(crate) type Locker = (SessionId, u64);
 
-/// The close of a descriptor.
+/// The record that a client has recently closed a descriptor of a file on which it has locks.
 #[derive(Debug)]
 struct Close {
     user: UserId,
@@ -34,20 +38,23 @@ struct Close {
 #[derive(Debug, Default)]
 struct WaitTable {
     last: u64,
-    /// By the waiting owner and a number: the lock that it waits for.
+    /// The file and the lock that each request waits for, by the request's lock owner and a unique
+    /// number.
     waits: BTreeMap<(Locker, u64), (InodeId, Lock)>,
     closing: BTreeMap<(InodeId, SessionId), Close>,
-    /// The number of entries in `closing` that each user has (R122).
+    /// The number of entries that each user has in `closing`, so that one user can't fill that
+    /// table (R122).
     closing_by_user: BTreeMap<UserId, usize>,
-    /// When old closes were last removed.
+    /// When expired entries were last removed from the table of recent closes.
     swept: Option<Instant>,
 }
 
-/// All requests that wait for a lock on this leader.
+/// The table of all requests that wait for a file lock on this leader. It detects deadlocks.
 #[derive(Debug, Default)]
 pub(crate) struct LockWaits(Mutex<WaitTable>);
 
-/// One waiting request. Dropping this ends the wait.
+/// A guard for one request that waits for a file lock. Dropping the guard removes the request from
+/// the table.
 pub(crate) struct Waiting<'w>(&'w LockWaits, (Locker, u64));
 
 impl Drop for Waiting<'_> {
@@ -78,16 +85,16 @@ impl LockWaits {
         }
     }
 
-    /// Until when all locks of `lockers` on a file may be about to end. `None`: one of the owners
-    /// hasn't closed the file recently.
+    /// Returns until when it is worth waiting for the locks of `lockers` on a file, because all
+    /// those owners have just closed the file. Returns `None` if one of the owners hasn't.
     pub(crate) fn closed_until(&self, inode: InodeId, lockers: &[Locker]) -> Option<Instant> {
         let closing = &self.table().closing;
         lockers.iter().map(|(session, _)| Some(closing.get(&(inode, *session))?.until)).min()?
     }
 
-    /// Begins to wait. Returns [`FsError::Deadlock`] if an owner whose lock is in the way waits,
-    /// directly or through others, for a lock of this owner. `in_the_way` returns the owners whose
-    /// locks currently conflict with a lock.
+    /// Registers a request as waiting for a file lock. Returns [`FsError::Deadlock`] if the owner
+    /// of a conflicting lock waits, directly or through others, for a lock of the requester.
+    /// `in_the_way` returns the owners whose locks currently conflict with a given lock.
     pub(crate) fn begin(
         &self,
         session: SessionId,
@@ -95,7 +102,8 @@ impl LockWaits {
         lock: Lock,
         mut in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<Locker>>,
     ) -> FsResult<Waiting<'_>> {
-        // Locked throughout: if two requests complete a cycle at once, exactly one is refused.
+        // The table stays locked during the whole search. So if two requests complete a cycle at
+        // once, exactly one is refused.
         let mut table = self.table();
         let mut next = in_the_way(session, inode, &lock)?;
         next.truncate(OWNERS_MAX);

@@ -62,22 +62,24 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
-/// Most commands of clients on their way through the log. The leader's own commands aren't limited,
-/// and wait behind at most this many.
+/// Maximum number of clients' commands that are proposed to Raft and not yet applied. The leader's
+/// own commands aren't limited, and wait behind at most this many.
 pub(crate) const COMMANDS_MAX: usize = 4096;
 
-/// Most bytes of a token's request that goes into the log, without its inline data. The largest
-/// valid request has the target of a symbolic link.
+/// Maximum size in bytes of a token's request that goes into the Raft log, not counting inline
+/// data. The largest valid request is one with the target of a symbolic link.
 const LOGGED_BYTES_MAX: usize = 16 << 10;
 
-/// The permits that a request takes if it is large, or reads or changes many records.
+/// The number of its user's permits that a request takes if it is large, or reads or changes many
+/// records. A normal request takes one.
 const COSTLY_REQUEST_PERMITS: u32 = 32;
 
-/// The port's handler.
+/// Handles the frames that arrive on the metadata server's RPC port, for all metadata shards.
 pub(crate) struct Port {
     /// One service for each metadata shard, by the shard's number.
     shards: Vec<Arc<Service>>,
-    /// The start is complete. Until then only other voters get replies.
+    /// Set when the server has finished starting. Until then, only pings and Raft messages are
+    /// served.
     ready: Arc<AtomicBool>,
 }
 
@@ -89,7 +91,8 @@ impl Port {
 
 impl Handler for Port {
     fn is_valid(&self, claims: &Claims) -> bool {
-        // This server may have a voter in only one metadata shard.
+        // A token is valid if any metadata shard accepts it. Only shards in which this server votes
+        // have a current user table, and that may be just one.
         self.shards.iter().any(|shard| shard.caller(claims, claims.principal(), None).is_ok())
     }
 
@@ -114,7 +117,9 @@ impl Handler for Port {
                     Ok(term) => self.meta(service, &peer, &frame, term).await,
                     Err(hint) => {
                         let hint = match hint {
-                            // Only clients get this hint. Servers would ask each other in a circle.
+                            // A server that has no voter in this metadata shard looks up the
+                            // leader's address, but only for clients. Doing so for other servers
+                            // could make servers ask each other in a circle.
                             None if peer.hello.role != Role::Meta => {
                                 service.leader_if_not_a_voter().await
                             }
@@ -162,8 +167,8 @@ impl Port {
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
         let event = service.event_of(peer, is_operator, &request);
-        // A query releases its permit when it begins to wait for S3. A change keeps its permit for
-        // the log.
+        // A query releases its user's permit when it begins to wait for S3. A change keeps the
+        // permit, because it still has to go through the Raft log.
         let query_permit = permit.take_if(|_| matches!(request, Request::Query { .. }));
         let client = Client::new(user.unwrap_or(UserId::OPERATOR), peer.connection, query_permit);
         let _busy = (!watches).then(|| service.voter.busy());
@@ -202,7 +207,8 @@ impl Port {
             matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
         let has_term_changed = reveals_state && service.voter.serves() != Ok(term);
         if let Some(hint) = not_leader(&response).or_else(|| has_term_changed.then_some("")) {
-            // A proposed command may still be applied. A read can simply be repeated.
+            // A change gets `Superseded`, because its command may still be applied. A read gets
+            // `NotLeader`, because it can simply be repeated.
             let status = match &response {
                 Response::Op(_) | Response::Leased(..) => Status::Superseded,
                 _ => Status::NotLeader,
@@ -221,8 +227,9 @@ fn new_leader_timeout(role: Role) -> Duration {
     if role == Role::Client { LEASE + LEASE / 10 } else { Duration::ZERO }
 }
 
-/// The semaphore of its user from which a request takes permits, and how many. Requests that read a
-/// whole table or ask S3 take more. `None`: the request takes none.
+/// Returns which of its user's semaphores a request takes permits from, and how many permits.
+/// Requests that read a whole table or ask S3 take more. Returns `None` if the request takes no
+/// permit.
 fn permits_of<'t>(
     permits: &'t UserPermits,
     request: &Request,
@@ -258,11 +265,12 @@ fn permits_of<'t>(
     Some((&permits.working, weight))
 }
 
-/// The error for a token's request that is too large for the log.
+/// Returns an error if a token's request is too large for the Raft log.
 fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
     match request {
         _ if frame.body.len() <= LOGGED_BYTES_MAX => None,
-        // The same error as for any value that doesn't fit into an object's metadata.
+        // An oversized extended attribute gets `NoSpace`, like any value that doesn't fit into an
+        // S3 object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
         Request::Mutate { op, .. }
             if op.inline_data().is_some()
@@ -394,8 +402,9 @@ impl Service {
                     // delegations.
                     self.sessions.renew(session);
                 }
-                // This read proves that a majority confirmed this leader after the client sent its
-                // call. So the next leader waits until the lease has ended (R55).
+                // This linearizable read proves that a majority confirmed this leader after the
+                // client sent its call. So any next leader will wait until the lease from this call
+                // has ended (R55).
                 let lives = self.voter.read(|_, r| r.session_exists(session));
                 let lives = lives.await.map_err(fs_error)??;
                 // The session may exist in the first metadata shard and be unknown in this one.
@@ -408,7 +417,9 @@ impl Service {
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);
                 if answer.epoch != watch.epoch {
-                    // The client can't use its cache before it knows the epoch.
+                    // The client has another lease epoch than this leader, and can't use its cache
+                    // until it learns the new epoch. So the reply is sent at once, without a long
+                    // poll.
                     return Ok(SessionReply::Watched(answer));
                 }
                 Ok(SessionReply::Watched(leases.finish_watch(session, answer).await))
@@ -417,7 +428,7 @@ impl Service {
     }
 }
 
-/// The error for a reply whose variant doesn't fit the command.
+/// Builds the error for a reply of the state machine whose variant doesn't fit the command.
 pub(crate) fn unexpected(reply: &CommandReply) -> FsError {
     match reply {
         CommandReply::Refused(why) => FsError::Invalid(why.clone()),

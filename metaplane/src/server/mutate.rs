@@ -1,7 +1,9 @@
-//! Mutations: first loads from S3 what the operation depends on, then one command decides it.
-//! Grants are signed here, because the state machine doesn't hold the key.
+//! Executes clients' changes: first loads from S3 what the operation depends on, then one Raft
+//! command decides the operation. Grants are signed here, because the state machine doesn't hold
+//! the cluster key.
 //!
-//! Rare calls are boxed: otherwise each request's future would be as large as the largest of them.
+//! Rare calls are boxed: otherwise each request's future would be as large as the largest of those
+//! calls.
 
 use crate::base::fs_error;
 use crate::bucket::NO_DELETE;
@@ -19,21 +21,24 @@ use ebb_namespace::{LookupState, why};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a mutation waits here for a seal or an ack before the client has to retry.
+/// Maximum time for which the leader itself retries a change that the state machine answers with
+/// `Again`, for example during a seal. After that, the client has to retry.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a truncate waits until the data nodes have acknowledged it. The truncate is already
 /// committed, so this is long, but shorter than a client's timeout for one reply.
 const TRUNCATE_WAIT_MAX: Duration = Duration::from_secs(20);
-/// How long a request waits here for a lock before the client has to retry, and the pause between
-/// two checks.
+/// Maximum time for which the leader holds a request that waits for a file lock, before the client
+/// has to retry; and the pause between two checks of the lock.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest pause between two attempts.
+/// Maximum pause between two attempts to commit a change that has to wait.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Most keys below a directory that a rename lists. A larger directory gets EXDEV.
+/// Maximum number of inodes that a directory rename may load from S3's listing. The rename of a
+/// larger directory fails with EXDEV.
 const RENAME_INODES_MAX: u64 = 100_000;
 
-/// Identifies a client's request, which is done only once (PROTOCOL I7).
+/// Identifies a client's request by session and sequence number, so that a retried request is
+/// executed only once (PROTOCOL I7).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call {
     pub(crate) session: SessionId,
@@ -41,15 +46,18 @@ pub(crate) struct Call {
     pub(crate) answered_below: Sequence,
 }
 
-/// Classifies an error that was found before the command was proposed. `Ok`: the error is final, so
-/// the log must record it before the client gets it (R70). `Err`: the client gets it at once.
+/// Classifies an error that was found before the command was proposed. Returns `Ok` with a final
+/// error, which the Raft log must record before the client gets it (R70). Returns `Err` with an
+/// error that the client gets at once, because it decides nothing.
 fn classify_error(e: FsError) -> FsResult<FsError> {
     match e {
         FsError::Again { .. }
         | FsError::NotLeader(_)
         | FsError::ShuttingDown
         | FsError::SessionExpired => Err(e),
-        // The error is about another inode, which `prepare` looked up. A retry finds its new shard.
+        // The inode in another metadata shard is one that `prepare` looked up, not the operation's
+        // own. So the client isn't redirected; it retries, and the retry finds that inode's new
+        // shard.
         FsError::Elsewhere { .. } => {
             Err(FsError::Again { retry_after_ms: 1, why: why::MOVED.to_owned() })
         }
@@ -77,8 +85,9 @@ impl Service {
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_holds()).await?;
         }
-        // This is needed even after a refusal: an earlier attempt may have succeeded, and its reply
-        // must wait for S3.
+        // Checks whether the operation removes a name from a write-through directory. This is
+        // needed even after a refusal: an earlier attempt may have succeeded, and its reply must
+        // wait for S3.
         let left_write_through = self.leaves_write_through(session, &op).await?;
         let mut admitted = false;
         let begun = Instant::now();
@@ -112,7 +121,8 @@ impl Service {
                     ));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
-                // The unlinked files that fill the quota are still open after the wait.
+                // The unlinked files that fill the quota are still open after the wait, so the
+                // operation fails for good.
                 Err(FsError::Again { why, .. }) if why == why::UNLINKED => {
                     refusal = Some(FsError::QuotaExceeded);
                     continue;
@@ -147,7 +157,8 @@ impl Service {
                 self.withheld.pause();
                 self.recall_below(place.dir)?;
             }
-            // A seal takes a moment: waiting here is cheaper than a retry by the client.
+            // Waits briefly and tries again. What blocks the operation, such as a seal, mostly ends
+            // in a moment, and waiting here is cheaper than a retry by the client.
             self.wakes.notices.notify_one();
             if why == why::LOCKED {
                 let _ = tokio::time::timeout(pause, self.wakes.unlocked.notified()).await;
@@ -158,8 +169,8 @@ impl Service {
         }
     }
 
-    /// One attempt at an operation. The inner result is the state machine's decision. The outer
-    /// error was found before the command was applied.
+    /// Makes one attempt to commit an operation. The inner result is the state machine's decision.
+    /// An outer error was found before the command was applied.
     async fn attempt(self: &Arc<Self>, call: Call, op: &Op) -> FsResult<FsResult<OpOutcome>> {
         let mut permits = None;
         if let Op::Lock { inode, lock, wait, .. } = op {
@@ -170,8 +181,8 @@ impl Service {
                 permits = holder.map(|holder| self.users.permits_of(holder.user));
             }
         }
-        // A lock request that has waited costs the log as much as any other, so it takes the usual
-        // permits now.
+        // A blocking lock request held only a permit for waiting so far. It now costs the Raft log
+        // as much as any other request, so it takes the usual permits.
         let _user_permits = match &permits {
             Some(permits) => {
                 Box::pin(permits.working.acquire_many(super::COSTLY_REQUEST_PERMITS)).await.ok()
@@ -191,8 +202,8 @@ impl Service {
         }
         let Call { session, sequence, answered_below } = call;
         let command = Command::Client { session, sequence, answered_below, op: op.clone() };
-        // Large commands take no permit: the voter limits them in bytes, and while they wait there
-        // they would hold all permits.
+        // Large commands take no permit from `commands`. The voter limits them by bytes, and while
+        // they wait for that limit they would otherwise hold all permits.
         let _permit = match ebb_voter::raft::propose::is_large(&command) {
             true => None,
             false => self.commands.acquire().await.ok(),
@@ -203,12 +214,14 @@ impl Service {
         }
     }
 
-    /// Records in the log that an operation failed. If an earlier attempt was decided, returns that
-    /// decision instead.
+    /// Commits to the Raft log that an operation failed with `error`, so that a retry gets the same
+    /// answer. If an earlier attempt of the request was already decided, returns that decision
+    /// instead.
     async fn refuse(&self, call: Call, error: FsError) -> FsResult<FsResult<OpOutcome>> {
         let Call { session, sequence, answered_below } = call;
         if error == FsError::NoSpace {
-            // No entry for this error: the log must not grow when space is short.
+            // `NoSpace` isn't committed, because the Raft log must not grow while the disk is
+            // nearly full. An earlier attempt's decision is still looked up.
             let known = self.voter.read(|_, r| r.remembered(session, sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
@@ -220,9 +233,10 @@ impl Service {
         }
     }
 
-    /// Refuses an operation that its token doesn't allow (R116). If an earlier attempt succeeded,
-    /// returns that reply: its inode may be gone since. The reply is built only from what the log
-    /// remembers, because a malicious client can name any inode in its operation.
+    /// Refuses an operation that the caller's token doesn't allow (R116). If an earlier attempt of
+    /// the request succeeded, returns that attempt's reply instead: the check may fail now only
+    /// because the inode is gone. The reply is built only from what the Raft log remembers, because
+    /// a malicious client can name any inode in its operation.
     pub(super) async fn deny(&self, call: Call, error: FsError) -> FsResult<OpReply> {
         if let FsError::Again { .. } | FsError::NotLeader(_) = error {
             return Err(error);
@@ -265,16 +279,17 @@ impl Service {
             if wait && waiting.is_none() {
                 waiting = Some(waits.begin(session, inode, *lock, lockers)?);
             }
-            // Locks also end with handles and sessions, which don't notify this task.
+            // Polls as well as waiting for the notification: locks also end when handles are closed
+            // or sessions end, and those events don't notify this task.
             let next_poll = (now + LOCK_POLL_INTERVAL).min(end);
             let _ = tokio::time::timeout_at(next_poll.into(), unlocked).await;
         }
     }
 
-    /// R14: delays the reply to a truncate until every primary has applied it. Otherwise another
-    /// client could write under an older grant, get an ack, and lose the write to the pending
-    /// truncate. If no other session may write, there is no wait: the truncating client sends the
-    /// new layout itself.
+    /// Delays the reply to a truncate until every primary has applied the truncate (R14). Otherwise
+    /// another client could write under an older grant, get an ack, and lose the write to the
+    /// pending truncate. If no other session may write, there is no wait: the truncating client
+    /// sends the new layout itself.
     async fn wait_for_truncate(
         &self,
         session: SessionId,
@@ -289,7 +304,8 @@ impl Service {
         };
         let begun = Instant::now();
         loop {
-            // Registers before it checks, so that no ack is missed.
+            // Registers for the notification before checking the state, so that an acknowledgement
+            // in between isn't missed.
             let acked = self.wakes.acked.notified();
             let waits = self
                 .voter
@@ -302,11 +318,13 @@ impl Service {
                 return Ok(());
             }
             if begun.elapsed() >= TRUNCATE_WAIT_MAX {
-                // The retry finds the remembered reply and continues to wait.
+                // The truncate is already committed. The client's retry gets the remembered reply,
+                // and waits here again.
                 let why = why::TRUNCATES.to_owned();
                 return Err(FsError::Again { retry_after_ms: 100, why });
             }
-            // Another leader may have received the acks, without a notification here.
+            // The wait has a timeout, because another leader may have received the primaries'
+            // acknowledgements, and then no notification comes.
             let _ = tokio::time::timeout(PAUSE_MAX, acked).await;
         }
     }
@@ -347,12 +365,14 @@ impl Service {
         }
     }
 
-    /// The current attributes of what an operation changed, for its client to cache.
+    /// Returns the current attributes of the inodes that an operation changed, with a lease, for
+    /// the client to cache. Returns `None` if the client may not cache them.
     fn attrs_changed_by(&self, session: SessionId, op: &Op) -> Option<Changed> {
         let leases = self.voter.leases();
         let touches = op.touches();
         let affects_cache = touches.changes || touches.names().next().is_some();
-        // A job's directory is below the root, on which a token gets no lease (R116).
+        // `BeginJob` returns nothing to cache: it would give a lease on the root directory, which a
+        // token must not get (R116).
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
@@ -394,7 +414,9 @@ impl Service {
         !matches!(read, Ok(Ok(false)))
     }
 
-    /// Loads what must be known before the command is proposed.
+    /// Prepares an operation before its command is proposed: loads the names and attributes that it
+    /// needs from S3, and makes the checks that the state machine can't, such as for disk space and
+    /// S3 permissions.
     async fn prepare(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
         let touches = op.touches();
         let (_, there) =
@@ -404,8 +426,8 @@ impl Service {
         {
             return Err(FsError::NotPermitted(NO_DELETE.into()));
         }
-        // After the bucket is lost, only new files and opens are refused. Open files keep working,
-        // so that their data can be copied out.
+        // After another cluster has taken the bucket, only new files and opens that would change
+        // the bucket are refused. Open files keep working, so that their data can be copied out.
         if self.objects.ownership.is_lost()
             && (touches.grows || touches.opens)
             && self.voter.peek(|_, r| r.changes_bucket(session, op)).map_err(fs_error)??
@@ -434,7 +456,8 @@ impl Service {
         match self.voter.peek(|_, r| self.attr_for_client(r, inode)).map_err(fs_error)? {
             Ok((_, true)) => Box::pin(self.objects.hydrate_ahead(inode)).await?.map_or(Ok(()), Err),
             Ok((_, false)) => self.objects.refresh_file(inode, true).await.map(drop),
-            // The command will return the error.
+            // The error is ignored here, because the open's Raft command will meet and report the
+            // same error.
             Err(_) => Ok(()),
         }
     }

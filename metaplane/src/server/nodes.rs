@@ -1,5 +1,6 @@
-//! Data nodes: registration and heartbeats. The reply to a heartbeat renews the lease of all groups
-//! of the node and carries the map if it is newer.
+//! Handles the registration and the heartbeats of data nodes. The reply to a heartbeat renews the
+//! node's lease for all its placement groups, and carries the cluster map if the node's map is
+//! outdated.
 
 use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
@@ -43,8 +44,9 @@ impl Service {
                 sessions,
             } => {
                 let clock_ahead_ms = (day.0 - clock::day().0) / 1_000_000;
-                // Before the map is read: a replacement that is decided later waits for this lease,
-                // and one that is being decided isn't in the map yet (R23).
+                // The lease must be recorded before the cluster map is read. Then a later decision
+                // to replace the node waits for this lease to end. And if that decision is being
+                // made now, and isn't in the map yet, the node gets no lease (R23).
                 let leased = self.nodes.liveness.begin_lease(node);
                 self.nodes.liveness.arrived(node, boot);
                 // Confirms that this process still leads: only the leader may give leases.

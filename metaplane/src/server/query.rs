@@ -1,6 +1,6 @@
-//! Reads. If the state machine lacks something (a name in a directory that isn't completely listed,
-//! attributes that no HEAD has shown), S3 is asked first and the result is committed. Then the
-//! state alone gives the reply.
+//! Answers clients' metadata reads. If the state machine lacks something (a name in a directory
+//! that isn't completely listed, attributes that no HEAD has shown), S3 is asked first and the
+//! result is committed. Then the reply is built from the state machine alone.
 
 use crate::base::{UPLOAD_STEPS, fs_error};
 use crate::service::Service;
@@ -13,12 +13,13 @@ use ebb_namespace::{DirPage, LookupState, Machine, Origin, Reader};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Most rounds of asking S3 for one read. Each makes progress, unless the bucket keeps changing.
+/// Maximum number of times that one metadata read asks S3 and tries again. Each round makes
+/// progress, unless the bucket keeps changing.
 const ROUNDS_MAX: usize = 16;
-/// Most pages of S3's listing that are read to fill one page of directory entries.
+/// Maximum number of pages of S3's listing that are read to fill one page of directory entries.
 const PAGES_MAX: usize = 1_000;
 
-/// Stands for a session that may cache nothing.
+/// The session id for a read on behalf of no session. Such a read gets no leases.
 const NO_SESSION: SessionId = SessionId(0);
 
 fn bucket_keeps_changing() -> FsError {
@@ -62,14 +63,16 @@ impl Service {
             Query::Rights(None) => Err(FsError::Invalid("the cluster key allows all".into())),
             Query::Rights(Some(text)) => {
                 let claims = Claims::of_text(text).map_err(|e| FsError::Denied(e.to_string()))?;
-                // A leader that was replaced may lack a revoke.
+                // A linearizable read confirms the leadership first. A deposed leader may not know
+                // that the token was revoked.
                 self.voter.read(|_, _| ()).await.map_err(fs_error)?;
                 let rights = self.caller(&claims, claims.principal(), None)?.rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
             Query::Version(inode) if self.is_in_delegation_of_another(session, *inode)? => {
-                // This needs no recall, because the state machine's version is enough. But another
-                // program may have replaced the object.
+                // The file is under another session's delegation, but isn't recalled: the version
+                // in the state machine is enough for this query. The file is still compared with
+                // S3, because another program may have replaced the object.
                 Box::pin(self.objects.refresh_file(*inode, false)).await?;
                 self.query_state(&query).await
             }
@@ -88,7 +91,8 @@ impl Service {
                 // read below returns it again.
                 let _ = Box::pin(self.until_unlocked(session, *inode, lock, false)).await;
                 let read = self.voter.read(|_, r| match r.attr(*inode) {
-                    // The file's locks move with it to another metadata shard.
+                    // A file's locks move with the file to another metadata shard. So if the file
+                    // has moved or is moving, the client gets that error, not "unlocked".
                     Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),
                     _ => r.locked(session, *inode, lock),
                 });
@@ -152,7 +156,8 @@ impl Service {
         }
     }
 
-    /// The inode at a path from a directory.
+    /// Resolves `path`, component by component from the directory `from`, and returns the
+    /// attributes of the inode at its end.
     pub(super) async fn resolve(
         self: &Arc<Self>,
         session: SessionId,
@@ -179,8 +184,8 @@ impl Service {
         Ok((attr, lacks_some && !self.objects.is_listing_enough(r, inode)))
     }
 
-    /// The complete attributes of an inode. If S3 refuses the object's HEAD, the attributes from
-    /// the listing.
+    /// Returns the complete attributes of an inode. If S3 refuses the HEAD of the inode's object,
+    /// returns the attributes from the listing.
     pub(super) async fn attr(self: &Arc<Self>, inode: InodeId) -> FsResult<Attr> {
         Ok(self.attr_leased(NO_SESSION, inode).await?.0)
     }
@@ -202,7 +207,8 @@ impl Service {
         }
     }
 
-    /// Like `attr_leased`, but only with what this metadata shard knows.
+    /// Like `attr_leased`, but doesn't ask other metadata shards. That differs only for the root
+    /// directory, of which each shard has a part.
     pub(crate) async fn attr_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
@@ -247,8 +253,8 @@ impl Service {
         Err(bucket_keeps_changing())
     }
 
-    /// Grants a lease on inodes. Must be called within the read of the state that returns them to
-    /// the client.
+    /// Grants a session a lease to cache these inodes. Must be called within the same read of the
+    /// state that returns the inodes to the client.
     fn lease(&self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
         (session != NO_SESSION).then(|| self.voter.leases().grant(session, inodes)).flatten()
     }
@@ -265,7 +271,7 @@ impl Service {
         self.lease(session, &inodes.collect::<Vec<_>>())
     }
 
-    /// A directory entry with complete attributes.
+    /// Looks up a name in a directory, and returns the complete attributes of its inode.
     async fn lookup(
         self: &Arc<Self>,
         session: SessionId,
@@ -275,8 +281,8 @@ impl Service {
         self.lookup_leased(session, parent, name).await?.0.ok_or(FsError::NotFound)
     }
 
-    /// A directory entry with complete attributes, or `None` if the name doesn't exist. With a
-    /// lease if the session may cache that.
+    /// Looks up a name in a directory. Returns the complete attributes, or `None` if the name
+    /// doesn't exist, and a lease if the session may cache that answer.
     async fn lookup_leased(
         self: &Arc<Self>,
         session: SessionId,
@@ -328,7 +334,8 @@ impl Service {
                 }
                 LookupState::Found { attr, needs_attrs: true } => {
                     if Box::pin(self.objects.hydrate_ahead(attr.inode)).await?.is_some() {
-                        // `stat` shows what the listing has. An open gets the error.
+                        // S3 refused the HEAD. So `stat` shows the attributes from the listing, and
+                        // only an open gets S3's error.
                         return Ok((Some(attr), None));
                     }
                 }
@@ -357,12 +364,14 @@ impl Service {
         name: &[u8],
     ) -> FsResult<Option<InodeId>> {
         for _ in 0..ROUNDS_MAX {
-            // This read may be outdated, because the command checks again. Only `AskS3` must not be
-            // missed, and a listed directory stays listed.
+            // A possibly stale read is enough, because the command checks the name again. The only
+            // answer that must not be missed is `AskS3`, and a directory never goes back from
+            // listed to unlisted.
             let state = self.voter.peek(|_, r| r.lookup_state(parent, name)).map_err(fs_error)?;
             match state {
                 Ok(LookupState::Found { attr, .. }) => return Ok(Some(attr.inode)),
-                // The command will report the error.
+                // An error is ignored here, because the operation's Raft command will meet and
+                // report the same error.
                 Ok(LookupState::Absent) | Err(_) => return Ok(None),
                 Ok(LookupState::AskS3 { file_key, dir_key }) => {
                     self.objects.list_in_background(parent);
@@ -389,14 +398,14 @@ impl Service {
         if after.is_empty() {
             Box::pin(self.objects.refresh_names(dir, None)).await?;
         }
-        // Up to the name `passed`, the rest of S3's listing can add no subdirectory that this page
-        // must show.
+        // `passed` is the name up to which the page is complete: the rest of S3's listing can't add
+        // a subdirectory at or before that name.
         let (mut passed, mut has_listed, mut refused) = (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
         for _ in 0..PAGES_MAX {
             let compared = self.objects.is_recently_compared(dir);
-            // The delegation and the page come from one read. Between two reads, another session
-            // could get the delegation and add names that the page lacks.
+            // The delegation is checked in the same read of the state as the page. Between two
+            // reads, another session could get the delegation and add names that the page lacks.
             let (page, origin, held, changing, lease) = self
                 .voter
                 .read(|_, r| {
@@ -468,12 +477,13 @@ impl Service {
     }
 }
 
-/// Returns the name below which all names after `passed` are known, when `prefix` is listed up to
-/// the key `continuation`. Also returns whether that name may be a directory that isn't listed yet.
+/// Returns the name before which a partly listed directory is complete, ignoring names up to
+/// `passed`. The directory's `prefix` has been listed up to the S3 key `continuation`. Also returns
+/// whether the returned name may be a subdirectory that isn't listed yet.
 ///
-/// Keys come in byte order, and a directory's name ends with `/` in them. So a directory `a` is
-/// listed after a file `a-b`. Unlisted names below the last key's own name can only be its proper
-/// prefixes that are followed by a byte before `/`.
+/// S3 lists keys in byte order, and a directory's key ends with `/`. So a directory `a` is listed
+/// after a file `a-b`. An unlisted name that sorts before the last listed name can only be a prefix
+/// of that name which is followed there by a byte below `/`.
 fn known_below<'a>(prefix: &str, continuation: &'a str, passed: &[u8]) -> (&'a [u8], bool) {
     let Some(last) = continuation.strip_prefix(prefix) else { return (b"", false) };
     let last = last.trim_end_matches('/').as_bytes();

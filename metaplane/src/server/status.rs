@@ -12,13 +12,14 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A new leader owns the bucket within this time, unless something is wrong.
+/// How long a new leader may take to get ownership of the bucket before the status warns.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(3);
 
-/// A core with this pressure causes a warning.
+/// The status warns when dirty data fills this many thousandths of a core's capacity.
 const FULL_PERMILLE: u16 = 950;
 
-/// Clocks that differ by more cause a warning. A heartbeat may take a second or two.
+/// The status warns when a clock differs from the leader's by more than this many ms. The limit
+/// allows for a heartbeat that takes a second or two.
 const CLOCKS_DIFFER_MS: i64 = 5_000;
 
 /// A failed S3 request causes a warning for this time, unless a later request succeeds. A failed
@@ -58,7 +59,7 @@ fn single_voter_text(copies: u8, voters: usize) -> Option<String> {
     })
 }
 
-/// The warning for a node that is cut off.
+/// Returns the status warning for a data node whose lease has ended.
 fn cut_off_text(c: &CutOff, groups: usize) -> String {
     let since = c.since_ms / 1000;
     let node = c.node;
@@ -76,12 +77,13 @@ fn cut_off_text(c: &CutOff, groups: usize) -> String {
 }
 
 impl Service {
-    /// The voter's number and the id of this process.
+    /// Identifies this server's process: returns its voter id and its process id.
     pub(crate) fn process(&self) -> (u64, u32) {
         (self.config.node_id, std::process::id())
     }
 
-    /// The requests of the whole cluster. `others`: the counts of the other metadata shards.
+    /// Returns the request counters summed over the whole cluster. `others` has the counts of the
+    /// other metadata shards.
     fn totals(&self, others: &[ShardCounts]) -> Totals {
         for shard in others.iter().filter(|shard| shard.leader != self.process()) {
             let source = Source::Server(shard.leader.0, shard.leader.1);
@@ -122,8 +124,8 @@ impl Service {
         let is_wanted_elsewhere = others.iter().any(|shard| shard.wake_wanted);
         let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
         let cut_off = self.nodes.cut_offs(&map).await?;
-        // A group with several copies isn't reported as moving: it serves normally while its
-        // members change.
+        // Lists the placement groups that the status shows as moving. A group with several copies
+        // is left out, because it serves normally while its members change.
         let moves = self.plan_groups(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
             let is_unheld = map.group(*pg).is_some_and(|group| group.members.is_empty());
             is_unheld || to.is_empty() || map.replicas(*pg, self.config.replicas) <= 1
@@ -137,7 +139,8 @@ impl Service {
         others.iter().for_each(|other| unstored.add(other.unstored.clone()));
         warnings.extend_from_slice(&unstored.overdue);
         warnings.extend(unstored.conflicts.iter().map(|conflict| conflict.text.clone()));
-        // A new leader first gets some time to take ownership.
+        // Warns if the cluster doesn't own the bucket. A new leader first gets some time to take
+        // ownership.
         if self.objects.ownership.is_lost() {
             warnings.push(crate::bucket::owner::BUCKET_LOST.into());
         } else if !self.objects.owns_bucket()
@@ -165,7 +168,8 @@ impl Service {
             ids.map(|id| self.nodes.liveness.status(id, r.node_name(id))).collect()
         });
         let nodes: Vec<NodeStatus> = nodes.map_err(fs_error)?;
-        // The leader's clock jumped, or the clock of an earlier leader was ahead.
+        // The system clock differs from the cluster's time if the leader's clock jumped, or if the
+        // clock of an earlier leader was ahead.
         let jumped_ms = (day().0 - now().0) / 1_000_000;
         if jumped_ms.abs() > CLOCKS_DIFFER_MS {
             warnings.push(format!(

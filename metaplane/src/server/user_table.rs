@@ -14,10 +14,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Hard links that one step of a scan reads.
+/// Number of hard links that one read of the state scans, in the search for links across a new
+/// volume's border.
 const STEP: usize = 1_000;
-/// How often the leader checks for volumes that aren't listed, and for a user table that the bucket
-/// lacks.
+/// How often the leader checks for volumes that aren't completely listed from S3, for sessions that
+/// lost a right, and for a user table that the bucket lacks.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Service {
@@ -46,8 +47,8 @@ impl Service {
                 self.wakes.user_table.notify_one();
             }
         }
-        // Wakes the loop that ends the sessions which lost a right. No server serves them any more,
-        // but their end frees locks and delegations.
+        // Wakes the loop that ends the sessions which lost a right. Those sessions are already
+        // refused everywhere, but ending them frees their locks and delegations.
         self.wakes.rights.notify_one();
         self.objects.store_user_table(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
@@ -94,7 +95,8 @@ impl Service {
         self.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
     }
 
-    /// The text of a user's token without caveats.
+    /// Issues a token without restrictions (caveats) for the user `name`, and returns the token's
+    /// text.
     pub(super) async fn token_of(&self, name: &str) -> FsResult<String> {
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let user = table.user(name)?;
@@ -106,7 +108,8 @@ impl Service {
         Ok(Token::new(&self.key, server, name, user.epoch).text())
     }
 
-    /// The volumes that a token with these rights may use. `None`: all volumes.
+    /// Returns the status of the volumes that a token with these rights may use. With `rights` =
+    /// `None`, returns all volumes.
     pub(super) async fn volumes(&self, rights: Option<&Rights>) -> FsResult<Vec<VolumeStatus>> {
         let mut uses = self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??;
         for reply in self.ask_others(&ShardCall::Uses).await? {
@@ -139,7 +142,8 @@ impl Service {
         Ok(all)
     }
 
-    /// `ebb cache clear`, for one subtree. It deletes nothing.
+    /// Executes `ebb cache clear` for one subtree: flushes it, compares it with the bucket, and
+    /// evicts its cached data. No file is deleted.
     pub(super) async fn clear(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         self.voter.read(|_, r| r.attr(root)).await.map_err(fs_error)??;
         self.store_all(root).await?;
@@ -152,7 +156,8 @@ impl Service {
         name.map(|name| Ok(self.user_table()?.user(name)?.id)).transpose()
     }
 
-    /// The leader's loop that lists each volume, because a quota only counts known inodes.
+    /// The leader's loop that lists each volume completely from S3, because a quota counts only the
+    /// inodes that the state machine knows.
     pub(crate) async fn run_volumes(self: &Arc<Self>, stop: Stop) {
         loop {
             if let Some(Err(e)) = stop.0.run_until_cancelled(self.list_volumes()).await {

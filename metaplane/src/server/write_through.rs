@@ -22,11 +22,12 @@ use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the leader delays one reply. The client then sends the request again.
+/// Maximum time for which the leader delays a reply until S3 has a write-through change. The client
+/// then sends the request again.
 const HOLD_MAX: Duration = Duration::from_secs(20);
 /// The timeout of a query to another metadata shard.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two checks of a pending delete.
+/// Pause between two checks whether an S3 object has been deleted.
 const PAUSE: Duration = Duration::from_millis(10);
 
 fn not_stored(report: FlushReport) -> String {
@@ -42,7 +43,8 @@ impl KeysOfName {
         key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// The inode that no longer has this name, but whose object is still at its key.
+    /// Returns the inode that no longer has this name, but whose S3 object still occupies the
+    /// name's key.
     fn former_owner(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
         match r.owner_of(&self.0)? {
             Some(inode) if r.key_of(inode)?.as_ref() != Some(&self.0) => Ok(Some(inode)),
@@ -50,12 +52,13 @@ impl KeysOfName {
         }
     }
 
-    /// The first key whose object must still be deleted.
+    /// Returns the first of this name's S3 keys whose object must still be deleted.
     fn undeleted(&self, r: Reader<'_>) -> FsResult<Option<String>> {
         if r.is_delete_due(&self.0)? {
             return Ok(Some(self.0.clone()));
         }
-        // The character '.' sorts right before '/'.
+        // Reads the first pending delete at or after `name/`. The start key ends in '.' and the
+        // highest character, and '.' sorts right before '/'.
         let next = r.deletes_due(Some(&format!("{}.{}", self.0, char::MAX)), 1)?;
         Ok(next.into_iter().find(|key| self.contains(key)))
     }
@@ -69,7 +72,8 @@ impl Service {
             && !has_conflict_name(inode, &self.path_text(inode))
     }
 
-    /// Returns when the bucket has what was committed to a file, under the file's name.
+    /// Flushes a write-through file, and returns when the bucket has the file's committed content
+    /// under the file's name. Does nothing for other files.
     pub(super) async fn store_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         let read = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_write_through(inode)));
         if !read.await.map_err(fs_error)?? {
@@ -106,7 +110,8 @@ impl Service {
         }
     }
 
-    /// Fails if a flush has found a conflict since `since`, at a name of the inode or below it.
+    /// Fails if a flush has found a conflict with another writer of the bucket since `since`, at
+    /// any name of the inode `root` or in its subtree.
     fn check_conflicts(&self, root: InodeId, since: std::time::Instant) -> FsResult<()> {
         for (inode, text) in self.flusher.conflicts_since(since) {
             let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
@@ -129,7 +134,8 @@ impl Service {
             match Box::pin(self.request_shard(shard, &request, QUERY_TIMEOUT)).await? {
                 Response::Query(Ok(reply)) => return Ok(reply == QueryReply::IsWriteThrough(true)),
                 Response::Query(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
-                // The rename reports that its directory is gone.
+                // The source directory is gone. No error is needed here, because the rename itself
+                // will report that.
                 Response::Query(Err(FsError::Stale | FsError::NotFound)) => return Ok(false),
                 _ => break,
             }
@@ -150,7 +156,7 @@ impl Service {
         {
             Box::pin(self.wait_for_queued_changes(*inode)).await?;
         }
-        // A new file is stored when it is closed.
+        // Creating a file doesn't wait for S3: the new file is uploaded when it is closed.
         let adds = op.touches().adds.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
         if !left_write_through && !adds.is_some_and(|place| self.is_write_through(place.dir)) {
             return Ok(());
@@ -159,7 +165,8 @@ impl Service {
         let storing = tokio::spawn(async move { service.store_places(&op).await });
         match tokio::time::timeout(HOLD_MAX, storing).await {
             Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
-            // The retry finds the remembered reply, and comes here again.
+            // The operation is already committed. The client's retry gets the remembered reply, and
+            // waits here again.
             Err(_) => Err(again("the change is not in the bucket yet")),
         }
     }
@@ -196,14 +203,16 @@ impl Service {
     async fn delete_keys(self: &Arc<Self>, place: Place<'_>) -> FsResult<()> {
         let prefix = match self.voter.peek(|_, r| r.prefix_of(place.dir)).map_err(fs_error)? {
             Ok(prefix) => prefix,
-            // The directory has been removed since, and its rmdir waits for all keys below it.
+            // The directory has been removed meanwhile. Nothing is left to wait for here, because
+            // that rmdir waits until all keys below the directory are deleted.
             Err(FsError::Stale | FsError::NotFound) => return Ok(()),
             Err(e) => return Err(e),
         };
         self.delete_all(KeysOfName(prefix + &String::from_utf8_lossy(place.name))).await
     }
 
-    /// `ebb flush` of a token. It waits for the old keys in its own volume, and names no others.
+    /// Executes `ebb flush` for a token's user. Waits for the pending deletes only in the inode's
+    /// own volume, and reveals no S3 keys of other volumes.
     pub(super) async fn flush_in_volume(
         self: &Arc<Self>,
         inode: InodeId,
@@ -243,7 +252,8 @@ impl Service {
                 Ok((owner, has_name, keys.undeleted(r)?))
             });
             let key = match read.map_err(fs_error)?? {
-                // The file has another name, or a new one. Flushing it there frees this key.
+                // The file whose object occupies the key has been renamed, or has another hard
+                // link. Flushing the file under that name frees this key.
                 (Some(inode), true, _) => self.store_tree(inode).await.map(|()| keys.0.clone())?,
                 (Some(_), false, _) => {
                     self.free_old_keys(term, HOLD_MAX, |key| keys.contains(key)).await?;

@@ -1,8 +1,8 @@
-//! Every metadata shard but the first follows the first one. It gets the cluster map, the user
-//! table, the bucket's ownership, the pressure on the data nodes, and the ended sessions.
+//! Copies cluster-wide state from the first metadata shard to each other shard: the cluster map,
+//! the user table, the bucket's ownership, how full the data nodes are, and the ended sessions.
 //!
-//! An old map does no harm: nodes refuse grants whose map is older than their group's primary
-//! (PROTOCOL R26), and a leader's requests that name an older map.
+//! An outdated cluster map does no harm: data nodes refuse grants whose map is older than their
+//! placement group's primary (PROTOCOL R26), and a leader's requests that name an older map.
 
 use crate::base::{Stop, fs_error};
 use crate::service::Service;
@@ -17,14 +17,15 @@ use std::time::{Duration, Instant};
 
 /// The first shard holds a `Follow` request for this long if nothing changes (a long poll).
 const HOLD: Duration = Duration::from_millis(500);
-/// How often the first shard checks for a newer map.
+/// How often the first metadata shard checks for a newer cluster map while it holds a `Follow`
+/// request.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Pause after a failure.
+/// Pause before the next `Follow` request to the first metadata shard, after one has failed.
 const PAUSE: Duration = Duration::from_millis(100);
 /// After this time without a reply from the first shard, this shard stops writing to the bucket:
 /// another cluster may own it.
 const OWNED_MAX: Duration = Duration::from_secs(15);
-/// How often to ask for ended sessions.
+/// How often a metadata shard asks the first shard which sessions have ended.
 const SESSIONS_EVERY: Duration = Duration::from_secs(1);
 
 impl Service {
@@ -77,8 +78,9 @@ impl Service {
         let Followed { map, user_table: table, incarnation, nodes, .. } =
             self.ask_followed(MapVersion(0)).await?;
         let Some(map) = map else { return Err(ebb_namespace::again("no map in metadata shard 0")) };
-        // This fails if the shard was already founded by another Raft group, whose servers had a
-        // different list of founders.
+        // Registers this Raft group as the owner of this shard number. That fails if another Raft
+        // group has already registered, because its servers were configured with other initial
+        // voters.
         self.ask_shard(0, ShardCall::Found(self.shard.own, self.voter.group())).await?;
         self.submit_internal(Command::Shard(ShardCommand::Be(self.shard))).await?;
         self.copy_user_table(table).await?;
@@ -94,7 +96,8 @@ impl Service {
         self.submit_internal(Command::Shard(follow)).await.map(drop)
     }
 
-    /// The leader's loop that follows the first shard.
+    /// The leader's loop that keeps copying the cluster map, the user table and the bucket's
+    /// ownership from the first metadata shard.
     pub(crate) async fn run_follow(self: &Arc<Self>, stop: Stop) {
         let mut heard = Instant::now();
         while !stop.is_set() {
@@ -127,7 +130,8 @@ impl Service {
         } = match self.ask_followed(version).await? {
             followed if followed.incarnation == incarnation => followed,
             other => {
-                // This shard's state belongs to another incarnation of the cluster.
+                // This metadata shard's state belongs to another incarnation of the cluster, so the
+                // shard must not write to the bucket.
                 self.objects.owned_in.store(0, Ordering::Release);
                 return Err(FsError::Io(format!(
                     "this shard's state is of incarnation {incarnation}, but the cluster has incarnation {}",
@@ -139,7 +143,8 @@ impl Service {
         self.access.followed(asked);
         if map.is_some() || nodes != known {
             self.submit_internal(Command::Shard(ShardCommand::Follow { map, nodes })).await?;
-            // Wakes the work that may have waited for another primary.
+            // The cluster map may have new primaries, so this wakes the loops whose calls to the
+            // old primaries failed.
             self.wakes.notices.notify_one();
             self.wakes.flush.notify_one();
         }
@@ -155,7 +160,8 @@ impl Service {
         Ok(())
     }
 
-    /// Returns when this shard knows this map or a newer one.
+    /// Waits until this metadata shard has the cluster map version `wanted` or a newer one. Fails
+    /// with `Again` after two seconds.
     pub(super) async fn wait_for_map(&self, wanted: MapVersion) -> FsResult<()> {
         let until = Instant::now() + HOLD * 4;
         while self.voter.peek(|_, r| r.map_version()).map_err(fs_error)?? < wanted {
@@ -167,7 +173,8 @@ impl Service {
         Ok(())
     }
 
-    /// The leader's loop that ends sessions here after they ended in the first shard.
+    /// The leader's loop that ends sessions in this metadata shard after they have ended in the
+    /// first shard.
     pub(crate) async fn run_session_sync(self: &Arc<Self>, stop: Stop) {
         while !stop.sleep(SESSIONS_EVERY).await {
             if let Err(e) = self.end_ended_sessions().await {

@@ -37,7 +37,8 @@ impl Service {
         })
     }
 
-    /// Adds the counts of the other shards. Returns what each of them reported.
+    /// Adds the other metadata shards' counts of inodes, bytes and pending work to `own`. Also
+    /// returns each shard's report.
     pub(crate) async fn add_counts_of_other_shards(
         &self,
         own: &mut MachineCounts,
@@ -45,14 +46,15 @@ impl Service {
         let mut all = Vec::new();
         for reply in self.ask_others(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected(&reply) };
-            // Each shard counts the root, but there is only one.
+            // Each metadata shard counts the root directory as an inode, but it must be counted
+            // only once.
             own.inodes += c.inodes.saturating_sub(1);
             own.used_bytes += c.used_bytes;
             own.dirty_inodes += c.dirty_inodes;
             own.pending_keys += c.pending_keys;
             own.lost_files += c.lost_files;
             if c.jobs.jobs > 0 {
-                // One shard has all jobs.
+                // All jobs are in one metadata shard, so that shard's job counts are the cluster's.
                 own.jobs = c.jobs;
             }
             own.dirty_oldest = match (own.dirty_oldest, c.dirty_oldest) {
@@ -64,7 +66,7 @@ impl Service {
         Ok(all)
     }
 
-    /// The number of renames between shards so far.
+    /// Returns the total number of renames between metadata shards so far.
     pub(crate) async fn renames(&self) -> FsResult<u64> {
         let mut renames = self.shard_counts().await?.renames;
         for reply in self.ask_others(&ShardCall::Counts).await? {
@@ -79,7 +81,8 @@ impl Service {
         self.ask_others(&ShardCall::ShutDown(down)).await.map(drop)
     }
 
-    /// How much the other shards still have to store.
+    /// Tells the other metadata shards to flush everything for a shutdown, and returns how many
+    /// items of work they have left.
     pub(crate) async fn work_left_in_other_shards(&self) -> FsResult<u64> {
         let mut left = 0;
         for reply in self.ask_others(&ShardCall::Drain).await? {
@@ -89,8 +92,9 @@ impl Service {
         Ok(left)
     }
 
-    /// For each inode, whether another shard expects dirty data of it in the group, and whether
-    /// another shard has the inode. See [`ShardCall::Dirty`].
+    /// Asks the other metadata shards about pairs of placement group and inode. Returns two flags
+    /// for each pair: whether another shard expects dirty data of the inode in that group, and
+    /// whether another shard has the inode. See [`ShardCall::Dirty`].
     pub(crate) async fn dirty_elsewhere(
         &self,
         voter_addresses: &[(PgId, InodeId)],
@@ -108,7 +112,8 @@ impl Service {
         Ok(known)
     }
 
-    /// Sends an operator's call to the shards that it concerns. `None`: only this one executes it.
+    /// Forwards an operator's call to the other metadata shards that it concerns. Returns the
+    /// reply, or `None` if this shard must still execute the call itself.
     pub(crate) async fn admin_elsewhere(
         self: &Arc<Self>,
         call: &AdminCall,

@@ -32,7 +32,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long the reply to messages waits for deletes in S3.
+/// How long a metadata shard delays its reply to another shard's messages, so that the S3 deletes
+/// which those messages cause can finish.
 const DELETES_WAIT: Duration = Duration::from_secs(2);
 
 impl Service {
@@ -87,7 +88,8 @@ impl Service {
                 ShardReply::Done
             }
             ShardCall::Sequence => {
-                // All grants that a client has received are applied before this.
+                // The read is linearizable, so every grant that a client has received comes from a
+                // command at or before this sequence number.
                 let sequence = self.voter.read(|_, r| r.sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
@@ -148,8 +150,8 @@ impl Service {
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
                 self.submit_internal(take).await?;
-                // The reply waits for the deletes, so that the sender can assume that the bucket
-                // has changed, too, unless S3 is slow.
+                // The reply waits until the released objects are deleted from S3. So the sender can
+                // assume that the bucket has changed, too, unless S3 is slow.
                 self.wait_for_deletes(released, Instant::now() + DELETES_WAIT).await?;
                 ShardReply::Done
             }
@@ -172,7 +174,8 @@ impl Service {
         })
     }
 
-    /// Makes a live session known in this shard. Returns `false` if the session has ended.
+    /// Copies a session from the first metadata shard, where sessions are opened, into this shard.
+    /// Returns `false` if the session has ended.
     pub(crate) async fn admit(&self, session: ebb_dataplane_protocol::SessionId) -> FsResult<bool> {
         if self.shard.is_first() {
             return Ok(false);
@@ -188,7 +191,7 @@ impl Service {
         }
     }
 
-    /// Asks the first shard to make the groups of a pool.
+    /// Asks the first metadata shard to create the placement groups of a pool.
     pub(crate) async fn open_pool(&self, pool: &str) -> FsResult<()> {
         let pool = pool.parse().map_err(|_| FsError::Invalid(format!("no pool: '{pool}'")))?;
         self.ask_shard(0, ShardCall::OpenPool(pool)).await.map(drop)

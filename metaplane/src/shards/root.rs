@@ -1,5 +1,5 @@
-//! The root directory. Each metadata shard has those of its names that hash to the shard. Clients
-//! see one directory.
+//! Presents the root directory as one directory, although its entries are spread over the metadata
+//! shards by the hash of their names.
 
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -10,10 +10,12 @@ use ebb_metaplane_protocol::{Attr, FsResult, Query, QueryReply};
 use futures::future::join_all;
 use std::sync::Arc;
 
-/// A page of names, and whether it is the last one.
+/// A page of directory entries, and whether it is the directory's last page.
 type Page = (Vec<DirEntry>, bool);
 
-/// Merges pages with different names into one. Ends where the shortest page ends.
+/// Merges the metadata shards' pages of the root directory into one sorted page. The result ends at
+/// the lowest last name of any incomplete page, because that shard may have more names right after
+/// it.
 fn merge(pages: Vec<Page>, limit: usize) -> Page {
     let bound = |(entries, end): &Page| match entries.last() {
         Some(last) if !end => Some(last.name.clone()),
@@ -32,8 +34,9 @@ fn merge(pages: Vec<Page>, limit: usize) -> Page {
 }
 
 impl Service {
-    /// The root's attributes, merged from all shards. Owner and permissions are those of the first
-    /// shard. Also returns one lease from each shard, or none if any shard gave none.
+    /// Returns the root directory's attributes, merged from all metadata shards. Owner and
+    /// permissions are those of the first shard. Also returns one lease from each shard, or no
+    /// leases if any shard gave none.
     pub(crate) async fn root(self: &Arc<Self>, session: SessionId) -> FsResult<(Attr, Vec<Lease>)> {
         let asked = self.shard.others().map(|shard| async move {
             match self.ask_shard(shard, ShardCall::Root(session)).await? {
@@ -63,7 +66,7 @@ impl Service {
         Ok((root, leases))
     }
 
-    /// The root's names in this shard.
+    /// Returns a page of those entries of the root directory that are in this metadata shard.
     pub(super) async fn root_names_in_this_shard(
         self: &Arc<Self>,
         after: &[u8],
@@ -77,7 +80,7 @@ impl Service {
         }
     }
 
-    /// A page of the root's names.
+    /// Returns a page of the root directory's entries, merged from all metadata shards.
     pub(crate) async fn root_names(
         self: &Arc<Self>,
         after: &[u8],
@@ -102,7 +105,8 @@ impl Service {
         Ok(QueryReply::Page { entries, end })
     }
 
-    /// Handles a query about the root itself, not about one of its names. `None`: another query.
+    /// Answers a readdir or a getattr of the root directory, which needs all metadata shards.
+    /// Returns `None` for any other query, or if there is only one shard.
     pub(crate) async fn root_query(
         self: &Arc<Self>,
         session: SessionId,

@@ -13,19 +13,20 @@ use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Pause between two checks whether the leaderships are balanced.
+/// Pause between two checks whether the metadata shards' leaders are spread evenly over the
+/// servers.
 const BALANCE_EVERY: Duration = Duration::from_secs(3);
-/// Most metadata servers.
+/// Maximum number of metadata servers in a cluster.
 const SERVERS_MAX: usize = 64;
 
 impl Service {
-    /// This shard's voters, as its leader knows them.
+    /// Returns the status of this metadata shard's voters, after confirming that this server leads.
     pub(crate) async fn shard_voters(&self) -> FsResult<Vec<VoterStatus>> {
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
         Ok(self.voter.voters())
     }
 
-    /// The voters of all shards, by the shard's number.
+    /// Returns the status of the voters of every metadata shard, indexed by the shard's number.
     async fn all_voters(&self) -> FsResult<Vec<Vec<VoterStatus>>> {
         let others = self.shard.others().map(|shard| async move {
             match self.ask_shard(shard, ShardCall::Voters).await? {
@@ -37,8 +38,8 @@ impl Service {
         [own].into_iter().chain(others).collect()
     }
 
-    /// Adds or removes a server: changes the voters until each server has its share of the shards.
-    /// A repeated call continues the work.
+    /// Adds or removes a metadata server: changes the voters of the metadata shards until each
+    /// server votes in its share of the shards. A repeated call continues the work.
     pub(super) async fn rebalance_voters(&self, call: &AdminCall) -> FsResult<()> {
         loop {
             let all = self.all_voters().await?;
@@ -69,7 +70,8 @@ impl Service {
                 }
                 _ => return Ok(()),
             }
-            // A leaving server must also leave shards in which it was still catching up.
+            // Learners don't count as voters, except for the leaving server: it must also be
+            // removed from metadata shards in which it was still catching up.
             let sits = |v: &&VoterStatus| votes(v) || leaving == Some(v.id);
             let seats: Seats =
                 all.iter().map(|of| of.iter().filter(sits).map(|v| v.id).collect()).collect();
@@ -139,9 +141,9 @@ impl Service {
         }
     }
 
-    /// The log index of this shard's membership, and the addresses of its voters. If this server
-    /// never had a voter of the shard, returns all servers that it knows: one of them will know the
-    /// leader.
+    /// Returns the Raft log index of this metadata shard's membership, and the addresses of the
+    /// shard's voters. If this server never had a voter of the shard, returns all servers that it
+    /// knows: one of those will know the leader.
     pub(crate) fn voter_addresses(&self) -> (u64, Vec<String>) {
         let (membership, voters) = self.voter.addresses();
         if voters.is_empty() {
@@ -151,7 +153,8 @@ impl Service {
         }
     }
 
-    /// The address of this shard's leader, if this server has no voter of the shard.
+    /// Finds the address of this metadata shard's leader by asking other servers. Returns `None` if
+    /// this server has a voter of the shard, which would know the leader itself.
     pub(crate) async fn leader_if_not_a_voter(&self) -> Option<String> {
         if !self.voter.addresses().1.is_empty() {
             return None;

@@ -20,21 +20,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a request waits for files that are being stored, before the client has to retry.
+/// How long the source shard of a rename waits for the files to become ready to move, for example
+/// for their flushes to end. After that, the client has to retry.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Longest pause between two attempts.
+/// Maximum pause between two attempts to prepare a rename between metadata shards.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// The source shard asks for a transaction's outcome this long after it prepared it, in nanoseconds
-/// of the log's clock.
+/// How long after preparing a rename the source shard asks the target shard for the outcome, if it
+/// hasn't been told. In nanoseconds of the Raft log's clock.
 const ASK_AFTER_NS: i64 = 2_000_000_000;
-/// Most transactions, and most messages, of one round.
+/// Maximum number of unfinished renames, and of messages to other metadata shards, that one round
+/// of the loop handles.
 const PAGE: usize = 1_000;
 
-/// The transactions that requests of this server are executing.
+/// The ids of the renames between metadata shards (transactions) that this server is executing.
 #[derive(Debug, Default)]
 pub(crate) struct RunningTransactions(Mutex<BTreeSet<u128>>);
 
-/// A transaction is running until this is dropped.
+/// A guard that marks a rename between metadata shards as running, until the guard is dropped.
 struct RunningGuard<'r>(&'r RunningTransactions, u128);
 
 impl RunningTransactions {
@@ -61,20 +63,22 @@ async fn back_off(pause: &mut Duration) {
 }
 
 impl Service {
-    /// The shard that has the source of a rename into this one. `None`: this shard has it.
+    /// If `op` is a rename whose source name is in another metadata shard, returns that shard's
+    /// number.
     pub(crate) fn rename_source_shard(&self, op: &Op) -> FsResult<Option<u8>> {
         let touches = op.touches();
         let is_rename = self.shard.has_others() && touches.is_rename();
         let Some(from) = touches.removes.filter(|_| is_rename) else { return Ok(None) };
         match self.voter.peek(|_, r| r.has_place(from.dir, from.name)).map_err(fs_error)? {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
-            // The command will report the error.
+            // The source is in this shard, or the lookup failed. The rename's Raft command reports
+            // such a failure.
             _ => Ok(None),
         }
     }
 
-    /// One attempt to move a name from another shard to this one. Inner result: the decision in
-    /// this shard's log (R70).
+    /// Makes one attempt to rename a file or directory from the metadata shard `source` into this
+    /// shard. The inner result is the decision that this shard's Raft log records (R70).
     pub(crate) async fn rename_from(
         self: &Arc<Self>,
         mut source: u8,
@@ -124,14 +128,15 @@ impl Service {
             place,
             flags: *flags,
         };
-        // If this gets no reply, the outcome is unknown here, and the source shard will ask for it.
+        // If the commit returns an error, its outcome is unknown here. The source shard isn't told
+        // anything, and will ask for the outcome later.
         let (decided, committed) = match self.submit(Command::Shard(commit)).await? {
             CommandReply::Committed(decided, committed) => (decided, committed),
             other => return Err(crate::server::unexpected(&other)),
         };
         let service = Arc::clone(self);
-        // The source keeps the name locked until it gets the outcome, so clients can't see the old
-        // state.
+        // After a commit the source shard is told in the background. That is safe: the source keeps
+        // the old name locked until it learns the outcome, so clients can't see the old state.
         let finish = async move { service.finish(source, tx, committed).await };
         if committed {
             tokio::spawn(finish);
@@ -141,16 +146,17 @@ impl Service {
         if matches!(&decided, Err(FsError::Again { why, .. }) if why == why::LISTING)
             && let Some(dir) = self.ensure_name_known(*new_parent, new_name).await?
         {
-            // The rename needs to know only whether the directory is empty, so one page is enough.
+            // The rename needs to know only whether the directory that it replaces is empty, so one
+            // page of the listing is enough.
             self.objects.list_page(dir).await?;
             return Err(FsError::Again { retry_after_ms: 1, why: why::MOVING.to_owned() });
         }
         Ok(decided)
     }
 
-    /// Tells the source shard whether a transaction is committed. If not, it never will be. A
-    /// transaction that is still running gets `Again`: its records may need longer to arrive than
-    /// the source waits (R65).
+    /// Answers the source shard's question whether a rename was committed. After the answer
+    /// `false`, the rename can never commit. A rename that is still running gets `Again`: its
+    /// records may need longer to arrive than the source waits (R65).
     pub(super) async fn decide_rename(&self, tx: u128) -> FsResult<bool> {
         if self.transactions.all().contains(&tx) {
             return Err(again(why::MOVING));
@@ -168,7 +174,7 @@ impl Service {
         }
     }
 
-    /// Reports the outcome of a transaction to the shard that prepared it.
+    /// Tells the source shard, which prepared the rename `tx`, whether the rename was committed.
     async fn finish(&self, source: u8, tx: u128, committed: bool) {
         let told = async {
             self.pause_before_step().await;
@@ -184,8 +190,8 @@ impl Service {
         }
     }
 
-    /// Prepares the move of a name to another shard. Returns the files' metadata once nothing
-    /// changes them any more.
+    /// Prepares, in the source shard, a rename to another metadata shard. Returns the encoded
+    /// metadata of the files to move, once nothing can change those files any more.
     pub(super) async fn prepare_rename(self: &Arc<Self>, p: Prepare) -> FsResult<Vec<u8>> {
         let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
         let inode = self.ensure_name_known(p.parent, &p.name).await?;
@@ -267,7 +273,8 @@ impl Service {
         self.objects.hydrate(due).await
     }
 
-    /// The leader's loop: ends transactions of earlier leaders, and sends messages.
+    /// The leader's loop that finishes interrupted renames between metadata shards, and sends
+    /// queued messages to other shards.
     pub(crate) async fn run_transfers(self: &Arc<Self>, stop: Stop) {
         let tick = self.config.timings.tick();
         let mut checked = Instant::now();
@@ -275,7 +282,8 @@ impl Service {
             if !matches!(self.voter.peek(|_, r| r.has_transfers()), Ok(true)) {
                 continue;
             }
-            // Most renames are ended by the requests that began them.
+            // Unfinished renames are checked only once per tick, because the request that began a
+            // rename normally finishes it.
             if checked.elapsed() >= tick {
                 checked = Instant::now();
                 if let Err(e) = self.resolve_renames().await {
@@ -302,7 +310,8 @@ impl Service {
                 Err(e) => return Err(e),
             }
         }
-        // Most of these are being finished already. A repeated report has no effect.
+        // Tells the source shards about all committed renames that are still recorded. Most of
+        // those reports are already on their way, but a repeated report has no effect.
         for (tx, source) in self.voter.peek(|_, r| r.committed(PAGE)).map_err(fs_error)?? {
             self.finish(source, tx, true).await;
         }

@@ -34,15 +34,16 @@ pub struct VoterConfig {
     pub dir: PathBuf,
     /// This voter's id.
     pub node_id: u64,
-    /// The founders of the Raft group, id to host:port. Empty: only this voter.
+    /// The initial voters of the Raft group, as a map from id to host:port. Empty means only this
+    /// voter.
     pub members: BTreeMap<String, String>,
-    /// The group exists already: this voter joins it, and founds none.
+    /// If set, the Raft group exists already, and this voter joins it instead of creating one.
     pub join: bool,
-    /// The cluster's id, for messages.
+    /// The cluster's id, which appears in Raft's log messages.
     pub cluster: String,
     /// Bytes of the state store's cache.
     pub cache_bytes: usize,
-    /// Least bytes of log between two snapshots.
+    /// Minimum number of bytes appended to the Raft log between two snapshots.
     pub snapshot_log_bytes: u64,
 }
 
@@ -55,22 +56,23 @@ pub enum VoterError {
     /// An I/O error on a directory or file of this voter.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The path.
+        /// The file or directory that couldn't be accessed.
         path: PathBuf,
-        /// The error.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The directory belongs to another voter.
+    /// The data directory belongs to a voter with another id.
     #[error("{} is the directory of voter {found}, not of voter {wanted}", dir.display())]
     OtherVoter {
-        /// The directory.
+        /// The data directory with which the voter was started.
         dir: PathBuf,
-        /// The voter that owns it.
+        /// The voter id that is stored in the directory.
         found: u64,
-        /// The voter that was started with it.
+        /// The voter id in the configuration.
         wanted: u64,
     },
-    /// The voter has voted or acknowledged entries with a directory that is lost.
+    /// The voter has voted or acknowledged entries before, but the data directory that recorded
+    /// this is lost. It must not rejoin under the same id.
     #[error(
         "voter {id} has taken part with another directory than {}: what it voted and acknowledged is \
          lost with that one, so it must not come back under its number. Bring the old directory back, \
@@ -78,18 +80,18 @@ pub enum VoterError {
          says. With `servers` in its configuration it does that itself, if a majority runs", dir.display()
     )]
     LostDirectory {
-        /// The voter.
+        /// The id of the voter that lost its data directory.
         id: u64,
-        /// The directory it has now.
+        /// The data directory with which the voter was started now.
         dir: PathBuf,
     },
-    /// Raft failed.
+    /// The Raft library reported an error, with this text.
     #[error("Raft: {0}")]
     Raft(String),
 }
 
 impl VoterError {
-    /// An I/O error on a path.
+    /// Wraps an I/O error with the path of the file or directory that it concerns.
     pub fn io(path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io { path: path.into(), source }
     }

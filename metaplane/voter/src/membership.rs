@@ -22,15 +22,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pause between two checks of the other voters.
+/// Pause between two checks of the other voters' state, while the Raft group is created or its
+/// membership changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a warning says that this voter waits for the other founders.
+/// How often a voter logs a warning while it waits for the other initial voters of a new Raft
+/// group.
 const WARN_EVERY: Duration = Duration::from_secs(10);
-/// A voter without a reply in this time doesn't get the leadership.
+/// The leadership is transferred only to a voter that has replied within this time.
 const HEARD_MAX: Duration = Duration::from_millis(500);
-/// A voter that lacks more entries than this doesn't get the leadership, if there is another.
+/// Maximum number of log entries that a voter may lack and still count as caught up. Such voters
+/// are preferred for a leadership transfer.
 const LAG_MAX: u64 = 100;
-/// Like [`LAG_MAX`], for the bytes of the committed entries that a voter lacks.
+/// Maximum number of bytes of committed log entries that a voter may lack and still count as caught
+/// up.
 const LAG_BYTES_MAX: u64 = 2 << 20;
 /// The timeout for another voter to take over the leadership.
 const HAND_OVER_MAX: Duration = Duration::from_millis(1_500);
@@ -39,11 +43,12 @@ const HAND_OVER_MAX: Duration = Duration::from_millis(1_500);
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(1_500);
 /// How long one call waits for a new voter to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(15);
-/// A live voter replies to a heartbeat within this time.
+/// How long the removal of a voter waits for replies from other voters. A live voter answers a
+/// heartbeat within this time.
 const ANSWER_MAX: Duration = Duration::from_millis(1_500);
 /// The timeout for a change of the membership, which takes a few round trips.
 const CHANGE_MAX: Duration = Duration::from_secs(10);
-/// Most voters of a group.
+/// Maximum number of voters in one Raft group.
 const VOTERS_MAX: usize = 7;
 
 /// Whether the voter replied recently.
@@ -51,7 +56,7 @@ fn has_replied_recently(v: &VoterStatus) -> bool {
     v.heard_ms.is_some_and(|ms| u128::from(ms) < HEARD_MAX.as_millis())
 }
 
-/// Whether a voter lacks only a little of the log.
+/// Whether a voter lacks at most a few entries and bytes of the leader's Raft log.
 fn has_caught_up(v: &VoterStatus) -> bool {
     v.lag.is_some_and(|lag| lag < LAG_MAX) && v.lag_bytes < LAG_BYTES_MAX
 }
@@ -84,9 +89,10 @@ impl Voter {
         self.raft.is_initialized().await.map_err(raft_error)
     }
 
-    /// Founds the group if this voter is the founder with the lowest id. Any other founder returns
-    /// when the group is founded, and a voter that joins later returns at once. Fails if the voter
-    /// has taken part before with a directory that is lost. Returns `true` if the group is new.
+    /// Creates (bootstraps) the Raft group if this voter is the initial voter with the lowest id.
+    /// Any other initial voter returns when the group exists, and a voter that joins later returns
+    /// at once. Fails if this voter has taken part before with a data directory that is lost.
+    /// Returns `true` if the group is new.
     #[boxed]
     pub async fn found(&self, config: &VoterConfig) -> Result<bool, VoterError> {
         if self.is_initialized().await? {
@@ -143,8 +149,8 @@ impl Voter {
         }
     }
 
-    /// Checks that the voter at a founder's address is that founder, and that it doesn't know this
-    /// voter with another directory.
+    /// Checks the greeting from another initial voter: that voter must have the expected id, and
+    /// must not know this voter with another data directory.
     fn check(
         &self,
         config: &VoterConfig,
@@ -153,8 +159,8 @@ impl Voter {
         founds: bool,
     ) -> Result<(), VoterError> {
         let another = there.yours.as_ref().is_some_and(|store| *store != self.own.store);
-        // Only the founding voter can have begun the group. If that is this voter, it has lost its
-        // directory since.
+        // Only the voter with the lowest id creates the Raft group. So if that is this voter, and
+        // another voter is already initialized, this voter has lost its data directory.
         if another || founds && there.initialized {
             return Err(VoterError::LostDirectory { id: self.own.id, dir: config.dir.clone() });
         }
@@ -167,7 +173,7 @@ impl Voter {
         Ok(())
     }
 
-    /// The voters' addresses in the current membership, and its log index.
+    /// Returns the Raft log index of the current membership, and the addresses of its voters.
     pub fn addresses(&self) -> (u64, Vec<String>) {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -177,8 +183,8 @@ impl Voter {
         (index, members.voter_ids().filter_map(address).collect())
     }
 
-    /// A unique name of the group: the directory of its first voter. Stable as long as the
-    /// membership is the founding one.
+    /// Returns a unique name for this Raft group: the random name of the data directory of its
+    /// voter with the lowest id. The name is stable as long as the initial membership lasts.
     pub fn group(&self) -> String {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -187,14 +193,16 @@ impl Voter {
         first.map(|(_, node)| node.store.clone()).unwrap_or_default()
     }
 
-    /// The log index of the last change of the membership. 0: only the founding.
+    /// Returns the Raft log index of the last membership change, or 0 if the group still has its
+    /// initial membership.
     pub fn membership(&self) -> u64 {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.log_id().as_ref().map_or(0, |at| at.index)
     }
 
-    /// Whether a majority confirmed this leader recently. `since`: when it began to lead.
+    /// Whether a majority has confirmed this leader recently. `since` is when this voter began to
+    /// lead.
     pub fn has_recent_quorum(&self, since: Instant) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -229,10 +237,11 @@ impl Voter {
         }
     }
 
-    /// All voters and their progress. Only the leader knows the progress.
+    /// Returns the status of all voters, with their replication progress. Only the leader knows
+    /// that progress.
     ///
-    /// A new voter counts as a learner until the joint membership has ended. Until then the group
-    /// also needs a majority of the old voters, so it may not be able to lose one of them yet.
+    /// A new voter counts as a learner until Raft's joint consensus has ended. Until then the group
+    /// also needs a majority of the old voters, so it may not be able to lose one of those yet.
     pub fn voters(&self) -> Vec<VoterStatus> {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
@@ -367,8 +376,8 @@ impl Voter {
             return Err(FsError::NotLeader(None));
         }
         if self.votes(id) {
-            // Waits until the voter has received its removal, if it can. Otherwise it would stand
-            // for election as long as it runs.
+            // First demotes the voter to a learner, and waits until it has received that change, if
+            // it is reachable. Otherwise it would keep standing for election as long as it runs.
             self.change(ChangeMembers::RemoveVoters(ids.clone()), true).await?;
             let begun = Instant::now();
             let hears = |v: &VoterStatus| v.id == id && v.lag != Some(0) && has_replied_recently(v);
@@ -379,7 +388,8 @@ impl Voter {
         self.change(ChangeMembers::RemoveNodes(ids), false).await
     }
 
-    /// Whether the current membership has this voter. If it is joint: either of its parts.
+    /// Whether `id` is a voter in the current membership. During joint consensus, either
+    /// configuration counts.
     fn votes(&self, id: u64) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();

@@ -36,18 +36,19 @@ use tokio::sync::{Mutex, watch};
 /// Pause before a command that Raft did not take is proposed again.
 const PROPOSE_PAUSE: Duration = Duration::from_millis(20);
 
-/// A voter.
+/// One member of a metadata shard's Raft group: its log, its state machine, and its connections to
+/// the other voters.
 pub struct Voter {
     pub(crate) raft: Raft,
     /// The voter's id, and the name of its directory.
     pub own: VoterIdentity,
-    /// host:port at which other voters reach it.
+    /// The host:port at which other voters reach this voter.
     pub address: String,
     pub network: Network,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The voter has sent a vote or an acknowledgement that it must never forget, and the identity
-    /// on disk records that.
+    /// Whether the voter has sent a vote or an acknowledgement that it must never forget, and
+    /// `voter.json` records that fact.
     has_participated: AtomicBool,
     participation_lock: Mutex<()>,
     proposer: Proposer,
@@ -57,17 +58,18 @@ pub struct Voter {
     incoming: Arc<Mutex<Incoming>>,
     assembly: Mutex<Assembly>,
     load: Arc<AtomicUsize>,
-    /// The term in which this voter serves clients as the leader. 0: it doesn't.
+    /// The Raft term in which this voter serves clients as the leader, or 0 if it doesn't serve.
     serving: AtomicU64,
     /// The last term in which this voter has served.
     served: watch::Sender<u64>,
-    /// Counts leaderships that ended.
+    /// A counter of the times that this voter stopped serving as the leader. Calls in flight watch
+    /// the counter, and fail when it changes.
     ended: watch::Sender<u64>,
 }
 
 impl Voter {
-    /// Opens the directory and starts Raft. [`Voter::found`] founds a new group, once the other
-    /// voters can reach this one.
+    /// Opens the voter's data directory and starts Raft. For a new Raft group, call
+    /// [`Voter::found`] afterwards, once the other voters can reach this one.
     #[boxed]
     pub async fn start(
         config: &VoterConfig,
@@ -78,8 +80,8 @@ impl Voter {
             (config.dir.join("log"), config.dir.clone(), config.cache_bytes);
         let id = config.node_id;
         let load = Arc::new(AtomicUsize::new(0));
-        // Only a sole voter may write the log on the caller's task. With other voters, followers
-        // should not wait for the leader's disk.
+        // Only a sole voter may write the log on the appending task, which blocks that task. With
+        // other voters, replication to the followers shouldn't wait for the leader's disk.
         let sole = (config.members.len() <= 1 && !config.join).then(|| Arc::clone(&load));
         let segment_bytes = env.pace.segment_bytes;
         let options = LogOptions { load: sole, segment_bytes, ..LogOptions::default() };
@@ -109,12 +111,14 @@ impl Voter {
         let incoming = Arc::new(Mutex::new(Incoming::new(&env.disk, &store.snapshot_dir())));
         let settings = Config {
             cluster_name: config.cluster.clone(),
-            // The timeout of a heartbeat. `send_heartbeats` sends them more often.
+            // openraft uses this value as the timeout of a heartbeat, too, so it is long.
+            // `send_heartbeats` triggers the heartbeats more often.
             heartbeat_interval: env.pace.election_ms.0 * 3 / 4,
             election_timeout_min: env.pace.election_ms.0,
             election_timeout_max: env.pace.election_ms.1,
             max_payload_entries: 512,
-            // `compaction` makes snapshots and purges, by the bytes of the log.
+            // openraft's own snapshots and purges are turned off. `compaction` triggers both, by
+            // the size of the log in bytes.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             enable_pre_vote: Some(true),
@@ -164,11 +168,12 @@ impl Voter {
             ended: watch::Sender::new(0),
         };
         if initialized {
-            // An earlier version kept no identity, or the voter stopped before the identity was
-            // written.
+            // The voter has a log or a vote, but `voter.json` may not say so: an earlier version
+            // had no such file, or the voter stopped before the file was written.
             voter.record_participation().await?;
             if voter.is_alone() {
-                // No other voter could lead.
+                // A sole voter starts its election at once, without an election timeout, because no
+                // other voter could lead.
                 let elected = voter.raft.trigger().elect(false).await;
                 elected.map_err(|e| VoterError::Raft(e.to_string()))?;
             }
@@ -183,9 +188,9 @@ impl Voter {
         metrics.membership_config.membership().voter_ids().eq([self.own.id])
     }
 
-    /// Records that from now on this directory must not be lost. The record is durable after the
-    /// first log entry or vote, and before the message about it leaves. So a voter that has this
-    /// record but neither log nor vote has lost them.
+    /// Records in `voter.json` that this voter has voted or acknowledged entries. Must be called
+    /// after the first log entry or vote is durable, and before the reply about it is sent. So a
+    /// voter that has this record but neither log nor vote has lost its data.
     #[boxed]
     pub async fn record_participation(&self) -> Result<(), VoterError> {
         if self.has_participated.load(Ordering::Acquire) {
@@ -238,9 +243,9 @@ impl Voter {
         Ok(reply)
     }
 
-    /// Like [`Self::submit`], but doesn't wait for recalls. Only for a command whose result goes to
-    /// no client. Clients may still cache what it has changed, so each reply that shows the change
-    /// waits for their recalls.
+    /// Like [`Self::submit`], but doesn't wait for the recalls of leases. Use this only for a
+    /// command whose result goes to no client. Clients may still cache what the command has
+    /// changed, so each later reply that shows the change waits for those recalls.
     #[boxed]
     pub async fn submit_without_waiting(&self, command: Command) -> Result<(), ProposeError> {
         self.apply(command, &mut self.ended.subscribe()).await.map(drop)
@@ -265,9 +270,9 @@ impl Voter {
         }
     }
 
-    /// Proposes a command until Raft takes it. When the majority is silent, Raft refuses commands
-    /// sooner than the leadership ends. But a command may fail only together with the leadership
-    /// (R93).
+    /// Proposes a command, and retries while Raft refuses it for lack of a recent majority. Raft
+    /// does that sooner than this leadership ends, but a command may fail only together with the
+    /// leadership (R93).
     async fn propose(&self, mut command: Command) -> Result<(CommandReply, Waits), ProposeError> {
         let term = self.leading_term();
         loop {
@@ -314,8 +319,8 @@ impl Voter {
         self.reads.leading_term()
     }
 
-    /// Starts to serve clients as the leader of that term. The caller has cleared what an earlier
-    /// lead left in memory, and a majority has confirmed this leader.
+    /// Starts to serve clients as the leader of `term`. The caller must have cleared what an
+    /// earlier leadership left in memory, and a majority must have confirmed this leader.
     pub fn serve_term(&self, term: u64) {
         self.serving.store(term, Ordering::Release);
         self.served.send_replace(term);
@@ -342,7 +347,8 @@ impl Voter {
         self.ended.send_modify(|n| *n += 1);
     }
 
-    /// The term in which this voter serves clients. If it doesn't: the leader's address, if known.
+    /// Returns the Raft term in which this voter serves clients. If it doesn't serve, the error has
+    /// the leader's address, if that is known.
     pub fn serves(&self) -> Result<u64, Option<String>> {
         let serving = self.serving.load(Ordering::Acquire);
         if serving != 0 && self.leading_term() == Some(serving) {
@@ -364,7 +370,8 @@ impl Voter {
         Some((leader, node))
     }
 
-    /// Removes a hint that would send the caller back to this voter.
+    /// Removes the leader's address from a `NotLeader` error if that address is this voter's own,
+    /// so that the caller isn't sent back here.
     fn without_own_address(&self, e: ProposeError) -> ProposeError {
         match e {
             ProposeError::NotLeader(Some(hint)) if hint == self.address => {
@@ -408,8 +415,9 @@ impl Voter {
         self.read_with_waits(read, |_| Waits::new()).map(|(result, _)| result)
     }
 
-    /// Like `peek`, and also returns what the reply must wait for. `waits` gets the inodes that
-    /// were read, before another command is applied.
+    /// Like `peek`, and also returns the changes whose lease recalls the reply must wait for. The
+    /// closure `waits` computes those from the inodes that were read, before another command is
+    /// applied.
     fn read_with_waits<T>(
         &self,
         read: impl FnOnce(&View<'_>, Reader<'_>) -> T,
@@ -423,7 +431,7 @@ impl Voter {
         Ok((result, waits))
     }
 
-    /// [`Voter::peek`] for one step of a long scan. Then it yields to other tasks, because a
+    /// Runs [`Voter::peek`] as one step of a long scan, and then yields to other tasks, because a
     /// directory may have millions of entries.
     pub async fn step<T>(
         &self,
@@ -434,7 +442,8 @@ impl Voter {
         result
     }
 
-    /// The state as applied on this voter, frozen while commands continue. For long scans.
+    /// Returns a point-in-time view of the state as applied on this voter, for long scans while
+    /// commands continue.
     pub async fn frozen_state(&self) -> Result<FrozenState, ProposeError> {
         let state = self.state.clone();
         let opened = tokio::task::spawn_blocking(move || state.frozen_state()).await;
@@ -442,7 +451,7 @@ impl Voter {
         opened.map_err(|e| ProposeError::Stopped(e.to_string()))
     }
 
-    /// Replies to another voter.
+    /// Handles a Raft message from another voter, and returns the reply frame.
     #[boxed]
     pub async fn answer(&self, request: &Frame) -> Frame {
         match self.handle(request).await {
@@ -510,9 +519,9 @@ impl Voter {
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
         };
-        // Recorded after the vote is on disk and before the reply leaves. A voter that stops
-        // between the two can still start. A voter without a vote on disk has neither voted nor
-        // acknowledged an entry.
+        // The voter's participation is recorded after its vote is on disk, and before the reply is
+        // sent. In that order, a voter that crashes in between can still start. A voter without a
+        // vote on disk has neither voted nor acknowledged an entry.
         if self.log.has_voted() {
             self.record_participation().await.map_err(|e| failed(e.to_string()))?;
         }
@@ -532,7 +541,8 @@ impl Voter {
         piece: SnapshotPiece,
     ) -> io::Result<Option<SnapshotResponse<TypeConfig>>> {
         let (vote, meta) = (piece.vote, piece.meta.clone());
-        // Locked until the end: another snapshot would overwrite the file that is being installed.
+        // The lock is held until the snapshot is installed. Otherwise another incoming snapshot
+        // could overwrite the file that is being installed.
         let mut incoming = Arc::clone(&self.incoming).lock_owned().await;
         let add = move || incoming.add(piece).map(|file| (incoming, file));
         let (mut incoming, file) = disk::work(&*self.disk, add).await??;
@@ -543,15 +553,18 @@ impl Voter {
         Ok(Some(answer))
     }
 
-    /// Returns the reason when this voter fails: its log or its state could not be written.
+    /// Waits until this voter fails because its log or its state could not be written, and returns
+    /// the reason.
     #[boxed]
     pub async fn failed(&self) -> String {
-        // These metrics change with leaders and members, not with each entry, and end with Raft.
+        // This channel closes when Raft stops. It is cheap to watch, because it changes only with
+        // the leader or the members, not with each entry.
         let mut metrics = self.raft.server_metrics();
         let ended = async { while metrics.changed().await.is_ok() {} };
         tokio::select! {
             biased;
-            // Raft would notice the failure only with the next entry, and there may be none.
+            // The state store is watched directly, because Raft would notice its failure only with
+            // the next entry, and there may be none.
             why = self.state.failed() => why,
             () = ended => {
                 let last = self.raft.metrics().borrow_watched().running_state.clone();
@@ -583,7 +596,7 @@ fn is_absent(e: io::Error) -> bool {
     e.kind() == io::ErrorKind::NotFound
 }
 
-/// A request in progress.
+/// A guard that counts one request as in progress until it is dropped. See [`Voter::busy`].
 pub struct Busy(Arc<AtomicUsize>);
 impl Drop for Busy {
     fn drop(&mut self) {

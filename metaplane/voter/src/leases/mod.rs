@@ -23,16 +23,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// The numbers of the changes whose recalls a reply must wait for.
+/// The ids of the changes to cached metadata whose recalls must be confirmed before a reply is
+/// sent.
 pub type Waits = Vec<u64>;
 
-/// The leases, shared by the tasks that apply commands and those that reply.
+/// The table of clients' leases on cached metadata, shared by the tasks that apply commands and
+/// those that reply.
 #[derive(Default)]
 pub struct SharedLeases {
     state: Mutex<LeaseState>,
-    /// No client has a lease, and no reply waits.
+    /// Set while no client has a lease and no reply waits for a recall. Lets callers skip the
+    /// mutex.
     idle: AtomicBool,
-    /// Some change still waits for recalls, so replies that show it have to wait.
+    /// Set while some change to cached metadata has unconfirmed recalls, so that replies which show
+    /// that change have to wait.
     changes: AtomicBool,
     /// Notified when all recalls of a change are answered, or their leases have ended.
     settled: Notify,
@@ -42,11 +46,13 @@ pub struct SharedLeases {
 struct LeaseState {
     leases: Leases,
     open_leases: OpenLeaseTable,
-    /// Waiting `Watch` calls, which the next recall answers.
+    /// For each session with a pending `Watch` call (a long poll), the notification that wakes the
+    /// call when there is a recall.
     watch_calls: HashMap<SessionId, Arc<Notify>>,
     /// Sessions that get no new leases of any kind, because their user has too many (R122).
     withheld: HashSet<SessionId>,
-    /// The recalled delegations, by their holder.
+    /// The directories whose delegations are recalled, by holding session. The session's next
+    /// `Watch` reply carries them.
     names: HashMap<SessionId, HashSet<InodeId>>,
     /// For each command in flight, the directories whose entries its own client keeps cached.
     kept: HashMap<(SessionId, Sequence), Vec<(InodeId, u64)>>,
@@ -83,7 +89,8 @@ impl SharedLeases {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the leases, and updates the flags.
+    /// Runs `f` on the locked lease tables. Then updates the lock-free flags, and wakes waiting
+    /// replies if a change has no more recalls.
     fn with<T>(&self, f: impl FnOnce(&mut LeaseState) -> T) -> T {
         let mut state = self.state();
         let before = state.leases.change_count();
@@ -97,7 +104,8 @@ impl SharedLeases {
         result
     }
 
-    /// This node leads in a new term: forgets the leases of earlier leaders.
+    /// Tells the lease tables that this voter leads the metadata shard in `term`. If the term is
+    /// new, they forget all earlier leases.
     pub fn lead(&self, shard: u8, term: u64) {
         self.with(|s| {
             s.leases.lead(shard, term);
@@ -117,13 +125,15 @@ impl SharedLeases {
         self.state().leases.is_held(inode)
     }
 
-    /// Whether some replies have to wait.
+    /// Whether some change to cached metadata has unconfirmed recalls, so that replies may have to
+    /// wait.
     pub fn has_changes(&self) -> bool {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// While the returned guard exists, the command with this session and sequence doesn't recall
-    /// these directories from its own session. That client updates its cache itself.
+    /// Exempts `dirs` from being recalled from a session by that session's own command with this
+    /// sequence number, for as long as the returned guard exists. The client updates its cache of
+    /// those directories itself.
     pub fn exempt_from_recall(
         &self,
         session: SessionId,
@@ -143,7 +153,9 @@ impl SharedLeases {
         self.state().leases.set_apart(dir);
     }
 
-    /// Records an applied command. `by` is the client's session and the command's number.
+    /// Records that a command which read and wrote these inodes was applied, and recalls the
+    /// written inodes from clients' caches. Returns the changes that the command's reply must wait
+    /// for. `by` is the session and sequence number of the client's request.
     pub fn applied(
         &self,
         read: &[InodeId],
@@ -163,26 +175,27 @@ impl SharedLeases {
         })
     }
 
-    /// The changes that a reply with these inodes must wait for. Call it within the read of the
-    /// state that returned them.
+    /// Returns the changes whose recalls a reply that shows these inodes must wait for. Must be
+    /// called within the read of the state that returned the inodes.
     pub fn waits_for(&self, seen: &[InodeId]) -> Waits {
         if seen.is_empty() { Waits::new() } else { self.state().leases.note_read(seen) }
     }
 
-    /// Whether a reply with this inode needs no wait. Call it within the read of the state that
-    /// returned the inode.
+    /// Whether a reply that shows this inode can be sent without waiting for recalls. Must be
+    /// called within the read of the state that returned the inode.
     pub fn is_settled(&self, inode: InodeId) -> bool {
         !self.has_changes() || self.state().leases.is_settled(inode)
     }
 
-    /// Grants a lease. Call it within the read of the state from which the client gets the inodes.
+    /// Grants a session a lease to cache these inodes. Must be called within the read of the state
+    /// from which the client gets the inodes.
     pub fn grant(&self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
         self.with(|s| s.grant(session, inodes))
     }
 
-    /// Grants a lease on inodes, and open leases on the first `files` of them, which must have
-    /// names. Also returns how many open leases it gave: they are on the first inodes, and there is
-    /// at least one.
+    /// Grants a cache lease on `inodes`, and open leases on up to the first `files` of those
+    /// inodes, which must not be unlinked. Returns the cache lease and the number of leading inodes
+    /// that got an open lease, or `None` if no inode got one.
     pub fn grant_open(
         &self,
         session: SessionId,
@@ -230,7 +243,8 @@ impl SharedLeases {
         files.iter().copied().filter(|file| open_leases.may_go(*file, &mut wake)).collect()
     }
 
-    /// Whether a client has so few leases that it may get some on inodes that it didn't ask for.
+    /// Whether a client has so few leases that it may also get leases on prefetched inodes, which
+    /// it didn't ask for.
     pub fn has_few_leases(&self, session: SessionId) -> bool {
         self.state().leases.has_much_room(session)
     }
@@ -242,7 +256,7 @@ impl SharedLeases {
         }
     }
 
-    /// Forgets a session that ended.
+    /// Drops all leases, open leases and pending recalls of a session that has ended.
     pub fn forget(&self, session: SessionId) {
         self.with(|s| {
             s.leases.forget(session);
@@ -257,13 +271,16 @@ impl SharedLeases {
         !self.is_idle() && self.state().leases.has_client(session)
     }
 
-    /// Begins a `Watch` call of a live session. The caller has confirmed, after the call arrived,
-    /// that this voter leads.
+    /// Handles the first part of a `Watch` call, the long poll with which a client renews its lease
+    /// and confirms recalls. The session must be live, and the caller must have confirmed this
+    /// voter's leadership after the call arrived.
     pub fn watch(&self, session: SessionId, watch: &Watch) -> Watched {
         self.with(|s| {
             s.open_leases.returned(session, &watch.returned);
             let answer = s.leases.watch(session, watch, Instant::now());
-            // A report about another epoch belongs to another leader, or to a lease that has ended.
+            // The client's report that its older open leases have ended counts only if it names the
+            // present lease epoch. Another epoch belongs to another leader, or to a lease that has
+            // ended.
             if watch.settled != 0 && watch.settled == answer.epoch {
                 s.open_leases.settled(session, answer.epoch);
             }
@@ -271,8 +288,8 @@ impl SharedLeases {
         })
     }
 
-    /// Decides which users get no more leases and open leases. `sessions` has each session of a
-    /// token, with its user.
+    /// Decides which users have used up their share of leases or open leases, and get no more.
+    /// `sessions` lists each session that was opened with a token, with its user.
     pub fn enforce_user_shares(&self, sessions: &[(SessionId, ebb_dataplane_protocol::UserId)]) {
         let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
         sessions.iter().for_each(|(session, user)| users.entry(user).or_default().push(*session));
@@ -281,7 +298,8 @@ impl SharedLeases {
         s.withheld = users.into_values().flatten().collect();
     }
 
-    /// Recalls a delegation (R49). `false`: the client has no lease, and so makes no changes now.
+    /// Recalls the delegation of `dir` from a session (R49). Returns `false` if the client has no
+    /// live lease, and so can't be making changes now.
     pub fn recall_delegation(&self, session: SessionId, dir: InodeId) -> bool {
         let mut state = self.state();
         if state.leases.has_client(session) {
@@ -293,7 +311,8 @@ impl SharedLeases {
         state.leases.has_lease(session, Instant::now())
     }
 
-    /// The second part of a `Watch` call: waits until there is something to report.
+    /// Handles the second part of a `Watch` call (a client's long poll): waits until there is a
+    /// recall to report, or until the poll's time is up.
     pub async fn finish_watch(&self, session: SessionId, answer: Watched) -> Watched {
         let mut answer = self.wait_for_recalls(session, answer).await;
         let names = self.state().names.remove(&session);
@@ -326,13 +345,14 @@ impl SharedLeases {
         answer
     }
 
-    /// Whether there is something to report to a session besides recalls of cached metadata.
+    /// Whether a session has recalls of open leases or of delegations that it must be told about.
     fn has_other_recalls(&self, session: SessionId) -> bool {
         let state = self.state();
         state.open_leases.is_wanted(session) || state.names.contains_key(&session)
     }
 
-    /// Returns when no client can still use what it cached before these changes.
+    /// Waits until no client can still use what it cached before the changes `waits`: each recall
+    /// is confirmed, or its lease has expired.
     pub async fn settle(&self, waits: &[u64]) {
         loop {
             let settled = self.settled.notified();

@@ -14,10 +14,11 @@ const OPEN_LEASES_MAX: usize = 2_000_000;
 #[derive(Default)]
 struct SessionLeases {
     files: HashSet<InodeId>,
-    /// All open leases of the session have this number or a higher one.
+    /// The lowest lease number that an open lease of this session can still have, as the client
+    /// last reported.
     settled: u64,
-    /// Recalled files, each with the number of its latest open lease, and whether a reply has
-    /// contained the recall.
+    /// The files whose open leases are recalled. Each has the number of its latest open lease, and
+    /// whether the client has been sent the recall.
     wanted: BTreeMap<InodeId, (u64, bool)>,
 }
 
@@ -32,7 +33,8 @@ pub struct OpenLeaseTable {
     files: HashMap<InodeId, Vec<(SessionId, u64)>>,
     sessions: HashMap<SessionId, SessionLeases>,
     count: usize,
-    /// Sessions that may have open leases from an earlier leader; `None`: not known yet.
+    /// The sessions that may still have open leases from an earlier leader. `None` until this
+    /// leader has read that list from the state.
     unsettled: Option<HashSet<SessionId>>,
 }
 
@@ -45,14 +47,16 @@ impl OpenLeaseTable {
     }
 
     /// Sets the sessions that may have open leases from earlier leaders. These are the sessions
-    /// that the log allowed open leases when this leadership began, or later.
+    /// that the state machine listed as allowed to have open leases, at or after the start of this
+    /// leadership.
     pub fn earlier(&mut self, term: u64, sessions: impl IntoIterator<Item = SessionId>) {
         if self.term == term && self.unsettled.is_none() {
             self.unsettled = Some(sessions.into_iter().collect());
         }
     }
 
-    /// Whether [`Self::earlier`] hasn't been called yet.
+    /// Whether this leader doesn't know yet which sessions may have open leases from earlier
+    /// leaders ([`Self::earlier`]).
     pub fn is_new(&self) -> bool {
         self.unsettled.is_none()
     }
@@ -82,8 +86,8 @@ impl OpenLeaseTable {
         ebb_dataplane_protocol::share::has_room(OPEN_LEASES_MAX, self.count, own)
     }
 
-    /// Ends open leases up to the given numbers. `session` has closed the files, or has handles in
-    /// the log for them.
+    /// Ends the open leases that `session` returns, because it has closed the files or has got
+    /// handles for them. Each file comes with a lease number; a newer open lease on the file stays.
     pub fn returned(&mut self, session: SessionId, files: &[(InodeId, u64)]) {
         for &(inode, number) in files {
             let holders = self.files.get(&inode).into_iter().flatten();
@@ -99,7 +103,8 @@ impl OpenLeaseTable {
             unsettled.remove(&session);
         }
         let Some(leases) = self.sessions.get_mut(&session) else { return };
-        // Every call reports this, mostly with the same number.
+        // Nothing to do if the number is unchanged. That is the usual case, because every `Watch`
+        // call reports the number.
         if std::mem::replace(&mut leases.settled, since) == since {
             return;
         }
@@ -167,8 +172,9 @@ impl OpenLeaseTable {
         false
     }
 
-    /// The recalled files of a session, each with the number of its open lease. The session returns
-    /// each file, or opens it with a handle.
+    /// Returns the files whose open leases a session must give back, each with its lease number,
+    /// and marks those recalls as sent. The session then closes each file, or opens it with a
+    /// handle.
     pub fn wanted(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
         let Some(leases) = self.sessions.get_mut(&session) else { return Vec::new() };
         let first = leases.wanted.iter_mut().take(RECALLS_MAX);
@@ -180,7 +186,7 @@ impl OpenLeaseTable {
             .collect()
     }
 
-    /// Whether there are recalls that no reply has contained.
+    /// Whether a session has recalls of open leases that it hasn't been sent yet.
     pub fn is_wanted(&self, session: SessionId) -> bool {
         let wanted = self.sessions.get(&session).map(|b| &b.wanted);
         wanted.is_some_and(|w| w.values().take(RECALLS_MAX).any(|(_, told)| !told))

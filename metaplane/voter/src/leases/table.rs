@@ -10,8 +10,9 @@ use ebb_metaplane_protocol::lease::{
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Maximum numbers of clients with a cache, of inodes cached by one client, and by all of them.
-/// Above them a client gets replies without a lease, and has to ask each time.
+/// The maximum numbers of clients with a metadata cache, of inodes cached by one client, and of
+/// inodes cached by all clients. Beyond a limit a client gets replies without a lease, and has to
+/// ask each time.
 const CLIENTS_MAX: usize = 10_000;
 const HELD_PER_CLIENT_MAX: usize = 200_000;
 const HELD_MAX: usize = 2_000_000;
@@ -26,45 +27,49 @@ struct Recall {
 
 struct Client {
     epoch: u64,
-    /// Number of its latest call.
+    /// The number of the client's latest `Watch` call.
     call: u64,
     until: Instant,
-    /// Inodes in its cache, each with the number of the latest lease.
+    /// The inodes in the client's cache, each with the number of its latest lease.
     held: HashMap<InodeId, u64>,
     recalls: VecDeque<Recall>,
-    /// Number of the last recall that a reply has contained.
+    /// The number of the last recall that has been sent to the client.
     told: u64,
     next: u64,
 }
 
-/// A command that changed cached inodes, until all clients have removed them from their caches.
+/// A command that changed cached inodes. It is tracked until all clients have removed those inodes
+/// from their caches.
 struct Change {
-    /// Inodes that it changed, and that later commands changed whose replies wait for this change.
+    /// The inodes that this command changed, and those changed by later commands whose replies wait
+    /// for this one.
     inodes: HashSet<InodeId>,
-    /// Inodes that the commands and queries waiting for this change have read. A command that
-    /// changes one of them has to wait, too.
+    /// The inodes that were read by the commands and queries that wait for this change. A command
+    /// that changes one of these inodes has to wait, too.
     read: HashSet<InodeId>,
-    /// Number of unconfirmed recalls.
+    /// The number of this change's recalls that clients haven't confirmed yet.
     recalls: usize,
 }
 
-/// The inodes that a command needn't recall from its own session. The client has removed what the
-/// command changes, and caches nothing of them until its reply (the client's
-/// `Cache::begin_change`).
+/// The inodes that a command needn't recall from the session that sent the command. That client has
+/// already dropped what the command changes, and caches nothing new of those inodes until the reply
+/// (the client's `Cache::begin_change`).
 #[derive(Clone, Copy, Debug)]
 pub struct RecallExemption<'a> {
-    /// The session.
+    /// The session that sent the command, and is exempt from its recalls.
     pub session: SessionId,
-    /// The inodes, each with the epoch of the client's cache in which the exemption is valid.
+    /// The exempt inodes, each with the epoch of the client's cache in which the exemption is
+    /// valid.
     pub dirs: &'a [(InodeId, u64)],
 }
 
 impl RecallExemption<'_> {
-    /// An entry of `dirs` that exempts all inodes. It is for batches: the client has dropped each
-    /// inode from its cache when it queued the change (R143).
+    /// An entry of `dirs` that exempts all inodes from recalls. Batches use it, because the client
+    /// dropped each inode from its cache when it queued the change (R143).
     pub const ALL: (InodeId, u64) = (InodeId(0), 0);
 
-    /// Whether an inode stays in the cache of a session that has this epoch.
+    /// Whether this exemption covers `inode` in the cache of `session`, whose cache has this
+    /// `epoch`.
     fn has(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
         let keeps = |kept: &(InodeId, u64)| *kept == Self::ALL || *kept == (inode, epoch);
         self.session == session && self.dirs.iter().any(keeps)
@@ -75,7 +80,7 @@ fn without(left_out: Option<InodeId>, inodes: &[InodeId]) -> impl Iterator<Item 
     inodes.iter().copied().filter(move |inode| Some(*inode) != left_out)
 }
 
-/// The leases that one leader has granted.
+/// The leases on cached metadata that one leader has granted, and their pending recalls.
 #[derive(Default)]
 pub struct Leases {
     term: u64,
@@ -83,9 +88,11 @@ pub struct Leases {
     holders: HashMap<InodeId, Vec<SessionId>>,
     held: usize,
     changes: BTreeMap<u64, Change>,
-    /// Last number given to an epoch, a lease or a change.
+    /// The last number that was assigned. Cache epochs, leases and changes take their numbers from
+    /// this one counter.
     last: u64,
-    /// See [`Leases::set_apart`].
+    /// The directory that all users change, and whose recalls are tracked separately. See
+    /// [`Leases::set_apart`].
     apart: Option<InodeId>,
 }
 
@@ -95,8 +102,8 @@ impl Leases {
     /// leases, the new leader must not serve before [`LEASE`] has passed.
     pub fn lead(&mut self, shard: u8, term: u64) {
         if self.term != term {
-            // Numbers differ from those of earlier leaders, which may have been other processes,
-            // and of other shards.
+            // The counter starts with the shard's number and the Raft term in its high bits. So
+            // lease numbers differ from those of earlier leaders, and of other metadata shards.
             let last =
                 u64::from(shard) << SHARD_SHIFT | term << TERM_SHIFT & !(0xff << SHARD_SHIFT);
             *self = Self { term, last, ..Self::default() };
@@ -113,7 +120,7 @@ impl Leases {
         self.holders.contains_key(&inode)
     }
 
-    /// Number of changes that some replies wait for.
+    /// Returns the number of changes to cached metadata that still have unconfirmed recalls.
     pub fn change_count(&self) -> usize {
         self.changes.len()
     }
@@ -123,7 +130,7 @@ impl Leases {
         self.clients.contains_key(&session)
     }
 
-    /// Whether a session may use its cache.
+    /// Whether a session's lease on its cache is still valid at `now`.
     pub fn has_lease(&self, session: SessionId, now: Instant) -> bool {
         self.clients.get(&session).is_some_and(|client| now < client.until)
     }
@@ -144,7 +151,9 @@ impl Leases {
         self.last
     }
 
-    /// Handles a call of a live session. This node must have led after the call arrived.
+    /// Handles a `Watch` call of a live session: renews the client's lease, takes its confirmations
+    /// of recalls, and returns new recalls. This voter must have been the leader after the call
+    /// arrived.
     pub fn watch(&mut self, session: SessionId, watch: &Watch, now: Instant) -> Watched {
         self.expire(now);
         let known = self.clients.get(&session).map(|c| (c.epoch, c.call));
@@ -153,7 +162,8 @@ impl Leases {
             Some((epoch, call)) if watch.call < call => {
                 return Watched { epoch, through: watch.forgotten, ..Watched::default() };
             }
-            // The second condition is a repetition of the call that began the epoch.
+            // The client keeps its cache epoch if it knows that epoch, or if it repeats the call
+            // that began the epoch.
             Some((epoch, call)) if epoch == watch.epoch || call == watch.call => {}
             _ => {
                 self.forget(session);
@@ -194,7 +204,8 @@ impl Leases {
         Watched { epoch, lease_ms, recalled, through, ..Watched::default() }
     }
 
-    /// The inodes that `session` still has to remove, and the number of the last recall.
+    /// Returns the recalled inodes that `session` must still drop from its cache, and the number of
+    /// the last recall among them.
     pub fn recalls(&mut self, session: SessionId, epoch: u64) -> (Vec<InodeId>, u64) {
         let Some(client) = self.clients.get_mut(&session).filter(|c| c.epoch == epoch) else {
             return (Vec::new(), 0);
@@ -207,8 +218,8 @@ impl Leases {
         (recalled, client.told)
     }
 
-    /// Whether a client may get leases on inodes that it didn't ask for. That needs plenty of
-    /// space, both in its cache and in this table.
+    /// Whether a client may get leases on prefetched inodes, which it didn't ask for. That needs
+    /// plenty of space, both in the client's cache and in this table.
     pub fn has_much_room(&self, session: SessionId) -> bool {
         let few = |c: &Client| c.held.len() < HELD_PER_CLIENT_MAX / 4;
         self.clients.get(&session).is_some_and(few) && self.held < HELD_MAX / 2
@@ -239,8 +250,9 @@ impl Leases {
     pub fn dropped(&mut self, session: SessionId, inodes: &[(InodeId, u64)]) {
         for &(inode, number) in inodes {
             let Some(client) = self.clients.get_mut(&session) else { return };
-            // Numbers of other shards can't be compared with this one's: the inode may have moved
-            // here since.
+            // A lease is dropped only if the client's number comes from the same metadata shard.
+            // Numbers of different shards can't be compared, and the inode may have moved to this
+            // shard since.
             let is_ours = |latest: &u64| shard_of(*latest) == shard_of(number) && *latest <= number;
             if client.held.get(&inode).is_some_and(is_ours) {
                 client.held.remove(&inode);
@@ -260,18 +272,20 @@ impl Leases {
         }
     }
 
-    /// Names the one directory that all users change: that of jobs (R122). A reply that shows this
-    /// directory waits only for the directory's own recalls. It doesn't wait for recalls of other
-    /// inodes that the same or an earlier command has changed.
+    /// Marks the one directory that all users change: the directory of jobs (R122). A reply that
+    /// shows this directory waits only for the directory's own recalls, not for recalls of other
+    /// inodes that the same or an earlier command has changed. So one user's slow client can't
+    /// delay all users.
     pub fn set_apart(&mut self, dir: InodeId) {
         if self.apart.replace(dir) != Some(dir) {
             self.changes.values_mut().for_each(|change| _ = change.read.remove(&dir));
         }
     }
 
-    /// Notes a command that changed `written` and read `read`. Returns the changes that its reply
-    /// has to wait for: those whose result it has read, and those for which a reader of `written`
-    /// still waits. `kept`: what stays in the cache of the command's own session.
+    /// Records a command that changed the inodes `written` and read the inodes `read`, and recalls
+    /// `written` from clients' caches. Returns the changes that the command's reply must wait for:
+    /// its own, those whose result it has read, and those for which a reader of `written` still
+    /// waits. `kept` names the inodes that stay in the cache of the command's own session.
     pub fn applied(
         &mut self,
         read: &[InodeId],
@@ -296,8 +310,8 @@ impl Leases {
         waits
     }
 
-    /// Recalls inodes from all caches, for the change that gets the next number. Returns the number
-    /// of recalls.
+    /// Queues a recall of these inodes for every client that caches them, on behalf of the change
+    /// that will get the next number. Returns the number of recalls.
     fn recall(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
@@ -333,7 +347,8 @@ impl Leases {
         recalls
     }
 
-    /// Begins a change if it has recalls, and returns its number.
+    /// Starts to track a change to cached metadata, if the change caused any recalls. Returns the
+    /// change's id.
     fn begin_change(
         &mut self,
         recalls: usize,
@@ -365,12 +380,14 @@ impl Leases {
         waits
     }
 
-    /// Whether any client may get the present state of an inode at once.
+    /// Whether an inode's present state may be sent to a client at once, because no change to the
+    /// inode has unconfirmed recalls.
     pub fn is_settled(&self, inode: InodeId) -> bool {
         !self.changes.values().any(|c| c.inodes.contains(&inode))
     }
 
-    /// The pending changes of any of these inodes. For the simulation in `client/src/lease`.
+    /// Returns the ids of the changes to these inodes that have unconfirmed recalls. Only the
+    /// simulation in `client/src/lease` uses this.
     pub fn changes_of(&self, inodes: &[InodeId]) -> Vec<u64> {
         let about = |c: &Change| inodes.iter().any(|i| c.inodes.contains(i));
         self.changes.iter().filter(|(_, c)| about(c)).map(|(id, _)| *id).collect()
@@ -381,7 +398,7 @@ impl Leases {
         changes.iter().any(|c| self.changes.contains_key(c))
     }
 
-    /// When the first lease of a client with unconfirmed recalls ends.
+    /// Returns the earliest time at which the lease of a client with unconfirmed recalls expires.
     pub fn next_end(&self) -> Option<Instant> {
         self.clients.values().filter(|c| !c.recalls.is_empty()).map(|c| c.until).min()
     }

@@ -1,21 +1,25 @@
-//! The recent changes of keys: a hash map for lookups, and a tree for the order.
+//! Holds the recent changes to the state's key-value pairs in memory: a hash map for lookups, and a
+//! B-tree for the order of the keys.
 //!
 //! A command reads some thirty rows and changes twenty, mostly the same ones each time (counters,
-//! its session, its directory). In a tree, each access compares a dozen keys. Here only a key that
-//! is added or removed costs that.
+//! its session, its directory). In a B-tree, each access compares a dozen keys. Here only adding or
+//! removing a key costs that.
 
 use ebb_dataplane_protocol::hash::RandomMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, btree_set};
 use std::ops::Bound;
 
-/// A key. Most keys are short enough to need no allocation.
+/// A key of the state's key-value store. Most keys are short enough to be stored inline, without an
+/// allocation.
 pub(super) type Key = SmallVec<[u8; 23]>;
 
-/// A key in the tree. Its first 16 bytes are compared as a number, which decides most comparisons.
+/// A key as stored in the B-tree of changed keys. Its first 16 bytes are compared as one number,
+/// which decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sorted {
-    /// The first 16 bytes, padded with zeros. If they are equal, `key` decides.
+    /// The key's first 16 bytes, padded with zeros. If this field is equal in two keys, `key`
+    /// decides their order.
     head: u128,
     pub(super) key: Key,
 }
@@ -29,15 +33,16 @@ impl Sorted {
     }
 }
 
-/// The change of a key.
+/// The latest change to one key of the state, not yet written to disk.
 struct Change {
-    /// `None`: the key was removed.
+    /// The key's new value, or `None` if the key was removed (a tombstone).
     value: Option<Vec<u8>>,
-    /// No layer below has the key, so removing it needs no tombstone.
+    /// Whether the key exists in no older layer of changes and not on disk, so that removing it
+    /// needs no tombstone.
     is_new: bool,
 }
 
-/// The changed keys of one layer.
+/// One in-memory layer of changed keys, which lies over older layers and the table on disk.
 #[derive(Default)]
 pub(super) struct Changes {
     rows: RandomMap<Key, Change>,
@@ -46,14 +51,15 @@ pub(super) struct Changes {
     bytes: usize,
 }
 
-/// What a layer has of a key that is to be removed.
+/// What an in-memory layer of changes holds for a key. This decides whether removing the key needs
+/// a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Known {
-    /// No value.
+    /// The layer has no value for the key.
     Nothing,
-    /// A value. Layers below may have one, too.
+    /// The layer has a value for the key. Older layers or the disk may have one, too.
     Value,
-    /// A value, and no layer below has one.
+    /// The layer has a value for the key, and neither an older layer nor the disk has one.
     New,
 }
 
@@ -74,12 +80,13 @@ impl Changes {
         self.bytes
     }
 
-    /// The change of a key. `Some(None)`: it was removed.
+    /// Returns the key's new value in this layer: `None` if the key is unchanged, and `Some(None)`
+    /// if it was removed.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.rows.get(key).map(|change| change.value.as_deref())
     }
 
-    /// What this layer has of a key.
+    /// Returns whether this layer has a value for a key, and whether the key is new in this layer.
     pub(super) fn known(&self, key: &[u8]) -> Known {
         match self.rows.get(key) {
             None | Some(Change { value: None, .. }) => Known::Nothing,
@@ -88,7 +95,8 @@ impl Changes {
         }
     }
 
-    /// Sets or removes a key. `is_new`: no layer below has the key.
+    /// Records a key's new value, or with `None` its removal. `is_new` says that neither an older
+    /// layer nor the disk has the key.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_new: bool) {
         let length = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len);
         if let Some(old) = self.rows.get_mut(key) {
@@ -108,7 +116,7 @@ impl Changes {
         self.order.insert(sorted);
     }
 
-    /// Drops the change of a key.
+    /// Removes a key from this layer without leaving a tombstone.
     pub(super) fn forget(&mut self, key: &[u8]) {
         if let Some(old) = self.rows.remove(key) {
             self.order.remove(&Sorted::new(key));

@@ -1,33 +1,38 @@
-//! The leader's clock: like the machine's clock, but without its jumps.
+//! The leader's clock: like the system's wall clock, but without its jumps.
 //!
-//! Log entries carry its time, and ages are measured with it: how long data is dirty, until when a
-//! lost request may be applied, until when a job is held. So it never goes back, and ignores
-//! a machine whose clock is an hour ahead for ten seconds. It runs with the machine's monotonic
-//! clock, and adapts to the time of day: if that stays ahead for a minute, the clock jumps to it.
-//! If it is behind, this clock runs at half speed until both agree.
+//! Log entries carry this clock's time, and ages are measured with it: how long data is dirty,
+//! until when a lost request may be applied, until when a job is held. So the clock never goes
+//! back, and ignores a wall clock that is an hour ahead for ten seconds. It runs with the system's
+//! monotonic clock, and adapts to the wall clock: if the wall clock stays ahead for a minute, this
+//! clock jumps forward. If the wall clock is behind, this clock runs at half speed until both
+//! agree.
 
 use ebb_metaplane_protocol::Time;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// If the time of day is ahead by at most this, the clock follows it at once.
+/// If the wall clock is ahead of the leader's clock by at most this many nanoseconds, the leader's
+/// clock follows at once.
 const STEP_NS: i64 = 1_000_000_000;
-/// If the time of day is further ahead, the clock follows it after that has lasted for this time.
+/// If the wall clock is more than [`STEP_NS`] ahead, the leader's clock jumps forward only after
+/// that has lasted for this long.
 const LASTING: Duration = Duration::from_secs(60);
 
-/// The state of this clock. Its caller passes the times.
+/// The state of the leader's clock, which smooths out jumps of the wall clock. It reads no clock
+/// itself; the caller passes the times.
 #[derive(Debug)]
 struct SteadyClock {
-    /// The time that was last returned.
+    /// The time that this clock last returned, in nanoseconds since 1970.
     last: i64,
-    /// The monotonic time at which it was returned, since the start of the process.
+    /// The monotonic time of the last reading, counted from the clock's first use in this process.
     at: Duration,
-    /// Since when the time of day has been far ahead.
+    /// The monotonic time since which the wall clock has been far ahead of this clock, if it is.
     ahead_since: Option<Duration>,
 }
 
 impl SteadyClock {
-    /// Returns the time. `day` is the machine's time of day, in nanoseconds since 1970.
+    /// Advances the clock to the monotonic time `at`, and returns its time. The result and `day`,
+    /// the system's wall-clock time, are in nanoseconds since 1970.
     fn advance(&mut self, day: i64, at: Duration) -> i64 {
         let passed = i64::try_from(at.saturating_sub(self.at).as_nanos()).unwrap_or(i64::MAX);
         self.at = self.at.max(at);
@@ -50,13 +55,13 @@ static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> = LazyLock::new(|| {
     (Instant::now(), Mutex::new(steady))
 });
 
-/// The machine's time of day.
+/// Returns the system's wall-clock time, which may jump.
 pub fn day() -> Time {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// The leader's clock.
+/// Returns the time of the leader's clock, which follows the wall clock but never goes back.
 pub fn now() -> Time {
     let (begun, steady) = &*CLOCK;
     let mut steady = steady.lock().unwrap_or_else(PoisonError::into_inner);

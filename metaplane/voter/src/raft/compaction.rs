@@ -26,23 +26,29 @@ use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Most bytes of log between two snapshots. A restart replays that much in some seconds.
+/// Maximum number of bytes of Raft log between two snapshots. A restart replays that much in some
+/// seconds.
 const LOG_BYTES_MAX: u64 = 2 << 30;
-/// Most entries between two snapshots. The log's index takes some 70 MB of memory for them.
+/// Maximum number of Raft log entries between two snapshots. The log's in-memory index takes some
+/// 70 MB for that many.
 const LOG_ENTRIES_MAX: u64 = 1_000_000;
-/// A leader keeps at most this many intervals of log for a follower.
+/// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the log
+/// between two snapshots.
 pub(crate) const LAG_INTERVALS_MAX: u64 = 2;
-/// Every voter keeps this fraction of the least interval, so that a follower that lags a little
-/// needs no snapshot from a new leader.
+/// After a snapshot, every voter keeps the configured minimum of log between snapshots, divided by
+/// this number. So a follower that lags a little needs no snapshot from a new leader.
 const KEPT_SHARE: u64 = 4;
-/// Longest pause between two rounds. While the log grows, rounds are more frequent.
+/// Maximum pause between two checks whether a snapshot or a purge is due. While the Raft log grows,
+/// checks are more frequent.
 const ROUND_EVERY: Duration = Duration::from_secs(1);
-/// Measuring the state reads all of it. The pause afterwards is this multiple of its duration.
+/// After measuring the state's size, which reads the whole state, the next measurement waits for
+/// this multiple of the time that it took.
 const MEASURE_PAUSE_FACTOR: u32 = 10;
 /// Pause between two checks whether the disk has space for a snapshot.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The bytes of log between two snapshots: `wanted`, but at least `least`.
+/// Returns the number of bytes of Raft log between two snapshots: `wanted`, but at least `least`,
+/// and otherwise at most [`LOG_BYTES_MAX`].
 fn interval(wanted: u64, least: u64) -> u64 {
     wanted.clamp(least, LOG_BYTES_MAX.max(least))
 }
@@ -52,14 +58,15 @@ fn is_due(log: Amount, interval: u64) -> bool {
     log.bytes >= interval || log.entries >= LOG_ENTRIES_MAX
 }
 
-/// Whether a copy of the state file would be smaller by at least `gain` bytes. A new file may be
-/// twice as large as its pages. `last` is the result of the last copy, which may have been larger.
+/// Whether rewriting the state's database file would shrink it by at least `gain` bytes. A new file
+/// may be twice as large as its used pages. `last` is the size after the last rewrite; no rewrite
+/// is tried again until the sizes have changed much since.
 fn is_worth_rewriting(size: StateSize, last: Option<StateSize>, gain: u64) -> bool {
     let has_changed = |last: StateSize| size.pages < last.pages / 2 || size.file > last.file + gain;
     size.file > 2 * size.pages + gain && last.is_none_or(has_changed)
 }
 
-/// The space on a voter's disk.
+/// The free bytes on a voter's disk, and the bytes that should stay free as a reserve.
 #[derive(Clone, Copy, Debug)]
 struct Space {
     free: u64,
@@ -67,8 +74,8 @@ struct Space {
 }
 
 impl Space {
-    /// Whether the disk is low on space. This begins before the leader refuses new names, and ends
-    /// after it allows them again.
+    /// Whether the disk is low on space. The threshold is above the reserve, so that compaction
+    /// frees space before the leader has to refuse new files.
     fn is_low(self) -> bool {
         self.free < self.reserve + self.reserve / 4
     }
@@ -80,11 +87,12 @@ impl Space {
     }
 }
 
-/// Positions in the log. Each is the index of the first entry that isn't included.
+/// How far the last snapshot, the state machine and the followers have come in the Raft log. Each
+/// field is the index of the first entry that isn't covered yet.
 struct Progress {
     snapshot: u64,
     applied: u64,
-    /// The position that all followers are known to have reached. `u64::MAX`: this voter has no
+    /// The first log index that some follower isn't known to have. `u64::MAX` if this voter has no
     /// followers.
     replicated: u64,
 }
@@ -94,12 +102,13 @@ pub(crate) struct Compaction {
     raft: Raft,
     log: LogStore,
     state: StateReader,
-    /// The least bytes of log between two snapshots.
+    /// Minimum number of bytes of Raft log between two snapshots.
     least: u64,
     pace: Pace,
-    /// The position at which the last snapshot was requested.
+    /// The log index up to which entries were applied when the last snapshot was requested.
     requested: u64,
-    /// The last measurement, and the position of the state then.
+    /// The last measurement of the state's size, with the log index up to which entries were
+    /// applied then.
     measured: Option<(u64, StateSize)>,
     measure_at: Instant,
     /// The size of the state after its file was rewritten last.
@@ -107,7 +116,8 @@ pub(crate) struct Compaction {
 }
 
 impl Compaction {
-    /// `least`: the least bytes of log between two snapshots.
+    /// Creates the compaction task. `least` is the minimum number of bytes of Raft log between two
+    /// snapshots.
     pub(crate) fn new(
         raft: Raft,
         log: LogStore,
@@ -119,12 +129,14 @@ impl Compaction {
         Self { raft, log, state, least, pace, requested, measured, measure_at, rewritten }
     }
 
-    /// Runs until the state is closed.
+    /// Builds snapshots and purges the Raft log as they become due, until the state store is
+    /// closed.
     pub(crate) async fn run(mut self) {
         let state = self.state.clone();
         let (mut seen, mut next) = (0, Instant::now());
         loop {
-            // Registered before the check, so that the end isn't missed.
+            // Registers for the notification before checking `is_closed`, so that a close in
+            // between isn't missed.
             let applied = state.applied().notified();
             if state.is_closed() {
                 return;
@@ -145,12 +157,14 @@ impl Compaction {
         }
     }
 
-    /// The bytes of log that every voter keeps.
+    /// Returns how many bytes of the newest Raft log every voter keeps, even if a snapshot covers
+    /// them.
     fn retained_bytes(&self) -> u64 {
         self.least / KEPT_SHARE
     }
 
-    /// The growth of the log that is worth a round, or a purge.
+    /// Returns by how many bytes the Raft log must grow before another check, or another purge, is
+    /// worthwhile.
     fn step(&self) -> u64 {
         self.retained_bytes() / 4
     }
@@ -208,7 +222,8 @@ impl Compaction {
         Ok(())
     }
 
-    /// Purges what the snapshot covers. Keeps up to `lag` bytes of log for followers.
+    /// Purges the Raft log entries that the snapshot covers, but keeps up to `lag` bytes of entries
+    /// that followers still lack.
     async fn purge(&self, at: &Progress, lag: u64) -> io::Result<()> {
         let newest =
             |bytes| self.log.newest(Amount { bytes, entries: LAG_INTERVALS_MAX * LOG_ENTRIES_MAX });
@@ -219,8 +234,9 @@ impl Compaction {
             return Ok(());
         }
         self.raft.trigger().purge_log(until - 1).await.map_err(io::Error::other)?;
-        // This comes after the trigger, so that a stream of appends that it ends doesn't begin
-        // again.
+        // `keep_from` aborts any replication stream that still sends the purged entries. It must
+        // come after the purge is triggered, or Raft would restart that stream from the same
+        // entries.
         self.log.keep_from(until);
         Ok(())
     }

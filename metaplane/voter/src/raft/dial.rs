@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Makes connections.
+/// Opens connections to other voters, over the real network or a simulated one.
 pub trait Dial: Send + Sync {
     /// Connects to host:port, with a timeout.
     fn connect<'a>(
@@ -18,7 +18,7 @@ pub trait Dial: Send + Sync {
     ) -> BoxFuture<'a, Result<Arc<dyn VoterLink>, RpcError>>;
 }
 
-/// A connection.
+/// A connection to another voter.
 pub trait VoterLink: Send + Sync {
     /// Sends a request. Any reply but `Ok`, or none within the timeout, is an error.
     fn call(

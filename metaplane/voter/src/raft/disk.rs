@@ -1,7 +1,8 @@
-//! The files of a voter: on the real machine, or in a simulator that loses power (`crate::sim`).
+//! Abstracts the file system of a voter: the host's real one, or a simulated one that loses power
+//! (`crate::sim`).
 //!
-//! Log, vote, identity, state and snapshots use only [`Disk`]. It promises what POSIX does, and no
-//! more: bytes are stable after [`DiskFile::sync`], names after [`Disk::sync_dir`].
+//! Log, vote, identity, state and snapshots use only [`Disk`]. That trait promises what POSIX does,
+//! and no more: bytes are durable after [`DiskFile::sync`], names after [`Disk::sync_dir`].
 
 use redb::{Database, DatabaseError};
 use std::fmt::Debug;
@@ -18,32 +19,32 @@ use nix::sys::statvfs::statvfs;
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
-    /// For reading.
+    /// Opens the file for reading only.
     Read,
-    /// For reading and writing. The file must exist.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// For reading and writing. The file is created or emptied.
+    /// Creates or truncates the file, and opens it for reading and writing.
     Create,
-    /// For writing whole blocks, which are stable when the write returns (`O_DIRECT | O_DSYNC`).
-    /// `EINVAL` if the file system doesn't support that.
+    /// Opens the file for writing whole blocks, which are durable when the write returns (`O_DIRECT
+    /// | O_DSYNC`). Fails with `EINVAL` if the file system doesn't support that.
     Stable,
 }
 
 /// An open file.
 pub trait DiskFile: Debug + Send + Sync {
-    /// Fills the buffer, or fails.
+    /// Reads exactly enough bytes to fill `into` from the offset `at`, or fails.
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<()>;
-    /// Writes all bytes.
+    /// Writes all of `bytes` at the offset `at`.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
-    /// Makes everything written stable.
+    /// Makes the file's data and metadata durable, like `fsync`.
     fn sync(&self) -> io::Result<()>;
-    /// Makes everything stable that was written over existing bytes.
+    /// Makes durable all data that was written over existing bytes, like `fdatasync`.
     fn sync_data(&self) -> io::Result<()>;
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn bytes(&self) -> io::Result<u64>;
 }
 
-/// A file system.
+/// The file system operations that a voter needs, on a real or a simulated disk.
 pub trait Disk: Debug + Send + Sync {
     /// Opens a file.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
@@ -55,9 +56,9 @@ pub trait Disk: Debug + Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes the names in a directory stable.
+    /// Makes the creation, removal and renaming of files in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Opens or makes a database.
+    /// Opens the redb database at `path`, and creates it if it doesn't exist.
     fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
     /// The free and the total bytes of the disk that has a directory.
     fn space(&self, dir: &Path) -> io::Result<(u64, u64)>;
@@ -69,7 +70,7 @@ pub trait Disk: Debug + Send + Sync {
     }
 }
 
-/// The real machine's file system.
+/// The host's real file system, as opposed to the simulated [`Disk`] of tests.
 #[derive(Debug)]
 pub struct Machine;
 

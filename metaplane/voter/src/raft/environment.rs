@@ -1,5 +1,6 @@
-//! The environment of a voter: disk, network, clock, and the timing of Raft. A server uses the real
-//! machine. The simulator (`crate::sim`) runs whole groups in an environment with faults.
+//! The environment of a voter: disk, network, clock, and the timing of Raft. A server uses the
+//! host's real disk, network and clock. The simulator (`crate::sim`) runs whole Raft groups in an
+//! environment with faults.
 
 use crate::raft::clock;
 use crate::raft::dial::Dial;
@@ -22,14 +23,14 @@ pub struct Pace {
     pub persist_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
     pub log_growth: u64,
-    /// The most log that a leader keeps for a follower, as a multiple of the log between two
-    /// snapshots.
+    /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the
+    /// log between two snapshots.
     pub lag_intervals: u64,
     /// The timeout of a reply to a small message, after which its connection is replaced.
     pub reply_ms: u64,
-    /// The least size of the pieces of large messages.
+    /// Minimum size in bytes of the pieces into which large messages between voters are split.
     pub piece_bytes: usize,
-    /// Bytes of one log file.
+    /// The size in bytes of one segment file of the Raft log.
     pub segment_bytes: u64,
 }
 
@@ -48,7 +49,8 @@ impl Default for Pace {
     }
 }
 
-/// The parts of the environment.
+/// The disk, network, clock and timing that a voter runs with. Tests replace them by simulated
+/// ones.
 #[derive(Clone)]
 pub struct Environment {
     pub disk: Arc<dyn Disk>,
@@ -58,7 +60,8 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// The real machine. Connections authenticate with `identity`.
+    /// Returns the production environment: the host's file system, TCP connections and clock.
+    /// Connections authenticate with `identity`.
     pub fn machine(identity: Identity) -> Self {
         Self {
             disk: Arc::new(Machine),

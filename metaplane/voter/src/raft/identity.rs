@@ -11,14 +11,16 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 
-/// The content of the file.
+/// The content of `voter.json`, which identifies a voter and its data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterIdentity {
     /// The voter's id.
     pub id: u64,
-    /// The directory's name, 32 hexadecimal digits.
+    /// A random name for this data directory, 32 hexadecimal digits. An emptied directory gets a
+    /// new name, by which other voters detect the loss.
     pub store: String,
-    /// Whether the voter has taken part in the group. From then on, its log must exist.
+    /// Whether the voter has voted or acknowledged entries in its Raft group. From then on, its log
+    /// must exist.
     pub joined: bool,
 }
 
@@ -26,8 +28,8 @@ const NAME: &str = "voter.json";
 const TEMPORARY: &str = "voter.tmp";
 
 impl VoterIdentity {
-    /// Reads the identity of a directory, or makes one. `random` becomes the name of a new one.
-    /// Blocks on disk.
+    /// Reads the voter identity from a data directory, or creates and saves a new identity with
+    /// `id` and the directory name `random`. Does blocking disk I/O.
     pub fn open(disk: &dyn Disk, dir: &Path, id: u64, random: u128) -> io::Result<Self> {
         match disk::read(disk, &dir.join(NAME)) {
             Ok(json) => serde_json::from_slice(&json).map_err(io::Error::other),

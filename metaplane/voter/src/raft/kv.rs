@@ -1,7 +1,8 @@
-//! Implements the namespace's key-value traits on the layers of the state.
+//! Implements the namespace's key-value traits on the in-memory layers of changes and the redb
+//! table under them.
 //!
-//! Those traits can't return errors. So the first error of the table is kept, and all later reads
-//! return nothing. The owner must call [`Reader::check`] or [`Writer::finish`] before it uses or
+//! Those traits can't return errors. So the table's first error is kept, and the failed read
+//! returns nothing. The owner must call [`Reader::check`] or [`Writer::finish`] before it uses or
 //! sends any result.
 
 use super::layers::{Layers, Pair};
@@ -16,10 +17,11 @@ use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The table under the layers, as of one transaction.
+/// The redb table on disk, as of one read transaction. The in-memory layers of changes lie over
+/// this table.
 pub(super) type Base = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// Keeps the first error of the table.
+/// Remembers the first storage error, for callers whose trait methods can't return errors.
 #[derive(Default)]
 struct FirstError(RefCell<Option<io::Error>>);
 
@@ -39,7 +41,8 @@ impl FirstError {
 pub struct Reader<'s> {
     layers: Box<dyn Deref<Target = Layers> + 's>,
     error: FirstError,
-    /// The inodes that were read. They are recorded only while some change waits for recalls.
+    /// The inodes that were read through this view. They are recorded only while some change to
+    /// cached metadata has unconfirmed recalls.
     seen: Option<RefCell<Vec<InodeId>>>,
 }
 
@@ -65,17 +68,18 @@ impl<'s> Reader<'s> {
         }
     }
 
-    /// Returns the first error of the store. After one, the results are invalid.
+    /// Returns the first storage error that a read through this view met. After an error, the
+    /// results of the reads are invalid.
     pub fn check(&self) -> io::Result<()> {
         self.error.take()
     }
 }
 
-/// A frozen state, for scans of the whole state while commands continue. While it exists, the
-/// database can't reuse old pages, so its file grows with each change.
+/// A point-in-time view of the state, for scans of the whole state while commands continue. While
+/// the view exists, the database can't reuse old pages, so its file grows with each change.
 pub struct FrozenState {
     layers: Layers,
-    /// The file isn't rewritten while this exists.
+    /// A reference count that keeps the database file from being rewritten while this view exists.
     _reader: Arc<()>,
 }
 
@@ -114,14 +118,16 @@ impl Footprint {
     }
 }
 
-/// The state while a batch of entries is applied.
+/// Write access to the state while a batch of Raft entries is applied.
 pub(super) struct Writer<'s> {
     layers: &'s mut Layers,
     error: FirstError,
     leases: &'s SharedLeases,
-    /// The inodes of the current command. They are recorded only if some client has a lease.
+    /// The inodes that the current command has read and written. They are recorded only if some
+    /// client has a lease.
     footprint: Option<Footprint>,
-    /// The session and number of each command of the entry, if a client sent it.
+    /// For each command of the Raft entry, the session and sequence number of its request, if a
+    /// client sent the command.
     senders: Vec<Option<(SessionId, Sequence)>>,
     waits: Vec<Waits>,
 }
@@ -140,7 +146,8 @@ impl<'s> Writer<'s> {
         Self { layers, error: FirstError::default(), leases, footprint, senders, waits }
     }
 
-    /// Applies an entry. Returns the replies and the changes that each one waits for (empty: none).
+    /// Applies a Raft entry. Returns each command's reply, and for each reply the changes whose
+    /// recalls it must wait for. The second list is empty if no client has a lease.
     pub(super) fn apply(&mut self, entry: &LogEntry) -> (Vec<CommandReply>, Vec<Waits>) {
         if self.footprint.is_some() {
             self.senders = entry.commands.iter().map(sender).collect();
@@ -149,7 +156,8 @@ impl<'s> Writer<'s> {
         (replies, std::mem::take(&mut self.waits))
     }
 
-    /// Returns the first error. After one, the changes must not be used.
+    /// Returns the first storage error that occurred while entries were applied. After an error,
+    /// the changed state must not be used.
     pub(super) fn finish(self) -> io::Result<()> {
         self.error.take()
     }
@@ -171,7 +179,8 @@ impl KvRead for Writer<'_> {
 }
 
 impl Writer<'_> {
-    /// Records that a row is about to be set.
+    /// Adds the inode of a row that is about to be written to the current command's changed inodes,
+    /// so that clients' leases on the inode are recalled.
     fn record_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
         let Some(footprint) = &mut self.footprint else { return };
         let Some(inode) = footprint::inode_of(key) else { return };

@@ -1,8 +1,9 @@
-//! Recent changes in memory on top of an ordered table on disk.
+//! Keeps the state's recent changes in memory, in layers on top of an ordered table on disk.
 //!
 //! A change costs a map insert instead of a transaction. Many changes go to the table together
-//! (`state.rs`), while newer ones gather in another layer. Reads go through the layers, from the
-//! newest down to the table. A removed key is kept as a tombstone until the table has dropped it.
+//! (`state.rs`), while newer changes gather in another layer. Reads go through the layers, from the
+//! newest down to the table. A removed key is kept as a tombstone until the table has dropped the
+//! key.
 
 use super::changes::{Changes, Key, Known, Sorted};
 use super::kv::Base;
@@ -12,24 +13,25 @@ use redb::StorageError;
 use std::collections::btree_set;
 use std::sync::Arc;
 
-/// Key and value.
+/// A key of the state's key-value store, and its value.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
 
-/// The layers, newest first.
+/// The state's key-value store: two in-memory layers of changes over the table on disk. The fields
+/// are ordered from newest to oldest.
 #[derive(Default)]
 pub(super) struct Layers {
     recent: Changes,
-    /// Bytes of all changes in this layer, including replaced ones: a replay of the log would
-    /// repeat them.
+    /// The bytes of all changes made to the `recent` layer, including those that were overwritten
+    /// since. A replay of the Raft log after a crash would repeat all of them.
     changed_bytes: usize,
-    /// The changes that are being written to the table.
+    /// The older layer of changes, which is being written to the table on disk.
     frozen: Option<Arc<Changes>>,
-    /// `None` when closed.
+    /// The table on disk. `None` after the store is closed.
     table: Option<Table>,
     skips: Skips,
 }
 
-/// The table, with a cache of its rows.
+/// The redb table on disk, with a cache of its frequently read rows.
 struct Table {
     base: Base,
     rows: Rows,
@@ -41,9 +43,9 @@ impl Table {
     }
 }
 
-/// The changes in a range, in the direction of a scan.
+/// An iterator over one layer's changed keys in a key range, forwards or backwards.
 struct Cursor<'a> {
-    /// `None`: the range has no changes.
+    /// The layer, and its remaining keys in the range. `None` if the layer doesn't exist.
     changes: Option<(&'a Changes, btree_set::Range<'a, Sorted>)>,
     reverse: bool,
     head: Option<&'a Key>,
@@ -65,7 +67,7 @@ impl<'a> Cursor<'a> {
         self.head = self.changes.as_mut().and_then(next);
     }
 
-    /// Steps past `key` if it is next, and returns its change.
+    /// If `key` is the cursor's next key, advances past it and returns the key's change.
     fn take(&mut self, key: &[u8]) -> Option<Option<&'a [u8]>> {
         let head = self.head.filter(|head| head.as_slice() == key)?;
         let change = self.changes.as_ref().and_then(|(changes, _)| changes.get(head));
@@ -84,22 +86,24 @@ impl Layers {
         self.table.is_some()
     }
 
-    /// Bytes of the recent changes: without replaced ones, and with them.
+    /// Returns two sizes in bytes of the newest layer of changes: what it holds now, and all that
+    /// was written to it, including overwritten values.
     pub(super) fn recent_bytes(&self) -> (usize, usize) {
         (self.recent.bytes(), self.changed_bytes)
     }
 
-    /// Sets a key.
+    /// Sets the value of a key, in the newest in-memory layer.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
         self.changed(key, value.len());
         self.recent.set(key, Some(value), false);
     }
 
-    /// Sets a key that doesn't exist.
+    /// Sets the value of a key that the caller knows not to exist.
     pub(super) fn put_new(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(matches!(self.get(key), Ok(None) | Err(_)), "there is {key:?} already");
         self.changed(key, value.len());
-        // If the key was removed since the last transaction, a layer below still has it.
+        // Passing `is_new` is safe even if the key was removed only recently and the disk still has
+        // it: `set` then keeps the flag of the key's tombstone.
         self.recent.set(key, Some(value), true);
     }
 
@@ -124,7 +128,8 @@ impl Layers {
         Ok(())
     }
 
-    /// Freezes the recent layer and begins a new one. The last frozen one must have been replaced.
+    /// Makes the newest layer of changes immutable, so that it can be written to disk, and starts
+    /// an empty layer. The previously frozen layer must already be on disk ([`Self::replace`]).
     pub(super) fn freeze(&mut self) -> Arc<Changes> {
         self.changed_bytes = 0;
         let next = Changes::with_capacity(self.recent.len());
@@ -133,7 +138,8 @@ impl Layers {
         frozen
     }
 
-    /// Replaces the table by the one that includes the frozen changes.
+    /// Switches to a new version of the table on disk, which includes the frozen layer's changes,
+    /// and drops that layer.
     pub(super) fn replace(&mut self, base: Base) {
         self.table = Some(Table { base, rows: Rows::default() });
         self.frozen = None;
@@ -146,7 +152,8 @@ impl Layers {
         }
     }
 
-    /// The value in the layers under the recent one.
+    /// Returns a key's value from the frozen layer or from the table on disk, ignoring the newest
+    /// layer.
     fn get_below(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         match (self.frozen.as_ref().and_then(|f| f.get(key)), &self.table) {
             (Some(change), _) => Ok(change.map(<[u8]>::to_vec)),
@@ -184,7 +191,8 @@ impl Layers {
                 }
                 break;
             };
-            // Every layer steps past the key. The newest one that has it decides.
+            // Advances every layer that has this key. The value comes from the newest of those
+            // layers.
             let (newest, second) = (newer.take(first), older.take(first));
             let in_table = stored.as_ref().is_some_and(|(k, _)| k.value() == first);
             let value = match newest.or(second) {

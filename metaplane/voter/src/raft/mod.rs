@@ -42,7 +42,8 @@ use openraft::raft::responder::Responder;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use std::sync::Arc;
 
-/// The data of one log entry. Decoded and encoded once, shared by log, cache and state machine.
+/// The commands of one Raft log entry, in decoded and in encoded form. The log, its cache and the
+/// state machine share both, so an entry is converted only once.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
     entry: Arc<LogEntry>,
@@ -64,7 +65,7 @@ impl Proposal {
     pub fn entry(&self) -> &LogEntry {
         &self.entry
     }
-    /// Their bytes, as in the log.
+    /// Returns the entry's encoded commands, as they are stored in the Raft log.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
@@ -94,9 +95,10 @@ impl<'de> Deserialize<'de> for Proposal {
 /// openraft itself makes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Applied {
-    /// The replies.
+    /// The state machine's reply to each command of the entry, in order.
     pub replies: Vec<CommandReply>,
-    /// The changes that each reply waits for. Empty: no reply waits. Not replicated.
+    /// For each reply, the changes whose lease recalls the reply must wait for. Empty if no reply
+    /// waits. This field is local to the leader and isn't serialized.
     pub waits: Vec<crate::leases::Waits>,
 }
 
@@ -116,10 +118,10 @@ impl<'de> Deserialize<'de> for Applied {
     }
 }
 
-/// The address and directory of a voter. The membership in the log has one for each.
+/// The network address and data directory name of a voter, as recorded in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterNode {
-    /// host:port
+    /// The host:port at which the voter is reached.
     pub addr: String,
     /// The directory's random name ([`identity`]). A voter that lost its directory has lost its
     /// votes and acknowledged entries, so it must not count as the same voter. Empty: an earlier
@@ -138,7 +140,8 @@ impl std::fmt::Display for VoterNode {
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig {}
 
-// Written out, because openraft's macro for the defaults allows no custom responder.
+// All types are listed by hand, because openraft's macro for the defaults allows no custom
+// responder.
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Proposal;
     type R = Applied;
@@ -160,13 +163,14 @@ impl openraft::RaftTypeConfig for TypeConfig {
         T: openraft::OptionalSend + 'static;
     #[cfg(not(test))]
     type AsyncRuntime = openraft::impls::TokioRuntime;
-    // The same runtime with seeded randomness, so that a simulated run can be replayed.
+    // Tests use Tokio with seeded randomness, so that a simulated run can be replayed.
     #[cfg(test)]
     type AsyncRuntime = crate::sim::runtime::Seeded;
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// Raft calls this with an entry's outcome, on the task that applied it. Saves a channel.
+/// A closure that Raft calls with an entry's outcome, on the task that applied the entry. This is
+/// cheaper than sending the outcome through a channel.
 pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
@@ -179,13 +183,13 @@ impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 /// An entry of the log.
 pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
-/// A vote.
+/// A Raft vote: a term, the candidate, and whether a majority has granted the vote.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
-/// A leader, as in log ids.
+/// The term and voter id that identify a leader in a log id.
 pub type LeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
 /// The voters, and the log position of that membership.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
-/// The voters.
+/// The voters and learners of a Raft group, with their addresses.
 pub type Membership = openraft::Membership<u64, VoterNode>;
 /// The log position and membership of a snapshot.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;

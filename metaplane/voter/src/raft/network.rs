@@ -1,4 +1,4 @@
-//! Raft messages between voters, in the cluster's own frames (opcode `Raft`, role `Meta`).
+//! Sends Raft messages between voters, in the cluster's own frames (opcode `Raft`, role `Meta`).
 //!
 //! A single voter uses nothing of this. Heartbeats and votes share one *control* connection to each
 //! voter, which outlives their short timeouts. Entries and snapshots have connections of their own,
@@ -35,12 +35,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The time that a voter has to write a piece of a snapshot, beyond the timeout of any piece.
+/// The extra timeout for each piece of a snapshot, which allows the receiving voter to write the
+/// piece to disk.
 const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(10);
-/// The reply to the last piece comes after the installation. For that, the timeout grows by a
-/// second per this many bytes.
+/// The assumed speed, in bytes per second, at which a voter installs a snapshot. The timeout of a
+/// snapshot's last piece grows accordingly, because its reply comes only after the installation.
 const INSTALL_BYTES_PER_S: u64 = 8 << 20;
-/// The timeout to connect and greet, for calls that don't come from Raft.
+/// The timeout for connecting to a voter and for asking its identity, in calls that don't come from
+/// Raft.
 const GREET_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RaftRpcError = RPCError<TypeConfig>;
@@ -70,9 +72,9 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 /// A connection to a voter of the membership.
 struct VoterConnection {
     line: Arc<dyn VoterLink>,
-    /// The time that the greeting took.
+    /// The round-trip time, as measured by the first message on this connection.
     round_trip: Duration,
-    /// The time of the last reply.
+    /// When the last reply arrived on this connection.
     heard: Mutex<Instant>,
 }
 
@@ -98,7 +100,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// `own` is the identity in the greetings.
+    /// Creates the connector. `own` is the identity that this voter presents to other voters.
     pub fn new(dial: Arc<dyn Dial>, own: VoterIdentity) -> Self {
         Self { dial, own }
     }
@@ -119,8 +121,9 @@ impl Network {
         serde_json::from_slice(&reply.body).map_err(|e| e.to_string())
     }
 
-    /// Connects, and checks that the voter is the one in the membership. `timeout` is that of one
-    /// reply. The handshake has several round trips, and gets twice as long.
+    /// Connects to a voter, and checks that its id and data directory match the membership.
+    /// `timeout` applies to one reply. The handshake has several round trips, and gets twice as
+    /// long.
     async fn connect(
         self,
         target: u64,
@@ -145,14 +148,15 @@ impl Network {
     }
 }
 
-/// The control connection to a voter, which may still be connecting.
+/// The connection to a voter for heartbeats and votes. It may still be connecting.
 struct ControlConnection {
     node: VoterNode,
     connection: Shared<BoxFuture<'static, Result<Arc<VoterConnection>, RaftRpcError>>>,
 }
 
 impl ControlConnection {
-    /// A connection without a reply for `timeout` may be dead, so it is replaced.
+    /// Whether the connection can still be used. A connection without a reply for `timeout` may be
+    /// dead, and must be replaced.
     fn is_usable(&self, timeout: Duration) -> bool {
         match self.connection.peek() {
             None => true,
@@ -162,7 +166,8 @@ impl ControlConnection {
     }
 }
 
-/// The connections of one Raft node.
+/// Creates openraft's clients for the other voters, and holds the connections that those clients
+/// share.
 #[derive(Clone)]
 pub(crate) struct Peers {
     network: Network,
@@ -216,14 +221,15 @@ pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
     }
 }
 
-/// The connection for entries, or for a snapshot.
+/// A connection to a voter for large messages: log entries or a snapshot.
 struct BulkConnection {
     connection: Arc<VoterConnection>,
     size: PieceSize,
 }
 
 impl BulkConnection {
-    /// Sends one piece. Its timeout is `time`, plus an allowance for its bytes.
+    /// Sends one piece of a large message. The timeout is `time`, plus an allowance for the piece's
+    /// bytes.
     async fn call(
         &mut self,
         body: Vec<u8>,
@@ -260,14 +266,15 @@ struct SnapshotProgress {
     bytes: u64,
 }
 
-/// Sends the messages of one task of Raft to one voter.
+/// The client with which one of openraft's tasks sends messages to one voter.
 pub(crate) struct Peer {
     target: u64,
     node: VoterNode,
     peers: Peers,
     is_for_heartbeats: bool,
     bulk: Option<BulkConnection>,
-    /// After a broken connection, the same snapshot continues from here.
+    /// How much of a snapshot the voter had confirmed when the connection broke. The next attempt
+    /// to send the same snapshot continues from there.
     snapshot: Option<SnapshotProgress>,
 }
 
@@ -299,7 +306,8 @@ impl Peer {
         let mut call = Box::pin(async move {
             connection.await?.call(body, Bytes::new(), timeout).await.map_err(|e| refused(&e))
         });
-        // Raft drops this future at the hard limit.
+        // Times out slightly before openraft's hard limit, at which openraft would drop this
+        // future, so that the call can still be handed to a spawned task.
         match tokio::time::timeout(option.hard_ttl() * 15 / 16, &mut call).await {
             Ok(reply) => parse(&reply?),
             Err(late) => {
@@ -349,7 +357,8 @@ impl Peer {
             }
             let reply = bulk.call(wire::encode(&message, &[]), piece.map_err(failed)?, time).await;
             let reply = reply.map_err(|e| {
-                // A voter that refuses a piece has lost the earlier ones.
+                // The progress is kept after a network error, but not after a refusal: a voter that
+                // refuses a piece has lost the earlier pieces.
                 if !matches!(e, RpcError::Status { .. }) {
                     self.snapshot = Some(SnapshotProgress { meta: meta.clone(), bytes: offset });
                 }
@@ -376,8 +385,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             return self.control(wire::encode_append(&rpc), &option).await;
         }
         let Some(first) = rpc.entries.first() else { return self.send_append(&rpc).await };
-        // Raft purges no entry that a stream of appends still uses. After this error it purges, and
-        // sends a snapshot (R145).
+        // Fails the call as soon as its entries are to be purged, because Raft purges no entry that
+        // a replication stream still uses. After the error Raft purges, and sends a snapshot
+        // instead (R145).
         let log = self.peers.log.clone();
         tokio::select! {
             biased;

@@ -1,22 +1,27 @@
-//! Large messages between voters travel in pieces, one at a time (PROTOCOL R144). No I/O.
+//! Splits large messages between voters into pieces, which travel one at a time (PROTOCOL R144). No
+//! I/O.
 //!
-//! Heartbeats have a connection of their own, but they share the link. They wait in its queue for
-//! all bytes that were sent before them. So [`PieceSize`] keeps a piece as small as the link
-//! carries in [`QUEUE_TIME`]. [`Assembly`] joins the pieces of an append.
+//! Heartbeats have a connection of their own, but they share the network link, and wait in its
+//! queue behind all bytes that were sent earlier. So [`PieceSize`] keeps a piece as small as the
+//! link carries in [`QUEUE_TIME`]. [`Assembly`] joins the pieces of an append.
 
 use super::wire::Piece;
 use ebb_dataplane_protocol::crc32c;
 use std::time::Duration;
 
-/// The least size of a piece, and the size of a connection's first one.
+/// Minimum size in bytes of a piece of a large Raft message. A connection's first piece has this
+/// size.
 pub(crate) const PIECE_BYTES_MIN: usize = 64 << 10;
-/// A piece grows to at most this multiple of the least size. A link may become slow at any time.
+/// Maximum size of a message piece, as a multiple of the minimum size. The limit is low, because a
+/// fast link may become slow at any time.
 const GROWTH_MAX: usize = 8;
-/// The time that a piece should take, beyond a round trip.
+/// The target for how long sending one message piece takes, beyond a round trip. Heartbeats may be
+/// delayed by this much.
 const QUEUE_TIME: Duration = Duration::from_millis(60);
-/// The timeout of a piece grows by a second for each this many bytes.
+/// The lowest link speed, in bytes per second, that the timeout of a message piece allows for.
 const BYTES_PER_S_MIN: u64 = 256 << 10;
-/// Most bytes of a message in pieces. Its last entry may be larger than a frame.
+/// Maximum size in bytes of a Raft message that is sent in pieces. The limit is generous, because
+/// the message's last entry may be larger than an RPC frame.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// The extra time that a timeout allows for sending this many bytes.
@@ -24,12 +29,13 @@ pub(super) fn travel_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / BYTES_PER_S_MIN)
 }
 
-/// The size of the next piece on one connection.
+/// Adapts the size of message pieces to the measured speed of one connection.
 #[derive(Debug)]
 pub(super) struct PieceSize {
     bytes: usize,
     bytes_min: usize,
-    /// The shortest call so far.
+    /// The duration of the shortest call so far, which serves as the estimate of the round-trip
+    /// time.
     round_trip: Duration,
 }
 
@@ -42,7 +48,8 @@ impl PieceSize {
         self.bytes
     }
 
-    /// Records how long a call with `sent` bytes took. A small call shows only the round trip.
+    /// Records how long a call with `sent` bytes took, and adapts the piece size. A small call only
+    /// updates the estimate of the round-trip time.
     pub(super) fn record(&mut self, sent: usize, took: Duration) {
         self.round_trip = self.round_trip.min(took);
         if sent * 2 < self.bytes {
@@ -55,8 +62,8 @@ impl PieceSize {
     }
 }
 
-/// Collects the pieces of one message. Only a leader sends pieces, so a voter needs only one of
-/// these.
+/// Reassembles a large Raft message from its pieces. Only a leader sends pieces, so a voter
+/// reassembles one message at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Assembly {
     crc: u32,

@@ -26,56 +26,60 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Most commands of one entry.
+/// Maximum number of commands that are batched into one Raft log entry.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// Most bytes of an entry with several commands.
+/// Maximum size in bytes of a Raft log entry that batches several commands.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Most commands in the queue. Further callers wait (I9).
+/// Maximum number of commands that are queued to be proposed. Further callers wait (I9).
 const QUEUE_MAX: usize = 8192;
-/// Most entries in flight.
+/// Maximum number of Raft log entries that are proposed and not yet applied.
 const ENTRIES_IN_FLIGHT_MAX: usize = 4;
-/// A client's command with more bytes than this is *large*.
+/// Maximum size in bytes of a small command. A client's command with more bytes is *large*, and
+/// subject to the byte limits below.
 const SMALL_BYTES_MAX: usize = 4 << 10;
-/// Most bytes of large commands that are queued or in flight. Further ones wait.
+/// Maximum total bytes of large commands that are queued or in flight. Further large commands wait.
 const LARGE_BYTES_MAX: usize = 2 << 20;
-/// Most bytes of large commands, including those that wait. Further ones are refused (I9). Even a
-/// slow link commits this much before the clients time out and send their commands again.
+/// Maximum total bytes of large commands, including those that wait for the queue. Further large
+/// commands are refused (I9). Even a slow link commits this much before the clients time out and
+/// send their commands again.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Another node leads, or none yet. With the leader's address, if known.
+    /// This voter isn't the leader. The value is the leader's address, if it is known.
     #[error("this metadata node does not lead")]
     NotLeader(Option<String>),
     /// The node is stopping, or its storage failed.
     #[error("this metadata node has stopped: {0}")]
     Stopped(String),
-    /// Too many large commands wait. This one is not in the log.
+    /// Too many large commands are waiting, so this command was refused and is not in the log.
     #[error("the metadata log is busy with large changes")]
     Busy,
 }
 
-/// Returns the time for entries.
+/// A function that returns the timestamp for a new Raft log entry.
 pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
 
-/// A command's reply, and the changes whose recalls must end before the caller passes the reply on.
-/// `Err` returns the command, which is not in the log: this node leads, but no majority has replied
-/// lately.
+/// The outcome of a proposal. `Ok` has the command's reply, and the changes whose lease recalls
+/// must end before the caller passes the reply on. `Err` gives the command back, which is not in
+/// the log: this voter leads, but no majority has replied lately.
 pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
 
 /// The channel for a command's reply.
 struct ReplyChannel {
     caller: oneshot::Sender<Result<Outcome, ProposeError>>,
-    /// The bytes of a large command count until its outcome, even if the caller is gone.
+    /// Keeps a large command's bytes counted against the limits until the command has an outcome,
+    /// even if the caller is gone.
     _bytes: Option<Admitted>,
 }
 
-/// A large command's share of the limits in bytes. A listing has no `ByteCount`, so it is never
-/// refused.
+/// The guards that count a large command against the byte limits. A command with an S3 listing has
+/// no `ByteCount`, so it is never refused.
 type Admitted = (Option<ByteCount>, OwnedSemaphorePermit);
 
-/// The bytes of a large command. They are part of a total until this is dropped.
+/// A guard that keeps a large command's bytes in the total of waiting bytes until the guard is
+/// dropped.
 struct ByteCount {
     total: Arc<AtomicUsize>,
     bytes: usize,
@@ -88,7 +92,8 @@ impl Drop for ByteCount {
 }
 
 impl ReplyChannel {
-    /// If the caller is gone, it will repeat the command with the same sequence.
+    /// Sends the outcome to the caller. It is fine if the caller is gone: a client repeats its
+    /// request with the same sequence number.
     fn send(self, outcome: Result<Outcome, ProposeError>) {
         drop(self.caller.send(outcome));
     }
@@ -99,7 +104,8 @@ pub fn is_large(command: &Command) -> bool {
     client_bytes(command) > SMALL_BYTES_MAX
 }
 
-/// The bytes of a command whose size clients decide: files, listings, trees that change shards.
+/// Returns the size in bytes of a command whose size depends on clients: file data, S3 listings,
+/// and subtrees that move between metadata shards. Other commands count as 0.
 fn client_bytes(command: &Command) -> usize {
     match command {
         Command::Client { op: Op::Batch(batch), .. } => {
@@ -128,17 +134,19 @@ struct EntrySender {
 pub struct Proposer {
     sender: EntrySender,
     queue: mpsc::Sender<(Command, ReplyChannel)>,
-    /// The bytes of all large commands.
+    /// The total bytes of all large commands that are waiting, queued or in flight.
     waiting_bytes: Arc<AtomicUsize>,
-    /// What is left of [`LARGE_BYTES_MAX`].
+    /// One permit for each byte of [`LARGE_BYTES_MAX`] that no queued or in-flight large command
+    /// uses.
     large_bytes: Arc<Semaphore>,
-    /// A second such budget for listings of the bucket, which must not wait behind all clients'
-    /// files.
+    /// A separate byte budget like `large_bytes` for commands with S3 listings, so that listings
+    /// don't wait behind all clients' files.
     listing_bytes: Arc<Semaphore>,
 }
 
 impl Proposer {
-    /// Starts the task that makes entries of waiting commands. `gate` is that of this voter's log.
+    /// Starts the task that batches queued commands into Raft log entries. `gate` must be the write
+    /// gate of this voter's log.
     pub fn start(raft: Raft, clock: Clock, gate: WriteGate) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
@@ -149,7 +157,8 @@ impl Proposer {
         Self { sender, queue, waiting_bytes: Arc::default(), large_bytes, listing_bytes }
     }
 
-    /// Waits until a large command may join the queue. `None`: too many wait.
+    /// Waits until the byte limits let a large command join the queue. Returns `None` if too many
+    /// bytes of large commands are already waiting.
     async fn admit(&self, command: &Command, bytes: usize) -> Option<Admitted> {
         let permits = bytes.min(LARGE_BYTES_MAX) as u32;
         if matches!(command, Command::Ingest { .. }) {
@@ -160,8 +169,8 @@ impl Proposer {
         }
         let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         let counted = ByteCount { total: Arc::clone(&self.waiting_bytes), bytes };
-        // The command's own size isn't counted here. Otherwise smaller commands could keep it out
-        // for ever.
+        // The limit is compared with the total before this command. If the command's own size
+        // counted, a stream of smaller commands could keep a big one out for ever.
         if before >= WAITING_BYTES_MAX {
             return None;
         }
@@ -202,7 +211,8 @@ impl EntrySender {
             let first =
                 if carried_over.is_some() { carried_over.take() } else { waiting.recv().await };
             let Some(first) = first else { return };
-            // While this waits, more commands gather for the entry.
+            // Waits until another entry may be in flight. Meanwhile more commands gather in the
+            // queue, and join this entry.
             let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else { return };
             let gate = self.gate.take().await;
             let mut commands = Vec::with_capacity(1);
@@ -224,8 +234,8 @@ impl EntrySender {
         }
     }
 
-    /// Sends one entry to Raft. The callers get their replies when it is applied. If Raft drops it
-    /// without an outcome, their channels close.
+    /// Proposes commands to Raft as one log entry. The callers get their replies when the entry is
+    /// applied. If Raft drops the entry without an outcome, the callers' channels close.
     async fn send(&self, slot: Slot, commands: Vec<Command>, answers: Vec<ReplyChannel>) {
         let proposal = Proposal::new(LogEntry { now: (self.clock)(), commands });
         let sent = proposal.clone();
@@ -276,7 +286,8 @@ fn refusal(e: &ClientWriteError<TypeConfig>) -> ProposeError {
     }
 }
 
-/// Confirms reads, with one round for all that wait together.
+/// Confirms this voter's leadership for linearizable reads (Raft's ReadIndex). One round of
+/// heartbeats serves all reads that wait together.
 ///
 /// A sole voter needs no round of messages: no other node can lead or commit, and it has applied
 /// what it acknowledged. One round shows that it leads and has applied what it committed before its
@@ -293,11 +304,11 @@ struct ReadInner {
     proof: LinearizerOption,
     /// Raft's role and membership, as it last published them.
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
-    /// Number of rounds that have begun.
+    /// The number of leadership confirmation rounds that have begun.
     begun: AtomicU64,
-    /// Number of the last completed round.
+    /// The number of the last completed confirmation round. The mutex lets one round run at a time.
     round: Mutex<u64>,
-    /// The term of the last completed round.
+    /// The Raft term in which the last round confirmed this voter's leadership.
     confirmed_term: AtomicU64,
 }
 
@@ -334,13 +345,15 @@ impl ReadIndex {
         (metrics.state == ServerState::Leader && alone).then_some(metrics.vote.leader_id.term)
     }
 
-    /// Returns when everything that was committed before the call is applied here, and this node
-    /// has led meanwhile. One round serves all callers that came before it began.
+    /// Waits until a linearizable read is safe: this voter's leadership is confirmed, and
+    /// everything committed before the call is applied here. One confirmation round serves all
+    /// callers that arrived before the round began.
     pub async fn confirm(&self) -> Result<(), ProposeError> {
         if self.is_confirmed() { Ok(()) } else { Box::pin(self.confirm_by_round()).await }
     }
 
-    /// Whether no round is needed.
+    /// Whether a read can skip the confirmation round: this is the sole voter, and a round has
+    /// already succeeded in this term.
     fn is_confirmed(&self) -> bool {
         let sole = self.sole_leader_of();
         sole.is_some_and(|t| t == self.inner.confirmed_term.load(Ordering::Acquire))

@@ -1,30 +1,30 @@
-//! A cache of the table's rows that are read often: counters, the map, sessions, directories, and
-//! names that don't exist.
+//! Caches the rows of the state's table on disk that are read often: counters, the cluster map,
+//! sessions, directories, and names that don't exist.
 //!
-//! A read of the table walks down its pages, and each create reads the same dozen rows. A row is
+//! A read of the table descends its B-tree, and each create reads the same dozen rows. A row is
 //! cached from its second read on. So reading many files once doesn't push out the rows that every
-//! command needs. The cache belongs to one state of the table and is dropped with it.
+//! command needs. The cache belongs to one version of the table, and is dropped with that version.
 
 use ebb_dataplane_protocol::hash::RandomMap;
 use std::hash::BuildHasher;
 use std::sync::{Mutex, PoisonError};
 
-/// Most bytes of keys and values. When there are more, the cache is cleared.
+/// Maximum size in bytes of the row cache. A full cache is cleared.
 const BYTES_MAX: usize = 4 << 20;
-/// The number of fingerprints that remember which rows were read once.
+/// The number of slots for key fingerprints, with which the cache detects a row's second read.
 const FINGERPRINTS: usize = 1 << 13;
-/// Memory of a row besides its bytes, approximately.
+/// The approximate memory overhead in bytes of one cached row, besides its key and value.
 const ROW_BYTES: usize = 96;
 
 struct Inner {
-    /// `None`: the table has no such row.
+    /// The cached rows by key. A value of `None` records that the table has no such row.
     rows: RandomMap<Box<[u8]>, Option<Box<[u8]>>>,
     bytes: usize,
     /// For each hash bucket, the fingerprint of the last uncached row that hashed to it.
     fingerprints: Vec<u32>,
 }
 
-/// The cache.
+/// A cache of the frequently read rows of the state's table on disk.
 pub(super) struct Rows(Mutex<Inner>);
 
 impl Default for Rows {

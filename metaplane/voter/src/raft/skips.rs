@@ -1,38 +1,40 @@
 //! Remembers ranges of removed keys, so that scans skip them.
 //!
-//! Queues (dirty inodes, notices, keys with work) are emptied from the front. Until the table has
-//! dropped the removed keys, every read of the next entry would step over all their tombstones.
-//! After one such scan, the range without a live key is remembered. Setting a key in the range
-//! shortens it.
+//! The state's queues (dirty inodes, instructions to data nodes, S3 keys to delete) are emptied
+//! from the front. Until the table on disk has dropped the removed keys, every read of the next
+//! entry would step over all their tombstones. After one such scan, the range without a live key is
+//! remembered. Setting a key in that range shortens the range.
 
 use std::sync::{Mutex, PoisonError};
 
-/// Most ranges remembered. There are only a few queues.
+/// Maximum number of ranges of removed keys that are remembered. One range for each queue in the
+/// state is enough, and there are few queues.
 const SKIPS_MAX: usize = 16;
-/// Shorter ranges aren't worth remembering.
+/// Minimum number of tombstones that a scan must step over before their key range is remembered.
 const DEAD_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
-/// No key `k` with `start <= k < first` is live.
+/// A range of keys that holds only tombstones: no key `k` with `start <= k < first` exists.
 struct Skip {
     start: Vec<u8>,
     first: Vec<u8>,
 }
 
-/// The remembered ranges.
+/// The key ranges that are known to hold only tombstones, which scans can skip.
 #[derive(Default)]
 pub(super) struct Skips(Mutex<Vec<Skip>>);
 
 impl Skips {
-    /// The key at which a scan from `start` may begin instead.
+    /// If `start` lies in a range of removed keys, returns the end of that range, where a scan may
+    /// begin instead.
     pub(super) fn skip_to(&self, start: &[u8]) -> Option<Vec<u8>> {
         let skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let over = |s: &&Skip| s.start.as_slice() <= start && start < s.first.as_slice();
         skips.iter().find(over).map(|s| s.first.clone())
     }
 
-    /// Records that a scan from `start` found `dead` removed keys before `first`, which is the
-    /// first live key or the scan's end. `jumped`: the key at which [`Skips::skip_to`] let it
-    /// begin.
+    /// Records that a scan from `start` stepped over `dead` tombstones before `first`, which is the
+    /// first live key or the scan's end. `jumped` is the key at which [`Skips::skip_to`] let the
+    /// scan begin, if any.
     pub(super) fn record_scan(
         &self,
         start: &[u8],
@@ -55,10 +57,11 @@ impl Skips {
         skips.push(Skip { start: start.to_vec(), first: first.to_vec() });
     }
 
-    /// Records that a key is live now.
+    /// Records that a key was written, and shortens any range of removed keys that includes it.
     pub(super) fn set(&mut self, key: &[u8]) {
         for s in self.0.get_mut().unwrap_or_else(PoisonError::into_inner) {
-            // The key's first byte names its table, which mostly is another one.
+            // A cheap first test: a key's first byte identifies its table, and most written keys
+            // are in another table than the range.
             let may_be_in = s.start.first() <= key.first() && key.first() <= s.first.first();
             if may_be_in && s.start.as_slice() <= key && key < s.first.as_slice() {
                 s.first = key.to_vec();

@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"EBBSNAP2";
-/// The name of a snapshot while it arrives.
+/// The file name under which a snapshot from the leader is stored while it is being received.
 const INCOMING: &str = "incoming.tmp";
 const END: u32 = u32::MAX;
-/// Longest key or value of the state machine. A greater length means damage.
+/// Maximum length in bytes of a key or a value in a snapshot. A greater length means that the file
+/// is damaged.
 const FIELD_BYTES_MAX: u32 = 64 << 20;
 
 /// A complete snapshot file. It stays readable as long as this handle exists, even after a newer
@@ -43,11 +44,12 @@ impl SnapshotFile {
         let bytes = file.bytes()?;
         Ok(Self { disk: Arc::clone(disk), path, file, bytes })
     }
-    /// Its length in bytes.
+    /// Returns the snapshot file's length in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
-    /// Its path, which may no longer exist.
+    /// Returns the path at which the snapshot was opened. The file may have been renamed or deleted
+    /// since.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -79,8 +81,8 @@ impl SnapshotFile {
         }
         serde_json::from_slice(&json).map_err(damaged)
     }
-    /// Passes every pair to `take`. Returns an error if the content doesn't match its checksum. So
-    /// the caller must keep nothing before this returns.
+    /// Calls `take` with every key and value of the snapshot. The checksum is verified only at the
+    /// end, so the caller must not commit any of the data before this returns `Ok`.
     pub fn read_pairs(
         &self,
         mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
@@ -125,7 +127,7 @@ impl SnapshotFile {
     }
 }
 
-/// Sequential reading of a shared file.
+/// Adapts a shared [`DiskFile`] to `Read`, with a read offset of its own.
 struct FileReader<'a> {
     file: &'a dyn DiskFile,
     offset: u64,
@@ -141,7 +143,7 @@ impl Read for FileReader<'_> {
     }
 }
 
-/// Sequential writing of a file.
+/// Adapts a [`DiskFile`] to `Write`, by keeping the write offset.
 struct FileWriter {
     file: Arc<dyn DiskFile>,
     offset: u64,
@@ -201,7 +203,8 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Makes the snapshot durable, and the current one.
+    /// Completes the snapshot file, makes it durable under its final name, and deletes older
+    /// snapshots.
     pub(super) fn finish(mut self) -> io::Result<SnapshotFile> {
         self.out.write_all(&END.to_le_bytes())?;
         self.out.write_all(&self.crc.to_le_bytes())?;
@@ -222,8 +225,8 @@ fn publish(disk: &Arc<dyn Disk>, dir: &Path, from: &Path, name: &str) -> io::Res
     disk.rename(from, &path)?;
     disk.sync_dir(dir)?;
     let file = SnapshotFile::open(disk, path)?;
-    // The newest snapshot may not be this one: the leader may have sent a newer one while this was
-    // built.
+    // Deletes all snapshots but the newest. The newest may not be this one: the leader may have
+    // sent a newer snapshot while this one was being built.
     for old in list(&**disk, dir)?.iter().rev().skip(1) {
         disk::discard(&**disk, old)?;
     }
@@ -268,7 +271,7 @@ pub(crate) struct SnapshotPiece {
     pub(crate) bytes: Bytes,
 }
 
-/// The snapshot that is arriving.
+/// The state of a snapshot that is being received from the leader.
 struct Arriving {
     vote: Vote,
     meta: SnapshotMeta,
@@ -307,7 +310,8 @@ impl Incoming {
             return Err(damaged(format!("a piece at {offset}, expected {}", current.received)));
         }
         if let Err(e) = current.file.write_at(&bytes, offset) {
-            // The disk may be full, and the log needs the space.
+            // Deletes the partial snapshot, because the disk may be full and the Raft log needs the
+            // space.
             return self.discard().and(Err(e));
         }
         current.received = current.received.max(offset + bytes.len() as u64);
@@ -316,7 +320,8 @@ impl Incoming {
         SnapshotFile::open(&self.disk, self.path.clone()).map(Some)
     }
 
-    /// Removes the file, unless it was installed. Blocks on disk.
+    /// Deletes the temporary file of a received snapshot, unless installing the snapshot has
+    /// already renamed it. Does blocking disk I/O.
     pub(crate) fn discard(&mut self) -> io::Result<()> {
         self.current = None;
         disk::discard(&*self.disk, &self.path)

@@ -31,35 +31,39 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 
-/// The namespace's pairs.
+/// The redb table with all key-value pairs of the namespace.
 pub(super) const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("namespace");
-/// Raft's position in the log.
+/// The redb table with the last applied Raft log id, the membership, and the format version.
 const RAFT: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("raft");
 const APPLIED: &str = "applied";
 const FORMAT: &str = "format";
-/// Version of the encoding of the pairs and of the log's commands. Grows when a type changes. No
-/// other format is read.
+/// The version of the encoding of the state's key-value pairs and of the Raft log's commands. It
+/// must be raised when an encoded type changes. State with any other version is refused.
 const FORMAT_VERSION: u32 = 30;
 
-/// The state's file, and its name while it is made.
+/// The name of the state's database file, and its temporary name while it is created or rewritten.
 const FILE: &str = "state.redb";
 const TEMPORARY: &str = "state.tmp";
 
-/// Most entries applied at once.
+/// Maximum number of Raft log entries that are applied under one hold of the state's write lock.
 const BATCH_ENTRIES_MAX: usize = 512;
-/// Entries are applied as soon as they have this many bytes.
+/// A batch of Raft log entries is applied as soon as it has this many bytes, even if more entries
+/// are ready.
 const BATCH_BYTES: usize = 1 << 20;
-/// With this many bytes of changes, they are written in the background.
+/// When the state's in-memory changes reach this many bytes, they are written to disk in the
+/// background.
 const CHANGES_SOFT_BYTES: usize = 16 << 20;
-/// Like [`CHANGES_SOFT_BYTES`], but counting changes that later ones replaced, too. Together with
-/// `ENTRIES_SOFT`, this bounds the replay after a crash.
+/// Like [`CHANGES_SOFT_BYTES`], but also counts changes that later changes have overwritten.
+/// Together with `ENTRIES_SOFT`, this bounds the replay of the Raft log after a crash.
 const REPLAY_SOFT_BYTES: usize = 64 << 20;
-/// After this many entries, the changes are written in the background.
+/// After this many Raft log entries were applied, the state's in-memory changes are written to disk
+/// in the background.
 const ENTRIES_SOFT: u64 = 10_000;
-/// With this many bytes of changes, applying waits until they are written.
+/// When the state's in-memory changes reach this many bytes, no more entries are applied until the
+/// changes are on disk.
 const CHANGES_HARD_BYTES: usize = 64 << 20;
 
-/// The position of the state in the log.
+/// The last Raft log entry that the state includes, and the membership as of that entry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Position {
     last: Option<LogId>,
@@ -71,13 +75,14 @@ pub(super) fn failed(e: impl Into<redb::Error>) -> io::Error {
     io::Error::other(format!("metadata store: {}", e.into()))
 }
 
-/// The applied state.
+/// The state machine's data, with its position in the Raft log.
 struct AppliedState {
     layers: Layers,
     position: Position,
-    /// Entries since the layers were frozen last.
+    /// The number of Raft log entries applied since the in-memory changes last began to be written
+    /// to disk.
     entries: u64,
-    /// A write or read of the store failed: no entry is applied any more.
+    /// The error text, if a write or read of the store has failed. No entry is applied after that.
     broken: Option<String>,
 }
 
@@ -94,13 +99,15 @@ impl AppliedState {
 struct Shared {
     disk: Arc<dyn Disk>,
     state: RwLock<AppliedState>,
-    /// `None` when closed. Locked while changes are written, so only one task does that.
+    /// The redb database, or `None` after it is closed. The mutex is held while changes are written
+    /// to disk, so only one task does that at a time.
     database: Mutex<Option<Database>>,
-    /// Counts the long read transactions. Each takes a clone while the database is locked.
+    /// A reference count of the long read transactions, which keep the database file from being
+    /// rewritten. Each takes a clone while `database` is locked.
     readers: Arc<()>,
     dir: PathBuf,
     cache_bytes: usize,
-    /// A background write is due or running.
+    /// Whether a background write of the in-memory changes to disk is scheduled or running.
     is_persist_scheduled: AtomicBool,
     snapshots: PathBuf,
     /// Bytes of the last snapshot. 0: there is none.
@@ -109,7 +116,7 @@ struct Shared {
     building: AtomicBool,
     /// Wakes the leader's tasks after entries were applied.
     applied: Notify,
-    /// Wakes when the state is broken.
+    /// Signalled when a write to the store has failed, so that the server can stop.
     failed: Notify,
     leases: SharedLeases,
 }
@@ -163,7 +170,8 @@ impl Shared {
         match written {
             Ok(base) => state.layers.replace(base),
             Err(e) => {
-                // The frozen layer can still be read, but not be made durable.
+                // The changes can't be made durable, so the store is marked as failed. That stops
+                // the voter.
                 state.broken = Some(e.to_string());
                 self.failed.notify_one();
                 return Err(e);
@@ -184,7 +192,7 @@ impl Shared {
         self.disk.open(&self.dir.join(FILE), Open::Read)?.bytes()
     }
 
-    /// Reads the whole state. Blocks on disk.
+    /// Measures the state's sizes on disk. Reads the whole state, with blocking disk I/O.
     fn measure(&self) -> io::Result<StateSize> {
         let (txn, _reader) = self.begin_read()?;
         let pairs = txn.open_table(PAIRS).map_err(failed)?;
@@ -196,8 +204,9 @@ impl Shared {
         })
     }
 
-    /// Replaces the file by a copy without its free pages. Reads and commands continue meanwhile,
-    /// which they couldn't during redb's own compaction. Blocks on disk.
+    /// Replaces the database file by a copy without its free pages, and returns the new size.
+    /// Returns `None` if a long read still uses the file. Reads and commands continue meanwhile,
+    /// which they couldn't during redb's own compaction. Does blocking disk I/O.
     fn rewrite(&self) -> io::Result<Option<u64>> {
         let mut database = self.database();
         let old = database.as_ref().ok_or_else(closed)?;
@@ -217,7 +226,8 @@ impl Shared {
             self.disk.rename(&temporary, &self.dir.join(FILE)).map(|()| (new, base))
         })();
         let (new, base) = copied.inspect_err(|_| drop(disk::discard(&*self.disk, &temporary)))?;
-        // Both files have the same state. Only after this sync may the new one get ahead.
+        // The rename must be durable before anything new is written to the new file. Until then
+        // both files have the same state, so a crash may leave either.
         if let Err(e) = self.disk.sync_dir(&self.dir) {
             self.write().broken = Some(e.to_string());
             self.failed.notify_one();
@@ -234,9 +244,9 @@ impl Shared {
 pub(crate) struct StateSize {
     /// The size that a snapshot of the state would have.
     pub(crate) snapshot: u64,
-    /// The pages of the state's file that are in use.
+    /// The bytes of the database file's pages that are in use.
     pub(crate) pages: u64,
-    /// The whole file.
+    /// The size of the whole database file, including free pages.
     pub(crate) file: u64,
 }
 
@@ -295,10 +305,10 @@ fn closed() -> io::Error {
     io::Error::other("the metadata store is closed")
 }
 
-/// The Raft node.
+/// An openraft node with this crate's types and state machine.
 pub type Raft = openraft::Raft<TypeConfig, StateStore>;
 
-/// The state machine. Clones share it.
+/// The Raft state machine, stored in redb. Clones share the same state.
 #[derive(Clone)]
 pub struct StateStore {
     shared: Arc<Shared>,
@@ -317,7 +327,7 @@ pub struct StateReader {
     shared: Arc<Shared>,
 }
 
-/// The layers of a state that is locked for reading.
+/// A read lock on the state, which dereferences to the state's key-value layers.
 struct LockedLayers<'s>(RwLockReadGuard<'s, AppliedState>);
 impl Deref for LockedLayers<'_> {
     type Target = Layers;
@@ -327,8 +337,8 @@ impl Deref for LockedLayers<'_> {
 }
 
 impl StateReader {
-    /// A consistent view of the last applied state. No entry is applied while it is held. The same
-    /// task must not request a second one meanwhile.
+    /// Returns a consistent view of the last applied state. No entry is applied while the view is
+    /// held. The same task must not request a second view meanwhile, which could deadlock.
     pub fn view(&self) -> io::Result<Reader<'_>> {
         let state = self.shared.read();
         state.usable()?;
@@ -341,7 +351,8 @@ impl StateReader {
         &self.shared.leases
     }
 
-    /// The last applied state, frozen while commands continue. Blocks on disk.
+    /// Returns a point-in-time view of the last applied state, which doesn't change while further
+    /// commands are applied. Does blocking disk I/O.
     pub fn frozen_state(&self) -> io::Result<FrozenState> {
         let (txn, reader) = self.shared.begin_read()?;
         Ok(FrozenState::new(txn.open_table(PAIRS).map_err(failed)?, reader))
@@ -358,31 +369,31 @@ impl StateReader {
         self.shared.disk.space(&self.shared.snapshots)
     }
 
-    /// An upper limit of the size of a snapshot, which is cheap to get.
+    /// Returns an upper bound in bytes for the size of a snapshot, without reading the state.
     pub(crate) fn bytes_at_most(&self) -> io::Result<u64> {
         Ok(self.shared.file_bytes()? + 2 * CHANGES_HARD_BYTES as u64)
     }
 
-    /// The exact sizes. Reads the whole state.
+    /// Measures the state's exact sizes on disk, which reads the whole state.
     pub(crate) async fn measure(&self) -> io::Result<StateSize> {
         let shared = Arc::clone(&self.shared);
         disk::work(&*self.shared.disk, move || shared.measure()).await?
     }
 
-    /// Gives the free pages of the file back to the disk, and returns its new size. `None`: a scan
-    /// still reads the file.
+    /// Shrinks the database file by rewriting it without its free pages, and returns its new size.
+    /// Returns `None`, and does nothing, if a long scan still reads the file.
     pub(crate) async fn rewrite(&self) -> io::Result<Option<u64>> {
         let shared = Arc::clone(&self.shared);
         disk::work(&*self.shared.disk, move || shared.rewrite()).await?
     }
 
-    /// Wakes after entries were applied.
+    /// Returns the notification that is signalled after Raft entries were applied.
     pub fn applied(&self) -> &Notify {
         &self.shared.applied
     }
 
-    /// Returns the reason when the store has failed and can't apply or read any more. Only one task
-    /// may wait here.
+    /// Waits until the store has failed and can't apply or read any more, and returns the reason.
+    /// Only one task may wait here.
     pub(crate) async fn failed(&self) -> String {
         self.shared.failed.notified().await;
         self.shared.read().broken.clone().unwrap_or_default()
@@ -400,7 +411,7 @@ impl StateReader {
             Some(database) => self.shared.persist_into(database),
             None => Ok(()),
         };
-        // The open table also keeps the file open.
+        // The layers are dropped, too, because their open redb table would keep the file open.
         self.shared.write().layers = Layers::default();
         drop(database.take());
         self.shared.applied.notify_waiters();
@@ -424,7 +435,8 @@ impl StateStore {
             create_database(&**disk, dir, &path)?;
         }
         let database = disk.database(&path, cache_bytes).map_err(failed)?;
-        // The open database is locked, so no other process writes these.
+        // Deleting incomplete snapshots is safe now: redb has locked the database, so no other
+        // process is writing snapshots in this directory.
         snapshot::discard_incomplete(&**disk, &snapshots)?;
         let txn = begin(&database)?;
         let position = {
@@ -471,11 +483,11 @@ impl StateStore {
         StateReader { shared: Arc::clone(&self.shared) }
     }
 
-    /// Builds a snapshot if neither the log nor a snapshot reaches as far as the state. The state
-    /// may be ahead: entries that a majority has are applied, and can be durable here before this
-    /// voter's own log is. Also, an arriving snapshot replaces the state before it becomes the
-    /// current snapshot. Must run before Raft starts, which then begins the log after the state.
-    /// Blocks on disk.
+    /// Builds a snapshot if neither the Raft log nor a snapshot reaches as far as the state. The
+    /// state may be ahead: entries that a majority has are applied, and can be durable in the state
+    /// before they are in this voter's own log. Also, a received snapshot replaces the state before
+    /// it becomes the current snapshot. Must run before Raft starts, which then continues the log
+    /// after the state. Does blocking disk I/O.
     pub fn snapshot_if_ahead_of_log(&self, log: Option<LogId>) -> io::Result<()> {
         let applied = self.shared.read().position.last;
         if log >= applied {
@@ -544,7 +556,8 @@ impl StateStore {
         if due && !self.shared.is_persist_scheduled.swap(true, Ordering::AcqRel) {
             let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.shared.disk));
             let persist = move || {
-                // The failure is recorded in the state, which stops the next batch.
+                // Logging the error is enough: `persist` has marked the store as failed, so the
+                // next batch of entries fails.
                 if let Err(e) = shared.persist() {
                     tracing::error!(error = %e, "the metadata store failed");
                 }
@@ -584,7 +597,8 @@ pub struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     fn build(&self) -> io::Result<Snapshot<super::LeaderId, u64, super::VoterNode, SnapshotFile>> {
-        // The log before this point may be deleted as soon as the snapshot is reported.
+        // `begin_read` first makes the state durable. That is needed, because the Raft log up to
+        // this point may be deleted as soon as the snapshot is reported.
         let (txn, _reader) = self.shared.begin_read()?;
         let position: Position = {
             let raft = txn.open_table(RAFT).map_err(failed)?;
@@ -658,7 +672,8 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         meta: &SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
-        // Takes long for a large state, and heartbeats need replies meanwhile.
+        // The installation runs on a blocking thread, because it takes long for a large state, and
+        // heartbeats need replies meanwhile.
         let (store, meta) = (Self { shared: Arc::clone(&self.shared) }, meta.clone());
         disk::work(&*self.shared.disk, move || store.install(&meta, &snapshot)).await?
     }

@@ -8,31 +8,31 @@ use super::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 
-/// A message without its entries.
+/// The JSON part of a message between voters. Any log entries follow it as bytes.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Message {
-    /// Appends entries, whose bytes follow.
+    /// Raft's AppendEntries request. The encoded entries follow this message.
     Append {
-        /// The leader's vote.
+        /// The sending leader's term and id, in the form of a Raft vote.
         vote: Vote,
-        /// The entry before the first one.
+        /// The id of the log entry that precedes the first entry of this message.
         previous: Option<LogId>,
         /// The leader's last committed entry.
         commit: Option<LogId>,
         /// Number of entries that follow.
         entries: u32,
     },
-    /// Asks for a vote.
+    /// Raft's RequestVote request.
     Vote(VoteRequest<TypeConfig>),
     /// Asks whether the receiver would vote for the sender.
     PreVote(VoteRequest<TypeConfig>),
     /// The leader hands over its leadership.
     Transfer {
-        /// The leader's vote.
+        /// The present leader's term and id, in the form of a Raft vote.
         vote: Vote,
-        /// The next leader.
+        /// The id of the voter that is to become the leader.
         to: u64,
-        /// The entry that it must have.
+        /// The last log entry that the next leader must have before it starts its election.
         last: Option<LogId>,
     },
     /// The first message on a connection: the caller's id and directory. The reply is a
@@ -40,12 +40,12 @@ pub enum Message {
     Greet {
         /// The caller's id.
         id: u64,
-        /// Its directory's name.
+        /// The random name of the caller's data directory.
         store: String,
     },
     /// A piece of a snapshot. The frame's payload has its bytes.
     Snapshot {
-        /// The leader's vote.
+        /// The sending leader's term and id, in the form of a Raft vote.
         vote: Vote,
         /// The log position and membership of the snapshot.
         meta: SnapshotMeta,
@@ -58,7 +58,7 @@ pub enum Message {
     Piece(Piece),
 }
 
-/// The place of a piece in its message.
+/// Describes where one piece of a large message belongs in the whole message.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Piece {
     /// CRC-32C of the whole message. It also tells the pieces of two messages apart.
@@ -74,12 +74,12 @@ pub struct Piece {
 pub struct Greeting {
     /// The replying voter's id.
     pub id: u64,
-    /// Its directory's name.
+    /// The random name of the replying voter's data directory.
     pub store: String,
-    /// Whether it has a log or has voted.
+    /// Whether the replying voter has a Raft log or has voted.
     pub initialized: bool,
-    /// The caller's directory in the membership that the replying voter knows. `None`: the caller
-    /// isn't a member, or its directory isn't known.
+    /// The name of the caller's data directory, as the replying voter's membership records it.
+    /// `None` if the caller isn't a member, or that name isn't known.
     pub yours: Option<String>,
 }
 
@@ -118,7 +118,8 @@ pub fn decode_entries(count: u32, mut bytes: &[u8]) -> Result<Vec<Entry>, BadMes
     Ok(entries)
 }
 
-/// Encodes an append. The read from the log has limited its bytes.
+/// Encodes an AppendEntries request with its entries. The size needs no check here, because the
+/// read from the log has limited the entries' bytes.
 pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     let message = Message::Append {
         vote: request.vote,

@@ -1,35 +1,39 @@
-//! Limits a slow log to one entry at a time: while one is written, commands gather for the next.
+//! Limits a Raft log on a slow disk to one entry in flight: while that entry is written, commands
+//! gather for the next.
 //!
-//! On a fast disk, several small entries in flight keep it busy. On a slow disk they only delay the
-//! large entry after them: its commands would wait for three writes instead of two.
+//! On a fast disk, several small entries in flight keep the disk busy. On a slow disk they only
+//! delay the large entry after them, whose commands would wait for three writes instead of two.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A log is slow if its writes take at least this long, which is longer than the pause between two
-/// writes.
+/// The Raft log counts as slow if a write takes at least this long, which is longer than the pause
+/// between two writes.
 const SLOW: Duration = Duration::from_micros(500);
 
-/// A gate that each entry passes before it is sent to Raft. Clones share it.
+/// A gate that each log entry passes before it is sent to Raft. While the disk is slow, it lets one
+/// entry through at a time. Clones share the same gate.
 #[derive(Clone, Debug, Default)]
 pub struct WriteGate(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     slow: AtomicBool,
-    /// Number of the entry that is being written. 0: none.
+    /// The number of the permit whose log entry is being written, or 0 if there is none.
     current: AtomicU64,
     last: AtomicU64,
     free: Notify,
 }
 
-/// An entry's permit. It ends when the log has written the entry, or when this is dropped.
+/// The permission for one log entry to be sent to Raft. It ends when the log has written the entry,
+/// or when this value is dropped.
 #[derive(Debug)]
 pub struct GatePermit {
     gate: WriteGate,
-    /// 0: the log was fast, and no other entry has to wait.
+    /// The permit's unique number, or 0 if the disk was fast and so no other entry has to wait for
+    /// this one.
     number: u64,
 }
 
@@ -61,7 +65,8 @@ impl WriteGate {
         }
     }
 
-    /// Reports that the log has written everything, and how long that took.
+    /// Tells the gate that the log has finished a write that took `took`, and lets the next entry
+    /// through.
     pub fn written(&self, took: Duration) {
         self.0.slow.store(took >= SLOW, Ordering::Relaxed);
         if self.0.current.swap(0, Ordering::AcqRel) != 0 {

@@ -12,17 +12,19 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The unit of direct I/O. No device in use has a larger logical block.
+/// The block size in bytes to which direct I/O is aligned. No device in use has a larger logical
+/// block.
 const BLOCK: usize = 4096;
 
-/// A segment file, and the position of its next byte.
+/// Appends to one segment file of the Raft log, durably.
 #[derive(Debug)]
 pub(super) struct Appender {
     file: Arc<dyn DiskFile>,
     direct: bool,
-    /// Offset of the next byte.
+    /// The file offset at which the next append begins.
     at: u64,
-    /// The bytes from the start of the block that includes `at`. See [`Aligned`].
+    /// The write buffer. It begins with the bytes already written to the partly filled last block,
+    /// which the next append writes again.
     buffer: Aligned,
 }
 
@@ -34,7 +36,7 @@ struct Aligned {
 }
 
 impl Aligned {
-    /// `len` zeros.
+    /// Allocates an aligned buffer of `len` zero bytes.
     fn zeros(len: usize) -> Self {
         let bytes = vec![0; len + BLOCK];
         let start = bytes.as_ptr().align_offset(BLOCK).min(BLOCK);
@@ -65,7 +67,7 @@ impl Appender {
         Ok(Self { file, direct, at, buffer })
     }
 
-    /// Offset of the next byte.
+    /// Returns the file offset at which the next append begins.
     pub(super) fn at(&self) -> u64 {
         self.at
     }

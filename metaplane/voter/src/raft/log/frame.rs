@@ -26,13 +26,14 @@ pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
 pub(super) const FRAME_HEADER_BYTES: usize = 32;
 /// Bytes of an operation's header.
 pub(super) const OP_HEADER_BYTES: usize = 40;
-/// Largest payload of a frame. A greater length means damage, and nothing is allocated for it.
+/// Maximum size in bytes of a log frame's payload. A greater length in a header means damage, and
+/// nothing is allocated for it.
 pub(super) const FRAME_PAYLOAD_BYTES_MAX: u32 = 64 << 20;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"EBBRLOG2";
 const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"EBRF");
 
-/// Kinds of operations, as stored.
+/// The codes that identify the kind of a log operation on disk.
 mod kind {
     pub(super) const BLANK: u8 = 1;
     pub(super) const NORMAL: u8 = 2;
@@ -41,18 +42,18 @@ mod kind {
     pub(super) const PURGE: u8 = 5;
 }
 
-/// An operation on the log.
+/// One operation on the Raft log, as recorded in a segment file.
 #[derive(Clone, Debug)]
 pub(super) enum Op {
     /// Appends an entry.
     Append(Entry),
-    /// Drops the entries after this one (`None`: all).
+    /// Drops the log entries after the given entry. With `None`, drops all entries.
     Truncate(Option<LogId>),
-    /// Drops the entries up to this one.
+    /// Drops the log entries up to and including the given entry.
     Purge(LogId),
 }
 
-/// Damaged or malformed bytes.
+/// The error for bytes in the Raft log that are damaged or malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct BadBytes(pub(super) String);
@@ -73,7 +74,7 @@ fn log_id_fields(id: Option<&LogId>) -> [u64; 3] {
     id.map_or([0; 3], |id| [id.index + 1, id.leader_id.term, id.leader_id.node_id])
 }
 
-/// A segment's header.
+/// The header at the start of each segment file of the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) number: u64,
@@ -115,16 +116,16 @@ impl SegmentHeader {
     }
 }
 
-/// The position of an operation in an encoded payload.
+/// The position and length of one encoded log operation within a frame's payload.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpSpan {
     /// Offset of the operation's header.
     pub(super) offset: usize,
-    /// Bytes of header and data.
+    /// The operation's length in bytes: its header and its data.
     pub(super) bytes: usize,
 }
 
-/// Appends an operation to a payload.
+/// Encodes a log operation, appends it to the frame payload `into`, and returns its position there.
 pub(super) fn encode_op(op: &Op, into: &mut Vec<u8>) -> OpSpan {
     let membership;
     let (kind, id, data): (u8, [u64; 3], &[u8]) = match op {
@@ -187,7 +188,7 @@ pub(super) fn decode_op(b: &[u8]) -> Result<(Op, usize), BadBytes> {
     Ok((op, end))
 }
 
-/// Wraps a payload into a frame.
+/// Builds a log frame, the unit of one disk write: a checksummed header, the payload, and padding.
 pub(super) fn encode_frame(segment: u64, sequence: u64, ops: u32, payload: &[u8]) -> Vec<u8> {
     let bytes = frame_bytes(payload.len());
     let mut b = Vec::with_capacity(bytes);
@@ -210,7 +211,7 @@ pub(super) fn frame_bytes(payload: usize) -> usize {
     (FRAME_HEADER_BYTES + payload).next_multiple_of(8)
 }
 
-/// A frame found in a segment.
+/// A valid frame (the unit of one disk write) that was read from a segment file of the Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
     pub(super) sequence: u64,
@@ -220,7 +221,8 @@ pub(super) struct Frame<'a> {
     pub(super) bytes: usize,
 }
 
-/// Reads the frame at the start of `b`. `None` if there is no complete, valid one of this segment.
+/// Decodes the log frame at the start of `b`. Returns `None` unless there is a complete frame with
+/// a valid checksum that belongs to this segment.
 pub(super) fn decode_frame(segment: u64, b: &[u8]) -> Option<Frame<'_>> {
     if b.len() < FRAME_HEADER_BYTES || u32_at(b, 0) != FRAME_MAGIC || u64_at(b, 24) != segment {
         return None;

@@ -10,7 +10,7 @@ use super::frame::{OP_HEADER_BYTES, Op};
 use openraft::EntryPayload;
 use std::collections::VecDeque;
 
-/// The position of an entry's operation on disk.
+/// Where a log entry is stored: its segment file, and its offset and length in that file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Location {
     pub(super) segment: u64,
@@ -21,27 +21,29 @@ pub(super) struct Location {
 #[derive(Debug)]
 struct Slot {
     log_id: LogId,
-    /// [`Index::appended_bytes`] before this entry.
+    /// The total bytes of all entries that were appended before this entry
+    /// ([`Index::appended_bytes`] at that time).
     offset: u64,
     location: Option<Location>,
     cached: Option<Entry>,
 }
 
-/// An entry, or its position on disk.
+/// The result of looking up a log entry: the cached entry, or its position on disk.
 #[derive(Debug)]
 pub(super) enum Found {
     Cached(Entry),
     OnDisk(LogId, Location),
 }
 
-/// The index.
+/// The in-memory index of the Raft log: each entry's id and position on disk, and a cache of the
+/// newest entries.
 #[derive(Debug)]
 pub(super) struct Index {
     slots: VecDeque<Slot>,
     purged: Option<LogId>,
     cache_bytes: usize,
     cache_bytes_max: usize,
-    /// Slots before this position have no cached entry.
+    /// The number of leading `slots` whose entries have been evicted from the cache.
     uncached: usize,
     appended_bytes: u64,
 }
@@ -84,7 +86,7 @@ impl Index {
     pub(super) fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }
-    /// The last entry, or the last purged one.
+    /// Returns the id of the last log entry, or of the last purged entry if the log is empty.
     pub(super) fn last(&self) -> Option<LogId> {
         self.slots.back().map(|s| s.log_id).or(self.purged)
     }
@@ -92,7 +94,7 @@ impl Index {
         self.slots.front().map_or(0, |s| s.log_id.index)
     }
 
-    /// The number of slots before an index.
+    /// Converts a log index to a position in `slots`, clamped to the entries that exist.
     fn position(&self, index: u64) -> usize {
         index.saturating_sub(self.first_index()).min(self.slots.len() as u64) as usize
     }
@@ -100,20 +102,22 @@ impl Index {
         self.slots.get(position).map_or(self.appended_bytes, |s| s.offset)
     }
 
-    /// The bytes and the number of the entries in `[start, end)` that the log has.
+    /// Returns the total bytes and the number of the log's entries with an index in `[start, end)`.
     pub(super) fn between(&self, start: u64, end: u64) -> Amount {
         let (from, to) = (self.position(start.min(end)), self.position(end));
         Amount { bytes: self.offset(to) - self.offset(from), entries: (to - from) as u64 }
     }
 
-    /// The index at which the newest entries begin that together are at most `most`.
+    /// Returns the first log index of the longest suffix of the log that has at most `most` bytes
+    /// and entries.
     pub(super) fn newest(&self, most: Amount) -> u64 {
         let by_bytes = self.slots.partition_point(|s| self.appended_bytes - s.offset > most.bytes);
         let by_entries = (self.slots.len() as u64).saturating_sub(most.entries);
         self.first_index() + by_entries.max(by_bytes as u64)
     }
 
-    /// The index after the last entry that begins within `bytes` of the entry `start`.
+    /// Returns the exclusive end index of the entries that begin less than `bytes` after the entry
+    /// `start`.
     pub(super) fn end_within(&self, start: u64, bytes: u64) -> u64 {
         let limit = self.offset(self.position(start)) + bytes;
         self.first_index() + self.slots.partition_point(|s| s.offset < limit) as u64
@@ -141,10 +145,10 @@ impl Index {
         Ok(())
     }
 
-    /// Applies an operation found on disk.
+    /// Applies to the index an operation that was read from a segment file during recovery.
     pub(super) fn replay(&mut self, op: Op, location: Location) -> Result<(), String> {
         match op {
-            // The entry is older than a purge that the segment's header records.
+            // Skips an entry that is already purged, according to the first segment's header.
             Op::Append(e) if self.purged.is_some_and(|p| e.log_id.index <= p.index) => Ok(()),
             Op::Append(entry) => self.append(entry, Some(location)),
             Op::Truncate(after) => {
@@ -158,7 +162,7 @@ impl Index {
         }
     }
 
-    /// Drops the entries after `keep` (`None`: all).
+    /// Drops the log entries after `keep` from the index. With `None`, drops all entries.
     pub(super) fn truncate_after(&mut self, keep: Option<LogId>) {
         while self.slots.back().is_some_and(|s| keep.is_none_or(|k| s.log_id.index > k.index)) {
             if let Some(slot) = self.slots.pop_back() {
@@ -214,7 +218,8 @@ impl Index {
             .filter_map(|s| match (&s.cached, s.location) {
                 (Some(entry), _) => Some(Found::Cached(entry.clone())),
                 (None, Some(location)) => Some(Found::OnDisk(s.log_id, location)),
-                // Appends that aren't on disk keep their cached entry (`trim`).
+                // This can't happen: `trim` never evicts an entry from the cache before it is on
+                // disk.
                 (None, None) => None,
             })
             .collect()

@@ -57,16 +57,17 @@ pub(super) fn decode_entry(bytes: &[u8]) -> Result<(Entry, usize), String> {
     }
 }
 
-/// Sizes of the log.
+/// The segment size, cache size and write policy of the Raft log.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
     /// Bytes of a segment file. A larger frame gets a segment of its own.
     pub segment_bytes: u64,
-    /// Bytes of entries kept in memory, without those that aren't on disk yet.
+    /// Maximum number of bytes of log entries cached in memory. Entries that aren't on disk yet are
+    /// kept even above this limit.
     pub cache_bytes_max: usize,
-    /// The number of requests in progress in this process. While there is only one, the caller
-    /// writes an append itself, because passing it to the thread takes as long as a fast device.
-    /// `None`: the thread always writes.
+    /// The number of client requests in progress in this process. While there is only one, the
+    /// appending task writes to disk itself, because handing over to the writer thread takes as
+    /// long as a write to a fast device. With `None`, the writer thread always writes.
     pub load: Option<Arc<AtomicUsize>>,
 }
 
@@ -80,10 +81,11 @@ fn ended() -> io::Error {
     io::Error::other("the Raft log's thread has ended")
 }
 
-/// A read for a follower or for the state machine ends with the entry that reaches this size.
+/// The size in bytes at which one read of log entries, for a follower or for the state machine,
+/// stops. The entry that reaches this size is included.
 const READ_BYTES: u64 = 1 << 20;
 
-/// The first index of a range, and the one after its last.
+/// Converts a range of log indexes to its inclusive start and exclusive end.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(&i) => i,
@@ -98,7 +100,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// The queue of the thread or task that writes.
+/// The sending end of the log writer's job queue. The writer is a thread, or an async task in
+/// simulations.
 #[derive(Clone)]
 enum Jobs {
     Thread(Sender<Job>),
@@ -106,7 +109,7 @@ enum Jobs {
 }
 
 impl Jobs {
-    /// Returns `false` if the thread or task has ended.
+    /// Queues a job for the log writer. Returns `false` if the writer has ended.
     fn send(&self, job: Job) -> bool {
         match self {
             Self::Thread(jobs) => jobs.send(job).is_ok(),
@@ -115,7 +118,7 @@ impl Jobs {
     }
 }
 
-/// An amount of log.
+/// The size of a part of the Raft log, in bytes and in entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Amount {
     /// Bytes on disk, without frame headers.
@@ -123,7 +126,7 @@ pub(crate) struct Amount {
     pub(crate) entries: u64,
 }
 
-/// The log. Clones share it.
+/// The Raft log's storage, as openraft uses it. Clones share the same log.
 #[derive(Clone)]
 pub struct LogStore {
     disk: Arc<dyn Disk>,
@@ -132,12 +135,13 @@ pub struct LogStore {
     vote: Arc<Mutex<Option<Vote>>>,
     jobs: Jobs,
     writer: Arc<Mutex<Writer>>,
-    /// Jobs that were sent to the thread and aren't finished.
+    /// The number of jobs that were sent to the log's writer thread and aren't finished.
     outstanding: Arc<AtomicUsize>,
     load: Option<Arc<AtomicUsize>>,
     gate: WriteGate,
     syncs: Arc<Syncs>,
-    /// Entries before this index are purged, or will be as soon as Raft doesn't use them.
+    /// The first log index that is kept. Earlier entries are purged, or will be as soon as Raft no
+    /// longer uses them.
     kept_from: watch::Sender<u64>,
 }
 
@@ -223,8 +227,8 @@ impl LogStore {
         stable.await.map_err(|_| ended())?
     }
 
-    /// The gate that lets one entry at a time go to a slow log. The writer opens it after each
-    /// write.
+    /// Returns the gate that limits a slow disk to one log entry in flight. The log's writer opens
+    /// the gate after each write.
     pub(crate) fn gate(&self) -> WriteGate {
         self.gate.clone()
     }
@@ -234,7 +238,7 @@ impl LogStore {
         self.wait(|done| Job::Barrier { done }).await
     }
 
-    /// The last entry, or the last purged one.
+    /// Returns the id of the last log entry, or of the last purged entry if the log is empty.
     pub fn last(&self) -> Option<LogId> {
         self.index().last()
     }
@@ -244,12 +248,13 @@ impl LogStore {
         self.index().appended_bytes()
     }
 
-    /// The bytes and the number of the entries in `[start, end)` that the log has.
+    /// Returns the total bytes and the number of the log's entries with an index in `[start, end)`.
     pub(crate) fn between(&self, start: u64, end: u64) -> Amount {
         self.index().between(start, end)
     }
 
-    /// The index at which the newest entries begin that together are at most `most`.
+    /// Returns the first log index of the longest suffix of the log that has at most `most` bytes
+    /// and entries.
     pub(crate) fn newest(&self, most: Amount) -> u64 {
         self.index().newest(most)
     }
@@ -266,11 +271,12 @@ impl LogStore {
 
     /// Returns when the entry at `index` is about to be purged.
     pub(crate) async fn until_dropped(&self, index: u64) {
-        // The sender is part of `self`, so this doesn't fail.
+        // `wait_for` fails only if the channel's sender is dropped. That can't happen, because
+        // `self` owns the sender.
         let _ = self.kept_from.subscribe().wait_for(|from| index < *from).await;
     }
 
-    /// Whether a vote is stable: this node has voted, or has followed a leader.
+    /// Whether a Raft vote is saved on disk: this voter has voted, or has followed a leader.
     pub fn has_voted(&self) -> bool {
         self.vote.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
@@ -280,7 +286,8 @@ impl LogStore {
         self.wait(|done| Job::Close { done }).await
     }
 
-    /// Blocks on disk, unless all entries are cached.
+    /// Returns the entries that `found` describes, and reads from disk those that aren't cached.
+    /// That read blocks.
     fn load(&self, found: Vec<Found>) -> io::Result<Vec<Entry>> {
         found
             .into_iter()
@@ -306,8 +313,8 @@ impl LogStore {
         }
         let log = self.clone();
         match disk::work(&*self.disk, move || log.load(found)).await? {
-            // The entries were purged during the read. That can happen to a task of an ended
-            // leadership, for which no purge waits.
+            // The read failed because the entries were purged meanwhile, which is no error. That
+            // can happen to a replication task of an ended leadership, for which no purge waits.
             Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
             read => read,
         }
@@ -324,8 +331,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.load(found)
     }
 
-    /// The entries to apply. After a restart, or on a follower that catches up, these may be the
-    /// whole log. So they are read as they are applied.
+    /// Streams the entries that the state machine must apply. After a restart, or on a follower
+    /// that catches up, these may be the whole log. So they are read in portions, as they are
+    /// applied.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -398,12 +406,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         }
         let job = Job::Append { payload, entries: spans, flushed };
-        // The caller writes only if exactly one request is in progress, and the disk is fast. With
-        // more requests, the write would delay the others. With none, the append comes from the
-        // leader's own loops (a flush, a delete), which no client waits for.
+        // This task writes the entry itself, instead of the writer thread, only if exactly one
+        // request is in progress and the disk is fast. With more requests, the blocking write would
+        // delay the others. With none, the append comes from the leader's own loops (a flush, a
+        // delete), which no client waits for.
         let alone = self.load.as_ref().is_some_and(|l| l.load(Ordering::Relaxed) == 1)
             && !self.gate.is_slow();
-        // Only openraft's core calls this, so no job is queued between this check and the write.
+        // A direct write must not overtake queued jobs. Only openraft's core task calls `append`,
+        // so no job can be queued between this check and the write.
         if alone && self.outstanding.load(Ordering::Acquire) == 0 {
             self.writer.lock().unwrap_or_else(PoisonError::into_inner).write_now(job);
             return Ok(());
@@ -417,7 +427,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        // Need not be stable when it returns: if a purge is lost, the log is only longer.
+        // The purge needn't be durable on return: if a crash loses it, the log is only longer.
         self.index().purge(log_id);
         self.send(Job::Purge { through: log_id })
     }

@@ -12,12 +12,13 @@ use super::segment;
 use std::io;
 use std::path::Path;
 
-/// The position at which appending continues.
+/// The end of the Raft log on disk, where appending continues, and the list of the older segment
+/// files.
 #[derive(Debug)]
 pub(super) struct Tail {
     pub(super) file: Appender,
     pub(super) number: u64,
-    /// Sequence of the next frame.
+    /// The sequence number that the next log frame gets.
     pub(super) sequence: u64,
     /// The number and the highest entry index of each older segment. When that entry is purged, the
     /// file is removed.
@@ -39,7 +40,8 @@ fn damaged(dir: &Path, number: u64, what: impl std::fmt::Display) -> io::Error {
 /// Replays all segments. `None`: the directory has no log yet.
 pub(super) fn recover(disk: &dyn Disk, dir: &Path, index: &mut Index) -> io::Result<Option<Tail>> {
     let mut numbers = segment::list(disk, dir)?;
-    // A last file that is too short for a header was never used: files are renamed when complete.
+    // Removes trailing segment files that are too short for a header. They never had entries,
+    // because a segment gets its name only when it is complete.
     while let Some(&last) = numbers.last() {
         let bytes = disk.open(&segment::path(dir, last), Open::Read)?.bytes()?;
         if bytes >= SEGMENT_HEADER_BYTES as u64 {
@@ -71,7 +73,8 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path, index: &mut Index) -> io::Res
         let replayed = replay(dir, &header, &bytes, index)?;
         expected = Some(replayed.sequence);
         if !last {
-            // The next header is checked against `expected`, which detects a torn end here.
+            // A lost tail of this older segment is detected in the next iteration: the next
+            // segment's first frame number won't match `expected`.
             older.push((number, replayed.last_index));
             continue;
         }
@@ -131,7 +134,8 @@ fn replay(
     Ok(Replayed { offset: at as u64, sequence, last_index })
 }
 
-/// The sequence of a good frame after a bad one, if any. Frames start at multiples of 8.
+/// Searches the bytes after an unreadable frame for a valid later frame, and returns that frame's
+/// sequence number. Frames start at multiples of 8 bytes.
 fn later_frame(number: u64, bytes: &[u8], sequence: u64) -> Option<u64> {
     (8..bytes.len())
         .step_by(8)

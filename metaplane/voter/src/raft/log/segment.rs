@@ -10,7 +10,8 @@ use super::frame::{SEGMENT_HEADER_BYTES, SegmentHeader};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The name of a segment that is filled but not in use yet.
+/// The file name of the spare segment, which is filled with zeros in advance and renamed when the
+/// log needs a new segment.
 const SPARE: &str = "spare.tmp";
 
 /// The path of a segment.
@@ -34,7 +35,8 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Fills a spare segment with zeros. May be repeated. [`create`] overwrites the content.
+/// Creates the spare segment file and fills it with `bytes` zeros, so that [`create`] needn't do
+/// that later. Replaces an existing spare.
 pub(super) fn prepare_spare(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
     let file = disk.open(&dir.join(SPARE), Open::Create)?;
     let zeros = vec![0u8; bytes.min(1 << 20) as usize];
@@ -47,7 +49,8 @@ pub(super) fn prepare_spare(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Resu
     file.sync()
 }
 
-/// Makes a segment, durable under its name. Uses the spare if that is complete.
+/// Creates a segment file with this header, makes it durable, and opens it for appending. Uses the
+/// zero-filled spare file if that has the full size.
 pub(super) fn create(
     disk: &dyn Disk,
     dir: &Path,

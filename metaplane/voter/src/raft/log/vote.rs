@@ -10,7 +10,7 @@ use std::path::Path;
 const NAME: &str = "vote";
 const TEMPORARY: &str = "vote.tmp";
 
-/// Writes the vote.
+/// Saves this voter's Raft vote durably, with a checksum.
 pub(super) fn save(disk: &dyn Disk, dir: &Path, vote: &Vote) -> io::Result<()> {
     let json = serde_json::to_vec(vote).map_err(io::Error::other)?;
     let text = [format!("{:08x} ", crc32c(&json)).as_bytes(), &json].concat();

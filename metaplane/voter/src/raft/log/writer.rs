@@ -24,33 +24,34 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 
-/// A frame takes no more jobs once it has this many bytes.
+/// The writer adds no more jobs to a log frame (one disk write) once the frame has this many bytes.
 const FRAME_BYTES_SOFT: usize = 4 << 20;
 
-/// Jobs for the thread, done in order.
+/// A job for the Raft log's writer thread. Jobs are executed in order.
 pub(super) enum Job {
     /// Appends encoded entries.
     Append { payload: Vec<u8>, entries: Vec<(LogId, OpSpan)>, flushed: IOFlushed<TypeConfig> },
-    /// Drops the entries after this one.
+    /// Drops the log entries after `after`, or with `None` all entries.
     Truncate { after: Option<LogId>, done: oneshot::Sender<io::Result<()>> },
-    /// Drops the entries up to this one, and the files that have no others.
+    /// Drops the log entries up to `through`, and deletes the segment files that have no later
+    /// entries.
     Purge { through: LogId },
-    /// Saves the vote.
+    /// Saves the Raft vote durably.
     Vote { vote: Vote, done: oneshot::Sender<io::Result<()>> },
-    /// Completes when everything before it is stable.
+    /// Writes nothing, and completes when all earlier jobs are durable.
     Barrier { done: oneshot::Sender<io::Result<()>> },
     /// Ends the thread. Completes when no thread of the log uses its files any more.
     Close { done: oneshot::Sender<io::Result<()>> },
 }
 
-/// A job to complete when its frame is stable.
+/// The callback or channel to notify when a job's write is durable.
 enum Waiter {
     Flushed(IOFlushed<TypeConfig>),
     Done(oneshot::Sender<io::Result<()>>),
 }
 
-/// The durations of the log's syncs. They have a lock of their own, because the writer's lock is
-/// held during a sync.
+/// Statistics of how long the Raft log's syncs take. They have a lock of their own, because the
+/// writer's lock is held during a sync.
 #[derive(Debug)]
 pub(super) struct Syncs {
     since: Instant,
@@ -62,7 +63,7 @@ impl Syncs {
         Self { since: Instant::now(), times: Mutex::default() }
     }
 
-    /// Calls `f` with the times, and the present time in ms.
+    /// Calls `f` with the locked sync statistics, and the time in ms since the log was opened.
     pub(super) fn with<T>(&self, f: impl FnOnce(&mut SyncTimes, u64) -> T) -> T {
         let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
         f(&mut times, self.since.elapsed().as_millis() as u64)
@@ -93,7 +94,8 @@ struct Batch {
 }
 
 impl Batch {
-    /// Adds a job. A vote ends the batch, because it isn't part of the frame.
+    /// Adds a job to this batch of log writes. A vote makes the batch full, because it is saved in
+    /// a file of its own.
     fn take(&mut self, job: Job) {
         match job {
             Job::Append { payload, entries, flushed } => {
@@ -128,7 +130,8 @@ impl Batch {
     }
 }
 
-/// Runs until all senders are dropped. `outstanding` counts the jobs that aren't finished.
+/// The main loop of the log's writer thread. Runs until the log is closed or all senders are
+/// dropped. `outstanding` counts the jobs that aren't finished.
 pub(super) fn run(writer: &Mutex<Writer>, outstanding: &AtomicUsize, jobs: &Receiver<Job>) {
     while let Ok(job) = jobs.recv() {
         if write_batch(writer, outstanding, job, None, || jobs.try_recv().ok()).is_break() {
@@ -186,7 +189,7 @@ fn write_batch(
 }
 
 impl Writer {
-    /// Does a job at once. No other job may be queued.
+    /// Executes a job on the caller's thread. No other job may be queued, or the order would break.
     pub(super) fn write_now(&mut self, job: Job) {
         let mut batch = Batch::default();
         batch.take(job);
@@ -195,7 +198,8 @@ impl Writer {
 
     fn join_spare(&mut self) {
         if let Some(spare) = self.spare.take() {
-            // If the spare couldn't be made, `create` makes the segment when it is needed.
+            // An error is ignored: if the spare segment couldn't be prepared, `segment::create`
+            // fills one when it is needed.
             let _ = spare.join();
         }
     }
@@ -213,7 +217,8 @@ impl Writer {
             self.broken = Some(why.clone());
         }
         if !batch.entries.is_empty() {
-            // The gate opens before the replies are sent, while the next entry isn't written yet.
+            // Lets the next entry pass the write gate. This must come before the waiters are
+            // notified, when no later entry is being written yet.
             self.gate.written(took.unwrap_or_else(|| begun.elapsed()));
         }
         let answer = || result.clone().map_err(io::Error::other);
