@@ -13,23 +13,23 @@ use tokio::runtime::{Builder, Runtime};
 /// The nice value of the background threads (nice(2), which on Linux applies to the calling
 /// thread). Beside a busy thread they get a quarter of the processor, which is enough to flush a
 /// thousand small files a second.
-const NICENESS: i32 = 5;
-const THREADS_MAX: usize = 4;
+const BACKGROUND_THREAD_NICENESS: i32 = 5;
+const BACKGROUND_THREADS_MAX: usize = 4;
 
 /// The Tokio runtime for low-priority background work. Dropping this value stops the runtime's
 /// threads without waiting for their tasks.
 #[derive(Debug)]
-pub(crate) struct Background(Option<Runtime>);
+pub(crate) struct BackgroundRuntime(Option<Runtime>);
 
-impl Background {
+impl BackgroundRuntime {
     pub(crate) fn start() -> io::Result<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
-            .worker_threads((cores / 2).clamp(1, THREADS_MAX))
+            .worker_threads((cores / 2).clamp(1, BACKGROUND_THREADS_MAX))
             .thread_name("background")
             // An error of `nice` is ignored: the thread then runs at normal priority.
             .on_thread_start(|| {
-                let _ = nice(NICENESS);
+                let _ = nice(BACKGROUND_THREAD_NICENESS);
             })
             .enable_all()
             .build()?;
@@ -43,7 +43,7 @@ impl Background {
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();

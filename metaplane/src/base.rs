@@ -1,10 +1,10 @@
 //! The state that all parts of one metadata shard share in this process: its voter, its counters,
 //! and the notifications of its loops. [`crate::service`] describes the parts.
 
-use crate::background::Background;
+use crate::background::BackgroundRuntime;
 use crate::config::MetaConfig;
 use crate::disk_space::DiskSpace;
-use crate::peers::Peers;
+use crate::peers::ShardLeaderClients;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
 use ebb_metaplane_protocol::shards::Shard;
@@ -18,28 +18,28 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// The name under which the cluster status reports the counter [`Counts::upload_steps`].
-pub(crate) const UPLOAD_STEPS: &str = "upload_steps";
+pub(crate) const UPLOAD_STEPS_COUNTER_NAME: &str = "upload_steps";
 
 /// The event counters of one metadata shard in this process, for the cluster status and metrics.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) queries: AtomicU64,
     pub(crate) mutations: AtomicU64,
-    pub(crate) heads: AtomicU64,
-    pub(crate) lists: AtomicU64,
-    pub(crate) adopted: AtomicU64,
-    pub(crate) flushed: AtomicU64,
+    pub(crate) s3_heads: AtomicU64,
+    pub(crate) s3_lists: AtomicU64,
+    pub(crate) outside_changes: AtomicU64,
+    pub(crate) flushed_inodes: AtomicU64,
     pub(crate) flushed_bytes: AtomicU64,
     pub(crate) upload_steps: AtomicU64,
     pub(crate) spilled_bytes: AtomicU64,
     pub(crate) flush_failures: AtomicU64,
     pub(crate) flush_aborts: AtomicU64,
-    pub(crate) doubts: AtomicU64,
+    pub(crate) uncertain_uploads: AtomicU64,
     pub(crate) keys_deleted: AtomicU64,
-    pub(crate) notices: AtomicU64,
+    pub(crate) notices_delivered: AtomicU64,
     pub(crate) sessions_expired: AtomicU64,
     pub(crate) pg_moves: AtomicU64,
-    pub(crate) replacements: AtomicU64,
+    pub(crate) pg_replacements: AtomicU64,
     pub(crate) take_overs: AtomicU64,
     pub(crate) hand_overs: AtomicU64,
     pub(crate) members_added: AtomicU64,
@@ -53,26 +53,26 @@ pub(crate) fn count(counter: &AtomicU64) {
 
 impl Counts {
     /// Returns each counter's reported name and present value.
-    pub(crate) fn named(&self) -> Vec<(String, u64)> {
+    pub(crate) fn names_and_values(&self) -> Vec<(String, u64)> {
         let get = |name: &str, c: &AtomicU64| (name.to_owned(), c.load(Ordering::Relaxed));
         vec![
             get("queries", &self.queries),
             get("mutations", &self.mutations),
-            get("s3_heads", &self.heads),
-            get("s3_lists", &self.lists),
-            get("outside_changes", &self.adopted),
-            get("flushed", &self.flushed),
+            get("s3_heads", &self.s3_heads),
+            get("s3_lists", &self.s3_lists),
+            get("outside_changes", &self.outside_changes),
+            get("flushed", &self.flushed_inodes),
             get("flushed_bytes", &self.flushed_bytes),
-            get(UPLOAD_STEPS, &self.upload_steps),
+            get(UPLOAD_STEPS_COUNTER_NAME, &self.upload_steps),
             get("spilled_bytes", &self.spilled_bytes),
             get("flush_failures", &self.flush_failures),
             get("flush_aborts", &self.flush_aborts),
-            get("s3_doubts", &self.doubts),
+            get("s3_doubts", &self.uncertain_uploads),
             get("keys_deleted", &self.keys_deleted),
-            get("notices_delivered", &self.notices),
+            get("notices_delivered", &self.notices_delivered),
             get("sessions_expired", &self.sessions_expired),
             get("pg_moves", &self.pg_moves),
-            get("replacements", &self.replacements),
+            get("replacements", &self.pg_replacements),
             get("take_overs", &self.take_overs),
             get("hand_overs", &self.hand_overs),
             get("members_added", &self.members_added),
@@ -84,39 +84,39 @@ impl Counts {
 
 /// Notifications that wake the leader's loops.
 #[derive(Debug, Default)]
-pub(crate) struct Wakes {
-    pub(crate) flush: Notify,
-    pub(crate) notices: Notify,
+pub(crate) struct LoopNotifiers {
+    pub(crate) flush_due: Notify,
+    pub(crate) notices_pending: Notify,
     /// Signalled when every primary has acknowledged more notices (the leader's instructions to
     /// data nodes, such as to truncate a file). Wakes all tasks that wait for acknowledgements.
-    pub(crate) acked: Notify,
-    pub(crate) keys: Notify,
-    pub(crate) moves: Notify,
-    pub(crate) groups: Notify,
+    pub(crate) notices_acked: Notify,
+    pub(crate) s3_key_work: Notify,
+    pub(crate) tree_traversals: Notify,
+    pub(crate) pg_releases: Notify,
     /// Signalled when a primary asks to change the members of its placement group.
-    pub(crate) members: Notify,
-    pub(crate) owner: Notify,
+    pub(crate) pg_membership: Notify,
+    pub(crate) bucket_ownership: Notify,
     /// Signalled when the user table has changed.
     pub(crate) user_table: Notify,
     /// Signalled when a user may have lost an access right.
-    pub(crate) rights: Notify,
+    pub(crate) rights_lost: Notify,
     /// Signalled when a Raft command was applied, which may have made work for the leader's
     /// background loops. `run_loop_waker` finds out which loops have work, and wakes them.
-    pub(crate) applied: Notify,
+    pub(crate) command_applied: Notify,
     /// Signalled when a file lock was released. Wakes all tasks that wait for a file lock.
-    pub(crate) unlocked: Notify,
+    pub(crate) file_lock_released: Notify,
     /// Signalled when a file lost its last name while a session may have the file open under a
     /// lease (R59).
     pub(crate) open_leases: Notify,
     /// Signalled when a message waits to be sent to another metadata shard.
-    pub(crate) transfers: Notify,
+    pub(crate) shard_messages: Notify,
 }
 
 /// Tells the leader's loops to end, because this voter no longer leads.
 #[derive(Clone, Debug)]
-pub(crate) struct Stop(pub(crate) CancellationToken);
+pub(crate) struct StopSignal(pub(crate) CancellationToken);
 
-impl Stop {
+impl StopSignal {
     /// Sleeps for `pause`. Returns `true` if the calling loop must end, because this voter no
     /// longer leads.
     pub(crate) async fn sleep(&self, pause: Duration) -> bool {
@@ -160,12 +160,12 @@ pub(crate) struct Base {
     pub(crate) config: MetaConfig,
     pub(crate) cluster: ClusterId,
     pub(crate) shard: Shard,
-    pub(crate) peers: Peers,
+    pub(crate) peers: ShardLeaderClients,
     pub(crate) key: ClusterKey,
     pub(crate) voter: Voter,
-    pub(crate) background: Arc<Background>,
+    pub(crate) background: Arc<BackgroundRuntime>,
     pub(crate) disk_space: DiskSpace,
-    pub(crate) wakes: Wakes,
+    pub(crate) wakes: LoopNotifiers,
     pub(crate) counts: Counts,
 }
 
@@ -173,7 +173,7 @@ impl Base {
     /// Commits a command through Raft, and wakes the leader's loops that may have new work.
     pub(crate) async fn submit(&self, command: Command) -> FsResult<CommandReply> {
         let reply = self.voter.submit(command).await.map_err(fs_error)?;
-        self.wakes.applied.notify_one();
+        self.wakes.command_applied.notify_one();
         Ok(reply)
     }
 

@@ -1,7 +1,7 @@
 //! The configuration of a metadata server. Plain data (TOML); the only I/O is reading the key file.
 
 use crate::error::MetaError;
-use crate::seats::founders;
+use crate::seats::initial_voters;
 use ebb_bucket::BucketConfig;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -18,7 +18,7 @@ pub type Planner = fn(&ClusterStatus) -> Vec<AdminCall>;
 
 /// Minimum memory in bytes that a server needs for each of its metadata shards. A quarter of a
 /// shard's memory is for the cache of its state store.
-const SHARD_BYTES_MIN: u64 = 256 << 20;
+const MEMORY_BYTES_PER_SHARD_MIN: u64 = 256 << 20;
 
 /// The configuration of one metadata server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -241,7 +241,7 @@ impl MetaConfig {
 
     /// Returns the configuration for one metadata shard of this server. Shard 0 uses `dir` itself;
     /// each other shard uses `dir/shards/<number>`.
-    pub(crate) fn of_shard(&self, shard: u8) -> Self {
+    pub(crate) fn for_shard(&self, shard: u8) -> Self {
         let dir = match shard {
             0 => self.dir.clone(),
             _ => self.dir.join("shards").join(shard.to_string()),
@@ -250,7 +250,8 @@ impl MetaConfig {
         if self.voters != 0 && !self.join {
             let number = |id: &String| id.parse::<u64>().unwrap_or_default();
             let servers = self.members.keys().map(number).chain([self.node_id]).collect();
-            let founders = &founders(&servers, self.shards, self.voters.into())[usize::from(shard)];
+            let founders =
+                &initial_voters(&servers, self.shards, self.voters.into())[usize::from(shard)];
             if founders.contains(&self.node_id) {
                 own.members.retain(|id, _| founders.contains(&number(id)));
             } else {
@@ -265,12 +266,12 @@ impl MetaConfig {
     /// Shrinks the caches so that the server fits into `limit` bytes of memory.
     pub fn fit(&mut self, limit: u64) -> Result<(), MetaError> {
         let shards = u64::from(self.shards.max(1));
-        if limit < shards * SHARD_BYTES_MIN {
+        if limit < shards * MEMORY_BYTES_PER_SHARD_MIN {
             return Err(MetaError::Config(format!(
                 "the memory limit is {} MiB, and this metadata server needs {} MiB at least: raise \
                  the limit of its container or unit",
                 limit >> 20,
-                (shards * SHARD_BYTES_MIN) >> 20
+                (shards * MEMORY_BYTES_PER_SHARD_MIN) >> 20
             )));
         }
         let most = usize::try_from(limit / shards / 4).unwrap_or(usize::MAX);

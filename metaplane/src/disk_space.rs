@@ -10,49 +10,49 @@
 use crate::base::Base;
 use ebb_dataplane_protocol::disk::reserve_bytes;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_voter::raft::disk::{Disk, Machine};
+use ebb_voter::raft::disk::{Disk, HostDisk};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum time between two checks of the free disk space.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FREE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A request checks the free disk space at once if the Raft log has grown by this many bytes since
 /// the last check. Otherwise clients with small files could fill the whole reserve between two
 /// periodic checks.
-const EVERY_LOG_BYTES: u64 = 4 << 20;
+const LOG_BYTES_BETWEEN_SPACE_CHECKS: u64 = 4 << 20;
 
 /// The free space on the disk, as of the last check.
 #[derive(Debug, Default)]
 pub(crate) struct DiskSpace {
-    short: AtomicBool,
-    free: AtomicU64,
+    is_nearly_full: AtomicBool,
+    free_bytes: AtomicU64,
     /// The total number of bytes that had been appended to the Raft log at the last check of the
     /// free space.
-    appended: AtomicU64,
+    log_bytes_at_last_check: AtomicU64,
 }
 
 impl DiskSpace {
     /// Records the disk's free bytes. Returns `Some(true)` if a shortage of space has just begun,
     /// `Some(false)` if it has just ended, and otherwise `None`.
-    fn note(&self, free: u64, total: u64) -> Option<bool> {
-        self.free.store(free, Ordering::Relaxed);
+    fn record_free_space(&self, free: u64, total: u64) -> Option<bool> {
+        self.free_bytes.store(free, Ordering::Relaxed);
         let reserve = reserve_bytes(total);
-        let was = self.short.load(Ordering::Relaxed);
+        let was = self.is_nearly_full.load(Ordering::Relaxed);
         // Hysteresis: a shortage ends only when an eighth more than the reserve is free, so that
         // the state doesn't flap with each removed file.
         let short = free < if was { reserve + reserve / 8 } else { reserve };
-        self.short.store(short, Ordering::Relaxed);
+        self.is_nearly_full.store(short, Ordering::Relaxed);
         (short != was).then_some(short)
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.free.load(Ordering::Relaxed)
+        self.free_bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn is_short(&self) -> bool {
-        self.short.load(Ordering::Relaxed)
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.is_nearly_full.load(Ordering::Relaxed)
     }
 }
 
@@ -61,16 +61,26 @@ impl Base {
     pub(crate) async fn watch_disk_space(self: Arc<Self>, stop: CancellationToken) {
         loop {
             self.check_disk_space();
-            if stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_none() {
+            if stop
+                .run_until_cancelled(tokio::time::sleep(FREE_SPACE_CHECK_INTERVAL))
+                .await
+                .is_none()
+            {
                 return;
             }
         }
     }
 
     fn check_disk_space(&self) {
-        self.disk_space.appended.store(self.voter.log.appended_bytes(), Ordering::Relaxed);
+        self.disk_space
+            .log_bytes_at_last_check
+            .store(self.voter.log.appended_bytes(), Ordering::Relaxed);
         let dir = &self.config.dir;
-        match Machine.space(dir).ok().and_then(|(free, total)| self.disk_space.note(free, total)) {
+        match HostDisk
+            .free_and_total_bytes(dir)
+            .ok()
+            .and_then(|(free, total)| self.disk_space.record_free_space(free, total))
+        {
             Some(true) => tracing::error!(dir = %dir.display(), "{}", self.low_space_text()),
             Some(false) => tracing::info!(dir = %dir.display(), "the disk has space again"),
             None => {}
@@ -87,17 +97,17 @@ impl Base {
 
     /// Returns the warning for `ebb status` if the metadata disk is nearly full.
     pub(crate) fn disk_space_warning(&self) -> Option<String> {
-        self.disk_space.is_short().then(|| self.low_space_text())
+        self.disk_space.is_nearly_full().then(|| self.low_space_text())
     }
 
     /// Fails with `NoSpace` if the metadata disk is nearly full. Called before each operation that
     /// adds names.
-    pub(crate) fn check_may_grow(&self) -> FsResult<()> {
-        let checked = self.disk_space.appended.load(Ordering::Relaxed);
-        if self.voter.log.appended_bytes().abs_diff(checked) >= EVERY_LOG_BYTES {
+    pub(crate) fn check_disk_has_space(&self) -> FsResult<()> {
+        let checked = self.disk_space.log_bytes_at_last_check.load(Ordering::Relaxed);
+        if self.voter.log.appended_bytes().abs_diff(checked) >= LOG_BYTES_BETWEEN_SPACE_CHECKS {
             self.check_disk_space();
         }
-        if self.disk_space.is_short() { Err(FsError::NoSpace) } else { Ok(()) }
+        if self.disk_space.is_nearly_full() { Err(FsError::NoSpace) } else { Ok(()) }
     }
 }
 
@@ -109,10 +119,20 @@ mod tests {
     fn a_reserve_stays_and_one_file_less_does_not_end_the_shortage() {
         let (space, gib) = (DiskSpace::default(), 1 << 30);
         let reserve = reserve_bytes(100 * gib);
-        assert_eq!((space.note(gib, 100 * gib), space.is_short()), (None, false));
-        assert_eq!(space.note(reserve - 1, 100 * gib), Some(true));
-        assert_eq!((space.note(reserve, 100 * gib), space.is_short()), (None, true));
-        assert_eq!(space.note(reserve * 2, 100 * gib), Some(false));
-        assert_eq!(space.note(gib / 9, gib / 2), Some(true), "a quarter of a small disk");
+        assert_eq!(
+            (space.record_free_space(gib, 100 * gib), space.is_nearly_full()),
+            (None, false)
+        );
+        assert_eq!(space.record_free_space(reserve - 1, 100 * gib), Some(true));
+        assert_eq!(
+            (space.record_free_space(reserve, 100 * gib), space.is_nearly_full()),
+            (None, true)
+        );
+        assert_eq!(space.record_free_space(reserve * 2, 100 * gib), Some(false));
+        assert_eq!(
+            space.record_free_space(gib / 9, gib / 2),
+            Some(true),
+            "a quarter of a small disk"
+        );
     }
 }

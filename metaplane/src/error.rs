@@ -143,7 +143,10 @@ impl MetaError {
 
     /// Converts an S3 error during the server's start into a fatal error. Returns `None` if a retry
     /// may succeed.
-    pub(crate) fn of_s3(e: &S3Error, bucket: &ebb_bucket::BucketConfig) -> Option<Self> {
+    pub(crate) fn from_fatal_s3_error(
+        e: &S3Error,
+        bucket: &ebb_bucket::BucketConfig,
+    ) -> Option<Self> {
         let endpoint = endpoint(bucket);
         let bucket = bucket.bucket.clone();
         match e.kind {
@@ -159,7 +162,7 @@ impl MetaError {
 
     /// Builds the error for the case that S3 refused a request of the startup probe, although the
     /// bucket can be listed. The text says which option to check.
-    pub(crate) fn of_probe(e: &S3Error, bucket: &ebb_bucket::BucketConfig) -> Self {
+    pub(crate) fn from_probe_error(e: &S3Error, bucket: &ebb_bucket::BucketConfig) -> Self {
         let advice = match (e.kind, e.op.is_mutation()) {
             (ErrorKind::Denied, true) => {
                 "If these credentials may only read, use `ebb up --read-only`. If the bucket's \

@@ -26,7 +26,7 @@ impl ServerMetrics {
     }
 
     /// Returns one value of a metric for each metadata shard.
-    fn each<V>(&self, of: impl Fn(&Service) -> V) -> impl Iterator<Item = (u8, V)> {
+    fn value_per_shard<V>(&self, of: impl Fn(&Service) -> V) -> impl Iterator<Item = (u8, V)> {
         self.shards.iter().map(move |service| (service.shard.own, of(service)))
     }
 }
@@ -35,23 +35,24 @@ impl MetricsSource for ServerMetrics {
     fn write(&self, sheet: &mut MetricSet) {
         sheet
             .gauge("ebb_raft_is_leader", "1 if this server leads the metadata shard.")
-            .by("shard", self.each(|s| s.voter.serves().is_ok()));
+            .by("shard", self.value_per_shard(|s| s.voter.serving_term().is_ok()));
         sheet
             .counter("ebb_raft_syncs", "Syncs of the log.")
-            .by("shard", self.each(|s| s.voter.log.syncs().0));
-        sheet
-            .counter("ebb_raft_sync_seconds", "Time of the syncs of the log.")
-            .by("shard", self.each(|s| Value::of_ms(s.voter.log.syncs().1)));
+            .by("shard", self.value_per_shard(|s| s.voter.log.sync_count_and_total_ms().0));
+        sheet.counter("ebb_raft_sync_seconds", "Time of the syncs of the log.").by(
+            "shard",
+            self.value_per_shard(|s| Value::of_ms(s.voter.log.sync_count_and_total_ms().1)),
+        );
         sheet
             .gauge("ebb_raft_recent_sync_seconds", "Time of a sync of the log, lately.")
-            .by("shard", self.each(|s| Value::of_ms(s.voter.log.recent_sync_ms())));
+            .by("shard", self.value_per_shard(|s| Value::of_ms(s.voter.log.recent_sync_ms())));
         let first = &self.shards[0];
         sheet
             .gauge("ebb_raft_disk_free_bytes", "Free bytes on the disk of the log.")
             .is(first.disk_space.free_bytes());
         sheet
             .counter("ebb_refused_handshakes", "Callers without the right key or token.")
-            .is(first.port.refused_handshakes.load(Ordering::Relaxed));
+            .is(first.rpc_counters.refused_handshakes.load(Ordering::Relaxed));
     }
 
     /// Reports whether this server's voters have caught up. A follower can't know how far behind it
@@ -75,7 +76,7 @@ impl MetricsSource for ServerMetrics {
     fn cluster(&self) -> BoxFuture<'_, Option<ClusterStats>> {
         Box::pin(async {
             let first = &self.shards[0];
-            first.voter.serves().ok()?;
+            first.voter.serving_term().ok()?;
             let status = first.status().await.ok()?;
             Some(ClusterStats { status, voters: first.voter.voters() })
         })

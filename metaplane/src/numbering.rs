@@ -10,7 +10,7 @@ use crate::error::MetaError;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::{Identity, LeaderClient};
-use ebb_voter::raft::disk::Machine;
+use ebb_voter::raft::disk::HostDisk;
 use ebb_voter::raft::identity::VoterIdentity;
 use ebb_voter::raft::network::Network;
 use futures::future::join_all;
@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The ids of successive voters at one address differ by a multiple of this.
-const STEP: u64 = 10;
+const REPLACEMENT_VOTER_ID_STEP: u64 = 10;
 /// The timeout of a call to the Raft leader. It is long, because the other voters may first have to
 /// elect a leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(200);
+const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-async fn voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
+async fn fetch_voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
     match leader.call(&Request::Admin(AdminCall::Voters), CALL_TIMEOUT).await {
         Ok(Response::Admin(Ok(AdminReply::Voters(voters)))) => Some(voters),
         _ => None,
@@ -33,19 +33,23 @@ async fn voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
 
 /// Chooses this server's voter id: sets `node_id`, `members` and `join` in the configuration, from
 /// `servers` and from the identity stored in the data directory.
-pub(crate) async fn choose(config: &mut MetaConfig, identity: &Identity) -> Result<(), MetaError> {
+pub(crate) async fn choose_voter_id(
+    config: &mut MetaConfig,
+    identity: &Identity,
+) -> Result<(), MetaError> {
     if config.servers.is_empty() {
         return Ok(());
     }
     let address = config.advertise.as_ref().unwrap_or(&config.listen);
-    let place = (1..STEP).zip(&config.servers).find(|(_, server)| *server == address);
+    let place =
+        (1..REPLACEMENT_VOTER_ID_STEP).zip(&config.servers).find(|(_, server)| *server == address);
     let (place, _) = place.ok_or_else(|| {
         MetaError::Config(format!("servers does not name this server, {address}"))
     })?;
     let failed = |e| MetaError::io(&config.dir, e);
     let mut own =
-        VoterIdentity::open(&Machine, &config.dir, place, ebb_voter::random()).map_err(failed)?;
-    if !own.joined && own.id < STEP {
+        VoterIdentity::open(&HostDisk, &config.dir, place, ebb_voter::random()).map_err(failed)?;
+    if !own.joined && own.id < REPLACEMENT_VOTER_ID_STEP {
         let network = Network::new(Arc::new(identity.clone()), own.clone());
         let others = Vec::from_iter(config.servers.iter().filter(|s| *s != address).cloned());
         let greetings = join_all(others.iter().map(|other| network.greet(other))).await;
@@ -53,15 +57,18 @@ pub(crate) async fn choose(config: &mut MetaConfig, identity: &Identity) -> Resu
         let is_known = greetings.iter().any(|there| there.yours.as_ref() == Some(&own.store));
         if !is_known && greetings.iter().any(|there| there.initialized) {
             let leader = LeaderClient::new(others, identity.clone());
-            if let Some(voters) = voters(&leader).await {
-                let earlier = voters.iter().map(|v| v.id).filter(|id| id % STEP == place);
-                own.id = earlier.max().unwrap_or(place) + STEP;
-                own.save(&Machine, &config.dir).map_err(failed)?;
+            if let Some(voters) = fetch_voters(&leader).await {
+                let earlier = voters
+                    .iter()
+                    .map(|v| v.id)
+                    .filter(|id| id % REPLACEMENT_VOTER_ID_STEP == place);
+                own.id = earlier.max().unwrap_or(place) + REPLACEMENT_VOTER_ID_STEP;
+                own.save(&HostDisk, &config.dir).map_err(failed)?;
                 tracing::warn!(id = own.id, "the directory is empty: this server is a new voter");
             }
         }
     }
-    (config.node_id, config.join) = (own.id, own.id > STEP);
+    (config.node_id, config.join) = (own.id, own.id > REPLACEMENT_VOTER_ID_STEP);
     if !config.join {
         config.members = (1..).map(|id: u64| id.to_string()).zip(config.servers.clone()).collect();
     }
@@ -70,9 +77,9 @@ pub(crate) async fn choose(config: &mut MetaConfig, identity: &Identity) -> Resu
 
 /// Asks the leader to remove older voters at this server's address, and to add this server to the
 /// Raft group. Returns when this server is the only voter at its address.
-pub(crate) async fn join_group(leader: LeaderClient, id: u64, address: String) {
+pub(crate) async fn join_raft_group(leader: LeaderClient, id: u64, address: String) {
     loop {
-        if let Some(voters) = voters(&leader).await {
+        if let Some(voters) = fetch_voters(&leader).await {
             let call = match voters.iter().find(|v| v.address == address && v.id != id) {
                 Some(old) => AdminCall::RemoveVoter { id: old.id },
                 None if voters.iter().any(|v| v.id == id && v.role != VoterRole::Learner) => return,
@@ -81,6 +88,6 @@ pub(crate) async fn join_group(leader: LeaderClient, id: u64, address: String) {
             let reply = leader.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await;
             tracing::info!(?call, ?reply, "changing the voters");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(JOIN_RETRY_PAUSE).await;
     }
 }

@@ -10,10 +10,10 @@ use futures::future::join_all;
 use std::time::Duration;
 
 /// The timeout of a call to another metadata shard's leader. It is longer than an election.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const SHARD_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of the call that fetches the records of a rename from another metadata shard. The
 /// records may have 2 MiB, which take some seconds on a slow link.
-const RECORDS_TIMEOUT: Duration = Duration::from_secs(15);
+const RENAME_RECORDS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of slow calls to another metadata shard, such as those that upload files or wait for
 /// a new voter.
 const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -23,9 +23,9 @@ const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const CLIENT_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An RPC client for the leader of each metadata shard, indexed by the shard's number.
-pub(crate) struct Peers(Vec<LeaderClient>);
+pub(crate) struct ShardLeaderClients(Vec<LeaderClient>);
 
-impl Peers {
+impl ShardLeaderClients {
     /// Creates the clients for all metadata shards. `addresses` has the voters' addresses, as known
     /// at the start.
     pub(crate) fn new(shard: Shard, addresses: &[String], identity: &Identity) -> Self {
@@ -63,8 +63,8 @@ impl Base {
             | ShardCall::Abandon { .. }
             | ShardCall::AddVoter(..)
             | ShardCall::RemoveVoter(..) => LONG_CALL_TIMEOUT,
-            ShardCall::Prepare(_) => RECORDS_TIMEOUT,
-            _ => CALL_TIMEOUT,
+            ShardCall::Prepare(_) => RENAME_RECORDS_TIMEOUT,
+            _ => SHARD_CALL_TIMEOUT,
         };
         match self.request_shard(shard, &Request::Shard(call), timeout).await? {
             Response::Shard(reply) => reply,
@@ -87,14 +87,14 @@ impl Base {
     }
 
     /// Sends the same request to the leaders of all other shards.
-    pub(crate) async fn ask_others(&self, call: &ShardCall) -> FsResult<Vec<ShardReply>> {
+    pub(crate) async fn ask_other_shards(&self, call: &ShardCall) -> FsResult<Vec<ShardReply>> {
         let asked = self.shard.others().map(|shard| self.ask_shard(shard, call.clone()));
         join_all(asked).await.into_iter().collect()
     }
 
     /// Returns the number of the metadata shard that has an inode, if that is another shard.
     /// Otherwise returns `None`.
-    pub(crate) fn shard_of(&self, inode: InodeId) -> Option<u8> {
+    pub(crate) fn other_shard_with(&self, inode: InodeId) -> Option<u8> {
         if !self.shard.has_others() {
             return None;
         }

@@ -9,21 +9,21 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The number of consecutive failed S3 calls that open the circuit breaker.
-const FAILURES_TO_OPEN: u32 = 3;
+const FAILURES_TO_OPEN_BREAKER: u32 = 3;
 /// A request without a reply for this long counts as a failure, though the reply may still come.
 const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// If S3's last reply is younger than this, a timeout means that S3 is busy, not that it is down.
-const BUSY_WINDOW: Duration = Duration::from_millis(500);
+const RECENT_REPLY_AGE_MAX: Duration = Duration::from_millis(500);
 /// How long the open circuit breaker blocks optional S3 calls before it lets one trial call
 /// through.
-const OPEN_FOR: Duration = Duration::from_secs(2);
+const BREAKER_OPEN_DURATION: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct BreakerState {
-    failures: u32,
+    consecutive_failures: u32,
     open_until: Option<Instant>,
-    last: Option<(String, Instant)>,
-    answered: Option<Instant>,
+    last_error: Option<(String, Instant)>,
+    last_reply_at: Option<Instant>,
 }
 
 /// A circuit breaker that tracks whether S3 answers, so that clients don't wait for optional S3
@@ -37,12 +37,12 @@ impl S3Health {
     }
 
     /// Whether an optional call is worth trying. While S3 fails, allows one call after each pause.
-    pub(crate) fn is_worth_trying(&self) -> bool {
+    pub(crate) fn admit_optional_call(&self) -> bool {
         let mut s = self.state();
         match s.open_until {
             Some(until) if Instant::now() < until => false,
             Some(_) => {
-                s.open_until = Some(Instant::now() + OPEN_FOR);
+                s.open_until = Some(Instant::now() + BREAKER_OPEN_DURATION);
                 true
             }
             None => true,
@@ -51,44 +51,44 @@ impl S3Health {
 
     /// Whether a client may be made to wait for an optional S3 call. That is so while the circuit
     /// breaker is closed.
-    pub(crate) fn may_wait(&self) -> bool {
+    pub(crate) fn is_breaker_closed(&self) -> bool {
         self.state().open_until.is_none()
     }
 
     pub(crate) fn has_answered_within(&self, time: Duration) -> bool {
-        self.state().answered.is_some_and(|at| at.elapsed() < time)
+        self.state().last_reply_at.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Records that a call timed out, which opens the breaker at once. If S3 has just answered
     /// other calls, the breaker stays closed: the call was only queued behind them.
-    pub(crate) fn timed_out(&self, why: &str) {
-        if self.has_answered_within(BUSY_WINDOW) {
+    pub(crate) fn record_timeout(&self, why: &str) {
+        if self.has_answered_within(RECENT_REPLY_AGE_MAX) {
             return;
         }
-        self.state().failures = FAILURES_TO_OPEN;
-        self.failed(why);
+        self.state().consecutive_failures = FAILURES_TO_OPEN_BREAKER;
+        self.record_failure(why);
     }
 
     /// Records a failed S3 call, and opens the circuit breaker after several failures in a row.
-    pub(crate) fn failed(&self, why: &str) {
+    pub(crate) fn record_failure(&self, why: &str) {
         let mut s = self.state();
-        s.failures = s.failures.saturating_add(1);
-        s.last = Some((why.to_owned(), Instant::now()));
-        if s.failures >= FAILURES_TO_OPEN {
+        s.consecutive_failures = s.consecutive_failures.saturating_add(1);
+        s.last_error = Some((why.to_owned(), Instant::now()));
+        if s.consecutive_failures >= FAILURES_TO_OPEN_BREAKER {
             if s.open_until.is_none() {
                 tracing::warn!(error = why, "S3 is unavailable; clients get cached metadata");
             }
-            s.open_until = Some(Instant::now() + OPEN_FOR);
+            s.open_until = Some(Instant::now() + BREAKER_OPEN_DURATION);
         }
     }
 
     /// Records that S3 has replied to a call, which closes the circuit breaker.
-    pub(crate) fn answered(&self) {
+    pub(crate) fn record_reply(&self) {
         let mut s = self.state();
         if s.open_until.take().is_some() {
             tracing::info!("S3 is available again");
         }
-        (s.failures, s.answered) = (0, Some(Instant::now()));
+        (s.consecutive_failures, s.last_reply_at) = (0, Some(Instant::now()));
     }
 
     /// Waits for a periodic call, however long it takes. Records a failure if it takes longer than
@@ -98,22 +98,25 @@ impl S3Health {
         match ebb_rpc::awake::timeout(NO_REPLY_TIMEOUT, &mut call).await {
             Ok(answer) => answer,
             Err(_) => {
-                self.failed(&format!("no answer to {what} for {} s", NO_REPLY_TIMEOUT.as_secs()));
+                self.record_failure(&format!(
+                    "no answer to {what} for {} s",
+                    NO_REPLY_TIMEOUT.as_secs()
+                ));
                 call.await
             }
         }
     }
 
     /// Records the outcome of an S3 call in the circuit breaker, and returns the outcome unchanged.
-    pub(crate) fn note<T>(&self, result: Result<T, S3Error>) -> Result<T, S3Error> {
+    pub(crate) fn record_result<T>(&self, result: Result<T, S3Error>) -> Result<T, S3Error> {
         match &result {
-            Err(e) if e.is_transient() || e.is_ambiguous() => self.failed(&e.to_string()),
+            Err(e) if e.is_transient() || e.is_ambiguous() => self.record_failure(&e.to_string()),
             // A refusal shows that S3 is up, and may concern only one object.
             Err(e) if e.is_lasting() => {
-                self.answered();
-                self.state().last = Some((e.to_string(), Instant::now()));
+                self.record_reply();
+                self.state().last_error = Some((e.to_string(), Instant::now()));
             }
-            _ => self.answered(),
+            _ => self.record_reply(),
         }
         result
     }
@@ -121,6 +124,6 @@ impl S3Health {
     /// Returns the text of the last S3 failure, and the failure's age in ms.
     pub(crate) fn last_error(&self) -> Option<(String, u64)> {
         let s = self.state();
-        s.last.as_ref().map(|(why, at)| (why.clone(), at.elapsed().as_millis() as u64))
+        s.last_error.as_ref().map(|(why, at)| (why.clone(), at.elapsed().as_millis() as u64))
     }
 }

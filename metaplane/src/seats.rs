@@ -9,11 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The ids of the servers that vote in each metadata shard, indexed by the shard's number.
-pub(crate) type Seats = Vec<BTreeSet<u64>>;
+pub(crate) type VotersByShard = Vec<BTreeSet<u64>>;
 
 /// The next change to the voters of a metadata shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum VoterChange {
     /// Makes the server `id` a voter of the metadata shard.
     Add { shard: usize, id: u64 },
     /// Removes the server `id` from the voters of the metadata shard.
@@ -22,68 +22,75 @@ pub(crate) enum Step {
 
 /// Returns how many voters each metadata shard should have. A configured `voters` of 0 means all
 /// servers.
-fn wanted(voters: usize, servers: usize) -> usize {
+fn voters_per_shard(voters: usize, servers: usize) -> usize {
     if voters == 0 { servers } else { voters.min(servers) }
 }
 
 /// Returns the initial voters of each metadata shard. They are spread evenly: the numbers of shards
 /// in which the servers vote differ by one at most.
-pub(crate) fn founders(servers: &BTreeSet<u64>, shards: u8, voters: usize) -> Seats {
-    let each = wanted(voters, servers.len());
+pub(crate) fn initial_voters(servers: &BTreeSet<u64>, shards: u8, voters: usize) -> VotersByShard {
+    let each = voters_per_shard(voters, servers.len());
     let seats = |shard| servers.iter().cycle().skip(shard * each).take(each).copied().collect();
     (0..usize::from(shards)).map(seats).collect()
 }
 
-fn load(seats: &Seats, id: u64) -> usize {
+fn shards_voted_in(seats: &VotersByShard, id: u64) -> usize {
     seats.iter().filter(|s| s.contains(&id)).count()
 }
 
 /// The next step towards `voters` voters in each shard, spread evenly over `servers`. Voters that
 /// aren't in `servers` are removed. A shard loses a voter only when it has more than it needs.
 /// `None`: there is nothing to do.
-pub(crate) fn next(seats: &Seats, servers: &BTreeSet<u64>, voters: usize) -> Option<Step> {
-    let each = wanted(voters, servers.len());
+pub(crate) fn next_voter_change(
+    seats: &VotersByShard,
+    servers: &BTreeSet<u64>,
+    voters: usize,
+) -> Option<VoterChange> {
+    let each = voters_per_shard(voters, servers.len());
     let idle = |shard: usize| {
         let free = servers.difference(&seats[shard]);
-        free.min_by_key(|id| (load(seats, **id), **id)).copied()
+        free.min_by_key(|id| (shards_voted_in(seats, **id), **id)).copied()
     };
     for (shard, here) in seats.iter().enumerate() {
         let stay = here.intersection(servers).count();
         if stay < each
             && let Some(id) = idle(shard)
         {
-            return Some(Step::Add { shard, id });
+            return Some(VoterChange::Add { shard, id });
         }
         if let Some(&id) = here.difference(servers).next() {
-            return Some(Step::Remove { shard, id });
+            return Some(VoterChange::Remove { shard, id });
         }
         if stay > each {
-            let most = here.iter().max_by_key(|id| (load(seats, **id), **id));
-            return most.map(|&id| Step::Remove { shard, id });
+            let most = here.iter().max_by_key(|id| (shards_voted_in(seats, **id), **id));
+            return most.map(|&id| VoterChange::Remove { shard, id });
         }
     }
     // Every shard has the right number of voters. If the busiest server votes in at least two more
     // shards than the idlest, adds the idlest to one of those shards. A later step removes the
     // surplus voter.
-    let most = servers.iter().max_by_key(|id| load(seats, **id))?;
-    let least = servers.iter().min_by_key(|id| load(seats, **id))?;
-    if load(seats, *most) < load(seats, *least) + 2 {
+    let most = servers.iter().max_by_key(|id| shards_voted_in(seats, **id))?;
+    let least = servers.iter().min_by_key(|id| shards_voted_in(seats, **id))?;
+    if shards_voted_in(seats, *most) < shards_voted_in(seats, *least) + 2 {
         return None;
     }
     let shard = seats.iter().position(|s| s.contains(most) && !s.contains(least))?;
-    Some(Step::Add { shard, id: *least })
+    Some(VoterChange::Add { shard, id: *least })
 }
 
 /// Returns the next leadership transfer, as metadata shard and new leader, that evens out how many
 /// shards each server leads. `leaders` has the leader of each shard, and `able` has the servers
 /// that could lead each shard.
-pub(crate) fn next_leadership_transfer(leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
+pub(crate) fn next_leadership_transfer(
+    leaders: &[u64],
+    able: &VotersByShard,
+) -> Option<(usize, u64)> {
     leaders.iter().find_map(|busy| next_transfer_from(*busy, leaders, able))
 }
 
 /// Returns the next leadership transfer in a chain of transfers after which the server `busiest`
 /// leads one metadata shard less.
-fn next_transfer_from(busiest: u64, leaders: &[u64], able: &Seats) -> Option<(usize, u64)> {
+fn next_transfer_from(busiest: u64, leaders: &[u64], able: &VotersByShard) -> Option<(usize, u64)> {
     let leads = |id: u64| leaders.iter().filter(|l| **l == id).count();
     // A breadth-first search finds a chain of transfers to a server that leads at least two shards
     // fewer. The chain's last transfer is returned, to be done first.
@@ -110,19 +117,19 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn apply(seats: &mut Seats, step: Step) {
+    fn apply(seats: &mut VotersByShard, step: VoterChange) {
         let changed = match step {
-            Step::Add { shard, id } => seats[shard].insert(id),
-            Step::Remove { shard, id } => seats[shard].remove(&id),
+            VoterChange::Add { shard, id } => seats[shard].insert(id),
+            VoterChange::Remove { shard, id } => seats[shard].remove(&id),
         };
         assert!(changed, "{step:?} changes nothing");
     }
 
     /// Executes the plan, and checks that the result is fair.
-    fn settle(seats: &mut Seats, servers: &BTreeSet<u64>, voters: usize) {
-        let each = wanted(voters, servers.len());
+    fn settle(seats: &mut VotersByShard, servers: &BTreeSet<u64>, voters: usize) {
+        let each = voters_per_shard(voters, servers.len());
         let mut steps = 0;
-        while let Some(step) = next(seats, servers, voters) {
+        while let Some(step) = next_voter_change(seats, servers, voters) {
             let before: Vec<usize> = seats.iter().map(BTreeSet::len).collect();
             apply(seats, step);
             for (shard, had) in before.into_iter().enumerate() {
@@ -132,7 +139,7 @@ mod tests {
             steps += 1;
             assert!(steps <= 8 * seats.len() * (servers.len() + 1), "never ends: {seats:?}");
         }
-        let loads: Vec<usize> = servers.iter().map(|id| load(seats, *id)).collect();
+        let loads: Vec<usize> = servers.iter().map(|id| shards_voted_in(seats, *id)).collect();
         let (min, max) = (loads.iter().min().unwrap(), loads.iter().max().unwrap());
         assert!(max - min <= 1, "{loads:?}: {seats:?}");
         assert!(seats.iter().all(|s| s.len() == each && s.is_subset(servers)), "{seats:?}");
@@ -147,8 +154,8 @@ mod tests {
             changes in prop::collection::vec((any::<bool>(), 1_u64..20), 0..12),
         ) {
             let mut servers: BTreeSet<u64> = (1..=count).collect();
-            let mut seats = founders(&servers, shards, voters);
-            prop_assert_eq!(next(&seats, &servers, voters), None, "founded as it should be");
+            let mut seats = initial_voters(&servers, shards, voters);
+            prop_assert_eq!(next_voter_change(&seats, &servers, voters), None, "founded as it should be");
             for (comes, id) in changes {
                 if comes {
                     servers.insert(id);
@@ -167,7 +174,7 @@ mod tests {
             first in any::<prop::sample::Index>(),
         ) {
             let servers: BTreeSet<u64> = (1..=count).collect();
-            let seats = founders(&servers, shards, voters);
+            let seats = initial_voters(&servers, shards, voters);
             let mut leaders: Vec<u64> =
                 seats.iter().map(|s| *s.iter().nth(first.index(s.len())).unwrap()).collect();
             for _ in 0..200 {

@@ -10,7 +10,7 @@
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::flush::Flusher;
-use crate::leader::sessions::SessionClock;
+use crate::leader::sessions::SessionRenewals;
 use crate::nodes::Nodes;
 use std::sync::{Arc, Mutex};
 
@@ -23,14 +23,14 @@ pub(crate) struct Service {
     pub(crate) flusher: Arc<Flusher>,
     /// Limits the clients' commands that are proposed to Raft and not yet applied. Each command
     /// takes one permit.
-    pub(crate) commands: tokio::sync::Semaphore,
+    pub(crate) command_permits: tokio::sync::Semaphore,
     /// The requests that wait for a file lock.
     pub(crate) lock_waits: crate::server::lock_waits::LockWaits,
-    pub(crate) sessions: SessionClock,
+    pub(crate) sessions: SessionRenewals,
     /// How much of this process's total stall time has already been added to the leases (holds)
     /// that keep jobs alive.
-    pub(crate) stall_time_added: tokio::sync::Mutex<std::time::Duration>,
-    pub(crate) shutdown: crate::leader::shutdown::ShutdownLease,
+    pub(crate) stall_time_added_to_job_holds: tokio::sync::Mutex<std::time::Duration>,
+    pub(crate) shutdown_lease: crate::leader::shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.
     pub(crate) resize_reason: Mutex<String>,
     /// The cluster's status samples and sizing decisions of the last hour, for the web page and
@@ -38,15 +38,15 @@ pub(crate) struct Service {
     pub(crate) history: Mutex<ebb_metaplane_protocol::history::History>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
-    pub(crate) access: crate::server::access::Access,
-    pub(crate) users: crate::leader::users::Users,
+    pub(crate) access: crate::server::access::AccessCache,
+    pub(crate) users: crate::leader::users::UserResources,
     /// Locked during a change of the user table.
-    pub(crate) user_table_change: tokio::sync::Mutex<()>,
-    pub(crate) port: Arc<ebb_rpc::server::Counters>,
+    pub(crate) user_table_change_lock: tokio::sync::Mutex<()>,
+    pub(crate) rpc_counters: Arc<ebb_rpc::server::Counters>,
     pub(crate) withheld: crate::server::delegations::DelegationBackoff,
-    pub(crate) checks: crate::server::check::Checks,
+    pub(crate) current_fsck: crate::server::check::CurrentFsck,
     pub(crate) transactions: crate::shards::transfer::RunningTransactions,
-    pub(crate) dumps: crate::server::dump::Dumps,
+    pub(crate) current_dump: crate::server::dump::CurrentDump,
 }
 
 impl std::ops::Deref for Service {

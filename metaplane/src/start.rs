@@ -6,19 +6,19 @@
 //! written. A voter of an existing Raft group is ready at once. Each failure has a text that says
 //! what to do ([`MetaError`]).
 
-use crate::background::Background;
+use crate::background::BackgroundRuntime;
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::bucket::fair_queue::FairQueue;
-use crate::bucket::owner::down;
+use crate::bucket::owner::s3_down_error;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
 use crate::metrics::ServerMetrics;
 use crate::nodes::Nodes;
 use crate::numbering;
-use crate::peers::Peers;
-use crate::server::Port;
+use crate::peers::ShardLeaderClients;
+use crate::server::RpcHandler;
 use crate::service::Service;
 use ebb_bucket::{Bucket, Conditions, ErrorKind, S3Error};
 use ebb_dataplane_protocol::ClusterId;
@@ -43,7 +43,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// How long the stopping server waits for its loops, and for requests in progress, to end.
-const DRAIN: Duration = Duration::from_millis(500);
+const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between two checks whether a metadata shard is formatted.
 const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a starting server waits for a Raft leader. A sole voter elects itself well within this
@@ -52,30 +52,33 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future on the heap. The server's future is made in this crate, so that its code is compiled
 /// once here and not again in every program and test that runs a server.
-type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Runs a metadata server until `shutdown` completes.
 pub fn run(
     config: MetaConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Pin<Box<dyn Future<Output = Result<(), MetaError>> + Send>> {
-    boxed(config, Box::pin(shutdown))
+    serve_boxed(config, Box::pin(shutdown))
 }
 
-fn boxed(config: MetaConfig, shutdown: Boxed<()>) -> Boxed<Result<(), MetaError>> {
+fn serve_boxed(
+    config: MetaConfig,
+    shutdown: BoxedFuture<()>,
+) -> BoxedFuture<Result<(), MetaError>> {
     Box::pin(serve(config, shutdown))
 }
 
-async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError> {
+async fn serve(mut config: MetaConfig, shutdown: BoxedFuture<()>) -> Result<(), MetaError> {
     config.validate()?;
     let key = config.key()?;
     let cluster = config.cluster_id()?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
-    let _lock = lock(&config.dir)?;
+    let _lock = lock_data_dir(&config.dir)?;
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
     // The voter id is chosen before the port is bound, so that other servers' connections fail at
     // once meanwhile. Otherwise servers that start together would wait for each other's replies.
-    numbering::choose(&mut config, &identity).await?;
+    numbering::choose_voter_id(&mut config, &identity).await?;
     let listener = TcpListener::bind(&config.listen)
         .await
         .map_err(|source| MetaError::Listen { address: config.listen.clone(), source })?;
@@ -84,7 +87,7 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
     let monitor = Monitor::open("meta", config.metrics).await?;
 
     let bucket = Bucket::connect(config.bucket.clone()).await;
-    let background = Arc::new(Background::start().map_err(MetaError::Threads)?);
+    let background = Arc::new(BackgroundRuntime::start().map_err(MetaError::Threads)?);
     let port = Arc::new(ebb_rpc::server::Counters::default());
     let mut servers: Vec<String> = config.members.values().cloned().collect();
     if servers.is_empty() {
@@ -95,17 +98,26 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
     }
     let key = key.clone();
     let fair_queue = FairQueue::new(config.bucket.concurrency);
-    let shared =
-        Shared { cluster, key, identity, address, servers, background, bucket, fair_queue, port };
+    let shared = ProcessResources {
+        cluster,
+        key,
+        identity,
+        address,
+        servers,
+        background,
+        bucket,
+        fair_queue,
+        rpc_counters: port,
+    };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
-        shards.push(Arc::new(shared.service(config.of_shard(shard)).await?));
+        shards.push(Arc::new(shared.start_shard_service(config.for_shard(shard)).await?));
     }
     serve_shards(shards, listener, monitor, &shared, shutdown).await
 }
 
 /// The state that the services of all metadata shards of a process share.
-struct Shared {
+struct ProcessResources {
     cluster: ClusterId,
     key: ClusterKey,
     identity: Identity,
@@ -113,27 +125,27 @@ struct Shared {
     address: String,
     /// The addresses of all metadata servers, as known at the start.
     servers: Vec<String>,
-    background: Arc<Background>,
+    background: Arc<BackgroundRuntime>,
     bucket: Bucket,
     fair_queue: Arc<FairQueue>,
-    port: Arc<ebb_rpc::server::Counters>,
+    rpc_counters: Arc<ebb_rpc::server::Counters>,
 }
 
-impl Shared {
+impl ProcessResources {
     /// Starts the voter of a metadata shard, and the service around it.
-    async fn service(&self, config: MetaConfig) -> Result<Service, MetaError> {
+    async fn start_shard_service(&self, config: MetaConfig) -> Result<Service, MetaError> {
         let shard = Shard { own: config.shard, count: config.shards };
         let identity = Identity { lane: u32::from(shard.own), ..self.identity.clone() };
         if !shard.is_first() {
             std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
         }
         let voter =
-            Voter::start(&config.voter(), &self.address, Environment::machine(identity)).await?;
+            Voter::start(&config.voter(), &self.address, Environment::production(identity)).await?;
         let base = Arc::new(Base {
             config,
             cluster: self.cluster,
             shard,
-            peers: Peers::new(shard, &self.servers, &self.identity),
+            peers: ShardLeaderClients::new(shard, &self.servers, &self.identity),
             key: self.key.clone(),
             voter,
             background: Arc::clone(&self.background),
@@ -150,22 +162,24 @@ impl Shared {
             objects,
             nodes,
             flusher: Arc::new(flusher),
-            port: Arc::clone(&self.port),
+            rpc_counters: Arc::clone(&self.rpc_counters),
             access: Default::default(),
             users: Default::default(),
-            user_table_change: Default::default(),
-            commands: tokio::sync::Semaphore::new(crate::server::COMMANDS_MAX),
+            user_table_change_lock: Default::default(),
+            command_permits: tokio::sync::Semaphore::new(
+                crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,
+            ),
             lock_waits: Default::default(),
             sessions: Default::default(),
-            stall_time_added: Default::default(),
-            shutdown: Default::default(),
+            stall_time_added_to_job_holds: Default::default(),
+            shutdown_lease: Default::default(),
             resize_reason: Default::default(),
             history: Default::default(),
             controller_warnings: Default::default(),
             withheld: Default::default(),
-            checks: Default::default(),
+            current_fsck: Default::default(),
             transactions: Default::default(),
-            dumps: Default::default(),
+            current_dump: Default::default(),
         })
     }
 }
@@ -176,8 +190,8 @@ async fn serve_shards(
     shards: Vec<Arc<Service>>,
     listener: TcpListener,
     monitor: Monitor,
-    shared: &Shared,
-    shutdown: Boxed<()>,
+    shared: &ProcessResources,
+    shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
     let service = &shards[0];
     let (cluster, address) = (shared.cluster, &shared.address);
@@ -187,19 +201,19 @@ async fn serve_shards(
     }
     // The port opens now, because voters need it to elect a leader. It serves nothing else yet.
     let ready = Arc::new(AtomicBool::new(false));
-    let handler = Arc::new(Port::new(shards.clone(), Arc::clone(&ready)));
+    let handler = Arc::new(RpcHandler::new(shards.clone(), Arc::clone(&ready)));
     let serving = tokio::spawn(ebb_rpc::server::serve(
         listener,
         shared.key.clone(),
         cluster,
         BODY_BYTES_MAX_META,
         handler,
-        Arc::clone(&shared.port),
+        Arc::clone(&shared.rpc_counters),
         stop.clone(),
     ));
     if !service.config.servers.is_empty() {
         let leader = ebb_rpc::LeaderClient::new(shared.servers.clone(), shared.identity.clone());
-        let seated = numbering::join_group(leader, service.config.node_id, address.clone());
+        let seated = numbering::join_raft_group(leader, service.config.node_id, address.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(seated));
     }
     let ending = CancellationToken::new();
@@ -210,7 +224,7 @@ async fn serve_shards(
     });
     let began = tokio::select! {
         () = ending.cancelled() => Ok(None),
-        attached = begin_all(&shards, &stop) => attached.map(Some),
+        attached = start_all_shards(&shards, &stop) => attached.map(Some),
     };
     let result = match began {
         Ok(Some(are_new)) => {
@@ -221,10 +235,11 @@ async fn serve_shards(
             if are_new {
                 // In a new cluster, the server reports that it is ready only when all metadata
                 // shards are formatted, because callers will use all of them.
-                let _ = ending.run_until_cancelled(others_are_formatted(&shards)).await;
+                let _ =
+                    ending.run_until_cancelled(wait_until_other_shards_formatted(&shards)).await;
             }
             monitor.watch(ServerMetrics::new(&shards, &shared.servers, &shared.identity));
-            let written = write_ready(&service.config, address, &monitor);
+            let written = write_ready_file(&service.config, address, &monitor);
             let ended = if written.is_ok() {
                 tracing::info!(address, cluster = %cluster, "the metadata server serves");
                 let failed = select_all(shards.iter().map(|s| Box::pin(s.voter.failed())));
@@ -243,7 +258,7 @@ async fn serve_shards(
             };
             stop.cancel();
             // Loops end at their next await. The next leader resumes their unfinished work.
-            let _ = tokio::time::timeout(DRAIN, join_all(leading)).await;
+            let _ = tokio::time::timeout(STOP_DRAIN_TIMEOUT, join_all(leading)).await;
             ended
         }
         Ok(None) => Ok(()),
@@ -252,7 +267,7 @@ async fn serve_shards(
     asked.abort();
     drop(monitor);
     stop.cancel();
-    let _ = tokio::time::timeout(DRAIN, serving).await;
+    let _ = tokio::time::timeout(STOP_DRAIN_TIMEOUT, serving).await;
     join_all(shards.iter().map(|s| s.voter.stop())).await;
     if let Some(file) = &service.config.ready_file {
         let _ = std::fs::remove_file(file);
@@ -262,15 +277,18 @@ async fn serve_shards(
 
 /// Starts all metadata shards. The first shard's leader takes ownership of the bucket. Returns
 /// `true` if the other shards' Raft groups have just been created.
-async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<bool, MetaError> {
-    let found = shards.iter().skip(1).map(|s| s.found());
-    let (begun, found) = tokio::join!(begin(&shards[0], stop.clone()), join_all(found));
+async fn start_all_shards(
+    shards: &[Arc<Service>],
+    stop: &CancellationToken,
+) -> Result<bool, MetaError> {
+    let found = shards.iter().skip(1).map(|s| s.bootstrap_raft_group());
+    let (begun, found) = tokio::join!(start_first_shard(&shards[0], stop.clone()), join_all(found));
     begun?;
     let are_new = found.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true);
     for service in &shards[1..] {
-        match shards[0].objects.conditions.get() {
+        match shards[0].objects.s3_conditions.get() {
             Some(known) => {
-                let _ = service.objects.conditions.set(*known);
+                let _ = service.objects.s3_conditions.set(*known);
             }
             None => {
                 let (service, stop) = (Arc::clone(service), stop.clone());
@@ -283,7 +301,7 @@ async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<
 
 /// Waits until the further metadata shards of which this server is an initial voter have been
 /// formatted, by any leader.
-async fn others_are_formatted(shards: &[Arc<Service>]) {
+async fn wait_until_other_shards_formatted(shards: &[Arc<Service>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
         while !matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true))) {
             tokio::time::sleep(FORMAT_POLL_INTERVAL).await;
@@ -293,9 +311,12 @@ async fn others_are_formatted(shards: &[Arc<Service>]) {
 
 /// Starts the first metadata shard: creates its Raft group if necessary, probes S3, and waits for a
 /// leader. If this server is the leader, it takes ownership of the bucket.
-async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), MetaError> {
+async fn start_first_shard(
+    service: &Arc<Service>,
+    stop: CancellationToken,
+) -> Result<(), MetaError> {
     let config = &service.config;
-    let is_new = service.found().await?;
+    let is_new = service.bootstrap_raft_group().await?;
     // A Raft group that has never served may be configured with a wrong bucket. So its servers
     // probe S3 first, and exit if that fails.
     let has_served = matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true)));
@@ -308,7 +329,7 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         tokio::spawn(async move { service.probe_until_usable(stop).await });
         return Ok(());
     }
-    record_conditions(service, probe(service).await?);
+    record_conditions(service, probe_s3(service).await?);
     if let Err(e) = service.voter.wait_for_leader(ELECTION_TIMEOUT).await {
         if config.members.len() <= 1 {
             return Err(e.into());
@@ -322,7 +343,7 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         // Another voter leads and owns the bucket. This one takes over when it is elected.
         return Ok(());
     }
-    match service.objects.attach(true).await {
+    match service.objects.take_bucket_and_format(true).await {
         // This voter lost the leadership while it was taking the bucket. That is no error: the new
         // leader does that work.
         Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.is_elected() => {
@@ -334,8 +355,8 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
 }
 
 fn record_conditions(service: &Service, conditions: Conditions) {
-    let _ = service.objects.conditions.set(conditions);
-    for lack in service.objects.missing_features() {
+    let _ = service.objects.s3_conditions.set(conditions);
+    for lack in service.objects.s3_feature_warnings() {
         tracing::warn!("{lack}");
     }
 }
@@ -343,21 +364,21 @@ fn record_conditions(service: &Service, conditions: Conditions) {
 impl Service {
     /// Creates this metadata shard's Raft group if the group doesn't exist yet. Returns `true` if
     /// the group is new.
-    async fn found(&self) -> Result<bool, MetaError> {
-        Ok(self.voter.found(&self.config.voter()).await?)
+    async fn bootstrap_raft_group(&self) -> Result<bool, MetaError> {
+        Ok(self.voter.bootstrap_raft_group(&self.config.voter()).await?)
     }
 
     async fn probe_until_usable(&self, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            match probe(self).await {
+            match probe_s3(self).await {
                 Ok(conditions) => {
-                    self.objects.health.answered();
+                    self.objects.s3_health.record_reply();
                     return record_conditions(self, conditions);
                 }
                 Err(error) => {
                     tracing::error!(%error, "S3 is not usable yet; trying again");
                     // Records the error, so that `ebb status` shows it.
-                    self.objects.health.failed(&error.to_string());
+                    self.objects.s3_health.record_failure(&error.to_string());
                 }
             }
             let _ = stop.run_until_cancelled(tokio::time::sleep(Duration::from_secs(1))).await;
@@ -365,7 +386,7 @@ impl Service {
     }
 }
 
-async fn probe(service: &Service) -> Result<Conditions, MetaError> {
+async fn probe_s3(service: &Service) -> Result<Conditions, MetaError> {
     let timeout = Duration::from_secs(service.config.s3_start_timeout_s);
     let who = format!("server-{}-{}", service.config.node_id, service.config.shard);
     let begun = Instant::now();
@@ -382,7 +403,7 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
             Ok(Ok(())) => match ebb_bucket::probe::probe(&service.objects.bucket, &who).await {
                 Ok(conditions) => return Ok(conditions),
                 Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
-                    return Err(MetaError::of_probe(&e, &service.config.bucket));
+                    return Err(MetaError::from_probe_error(&e, &service.config.bucket));
                 }
                 Err(e) => e,
             },
@@ -390,14 +411,17 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
             Err(_) => {
                 let why = "it accepts connections but sends no answer";
                 let op = ebb_bucket::Operation::List;
-                return Err(down(&service.config, &S3Error::new(ErrorKind::Timeout, op, "", why)));
+                return Err(s3_down_error(
+                    &service.config,
+                    &S3Error::new(ErrorKind::Timeout, op, "", why),
+                ));
             }
         };
-        if let Some(fatal) = MetaError::of_s3(&error, &service.config.bucket) {
+        if let Some(fatal) = MetaError::from_fatal_s3_error(&error, &service.config.bucket) {
             return Err(fatal);
         }
         if begun.elapsed() + pause > timeout {
-            return Err(down(&service.config, &error));
+            return Err(s3_down_error(&service.config, &error));
         }
         tracing::warn!(%error, "S3 is not available yet; trying again");
         tokio::time::sleep(pause).await;
@@ -405,7 +429,7 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
     }
 }
 
-fn lock(dir: &Path) -> Result<Flock<File>, MetaError> {
+fn lock_data_dir(dir: &Path) -> Result<Flock<File>, MetaError> {
     let path = dir.join("lock");
     let file = File::create(&path).map_err(|e| MetaError::io(&path, e))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock)
@@ -413,7 +437,11 @@ fn lock(dir: &Path) -> Result<Flock<File>, MetaError> {
 }
 
 /// Writes the server's address to the ready file, by a rename, so that readers see all or nothing.
-fn write_ready(config: &MetaConfig, address: &str, monitor: &Monitor) -> Result<(), MetaError> {
+fn write_ready_file(
+    config: &MetaConfig,
+    address: &str,
+    monitor: &Monitor,
+) -> Result<(), MetaError> {
     let Some(path) = &config.ready_file else { return Ok(()) };
     let (metrics, pid) = (monitor.address(), std::process::id());
     let text =

@@ -14,10 +14,10 @@ use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
 
 /// Maximum length in bytes of a symbolic link's target.
-const TARGET_BYTES_MAX: u64 = 4095;
+const SYMLINK_TARGET_BYTES_MAX: u64 = 4095;
 const CONTENT_TYPE: &str = ":content-type";
 
-fn kind(kind: ebb_bucket::FileKind) -> FileKind {
+fn convert_file_kind(kind: ebb_bucket::FileKind) -> FileKind {
     match kind {
         ebb_bucket::FileKind::File => FileKind::File,
         ebb_bucket::FileKind::Directory => FileKind::Directory,
@@ -30,19 +30,25 @@ fn kind(kind: ebb_bucket::FileKind) -> FileKind {
 }
 
 /// Returns the incomplete file attributes that can be derived from an entry of an S3 listing.
-pub(crate) fn of_listed(config: &BucketConfig, object: &ListedObject) -> IngestAttrs {
-    of(&config.attributes_for(&object.key, Timestamp::from(object.last_modified)), false)
+pub(crate) fn from_listed_object(config: &BucketConfig, object: &ListedObject) -> IngestAttrs {
+    to_ingest_attrs(
+        &config.attributes_for(&object.key, Timestamp::from(object.last_modified)),
+        false,
+    )
 }
 
 /// Returns the attributes of a directory that exists only as a prefix of S3 keys. S3 has no
 /// modification time for a prefix, so the present time is used.
-pub(crate) fn of_prefix(config: &BucketConfig, complete: bool) -> IngestAttrs {
-    of(&config.attributes_for("/", Timestamp(ebb_voter::raft::clock::now().0)), complete)
+pub(crate) fn for_prefix_directory(config: &BucketConfig, complete: bool) -> IngestAttrs {
+    to_ingest_attrs(
+        &config.attributes_for("/", Timestamp(ebb_voter::raft::clock::now().0)),
+        complete,
+    )
 }
 
-fn of(a: &Attributes, complete: bool) -> IngestAttrs {
+fn to_ingest_attrs(a: &Attributes, complete: bool) -> IngestAttrs {
     IngestAttrs {
-        kind: kind(a.kind),
+        kind: convert_file_kind(a.kind),
         mode: a.permissions,
         uid: a.uid,
         gid: a.gid,
@@ -55,27 +61,27 @@ fn of(a: &Attributes, complete: bool) -> IngestAttrs {
 
 /// Converts the reply to a HEAD into complete attributes. For a symbolic link or a special file,
 /// also fetches the object's content, such as the link's target.
-pub(crate) async fn of_object(
+pub(crate) async fn from_object(
     bucket: &Bucket,
     key: &str,
     info: &ObjectInfo,
 ) -> FsResult<IngestAttrs> {
     let fallback = bucket.config().attributes_for(key, Timestamp::from(info.last_modified));
     let found = Attributes::from_metadata(key, &info.metadata, &fallback);
-    let mut attrs = of(&found, true);
-    attrs.foreign = is_foreign(key, &info.metadata);
+    let mut attrs = to_ingest_attrs(&found, true);
+    attrs.foreign = has_foreign_metadata(key, &info.metadata);
     let mut xattrs = xattrs_of(&info.metadata);
     if attrs.kind == FileKind::File {
-        let unusual = foreign_entries(&info.metadata)
-            .filter(|(name, value)| !is_default_entry(key, name, value));
-        headers::record(unusual, info.etag.as_str(), &mut xattrs);
+        let unusual = foreign_metadata_entries(&info.metadata)
+            .filter(|(name, value)| !is_default_metadata_entry(key, name, value));
+        headers::record_in_xattrs(unusual, info.etag.as_str(), &mut xattrs);
     }
     let mark = info.metadata.get(EBB_LINK);
     let link = mark.and_then(|mark| link_mark::check(mark, key, info.size, &found));
     let text = match info.size {
         _ if !attrs.kind.is_inline() => None,
         0 => Some(Vec::new()),
-        1..=TARGET_BYTES_MAX => {
+        1..=SYMLINK_TARGET_BYTES_MAX => {
             let text = bucket.get_bytes(key, Some(&info.etag), 0..info.size).await;
             Some(text.map_err(|e| super::fs_error(&e))?.to_vec())
         }
@@ -98,7 +104,7 @@ fn xattrs_of(metadata: &Metadata) -> Xattrs {
 }
 
 /// Returns the etag, size and file attributes of an S3 object that another program wrote.
-pub(crate) async fn foreign(
+pub(crate) async fn describe_foreign_object(
     bucket: &Bucket,
     key: &str,
     info: &ObjectInfo,
@@ -106,11 +112,11 @@ pub(crate) async fn foreign(
     Ok(ForeignObject {
         etag: info.etag.as_str().to_owned(),
         size: info.size,
-        attrs: of_object(bucket, key, info).await?,
+        attrs: from_object(bucket, key, info).await?,
     })
 }
 
-fn of_attr(attr: &Attr) -> Attributes {
+fn to_bucket_attributes(attr: &Attr) -> Attributes {
     Attributes {
         kind: match attr.kind {
             FileKind::File | FileKind::HardLink => ebb_bucket::FileKind::File,
@@ -130,13 +136,13 @@ fn of_attr(attr: &Attr) -> Attributes {
 }
 
 /// Returns the entries of an object's metadata that other programs wrote: all except Ebbtide's own.
-fn foreign_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
+fn foreign_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
     let is_ours = |name: &str| OURS.contains(&name) || name.starts_with("ebb-");
     metadata.iter().filter(move |(name, _)| !is_ours(name))
 }
 
 /// Whether a metadata entry has the value that an object with this key would get by default.
-fn is_default_entry(key: &str, name: &str, value: &str) -> bool {
+fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
     match name {
         CONTENT_TYPE => value.ends_with("/octet-stream") || Some(value) == content_type(key),
         // S3 reports this encryption for every object by default, so the entry needn't be kept.
@@ -147,9 +153,10 @@ fn is_default_entry(key: &str, name: &str, value: &str) -> bool {
 
 /// Whether an object's metadata differs from what Ebbtide would write. If so, a flush reads that
 /// metadata again before it replaces the object.
-fn is_foreign(key: &str, metadata: &Metadata) -> bool {
+fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
     EbbTag::from_metadata(metadata).is_none()
-        || !foreign_entries(metadata).all(|(name, value)| is_default_entry(key, name, value))
+        || !foreign_metadata_entries(metadata)
+            .all(|(name, value)| is_default_metadata_entry(key, name, value))
 }
 
 /// Merges Ebbtide's metadata for a new object with the entries that other programs gave the object
@@ -157,7 +164,7 @@ fn is_foreign(key: &str, metadata: &Metadata) -> bool {
 /// state machine has those attributes, too; only a new cluster that starts from the bucket would
 /// miss them.
 pub(crate) fn merge_metadata(before: &Metadata, ours: Metadata, plan: &StorePlan) -> Metadata {
-    let kept = foreign_entries(before)
+    let kept = foreign_metadata_entries(before)
         .filter(|(name, _)| !plan.has_data || !OF_BYTES.contains(&name.as_str()));
     let mut merge_metadata: Metadata =
         kept.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -180,7 +187,7 @@ pub(crate) fn merge_metadata(before: &Metadata, ours: Metadata, plan: &StorePlan
 /// Builds the S3 metadata for the object that a flush plan writes: the file's attributes, and a tag
 /// with the nonce that identifies this upload attempt.
 pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StorePlan) -> Metadata {
-    let mut metadata = of_attr(&plan.attr).to_metadata();
+    let mut metadata = to_bucket_attributes(&plan.attr).to_metadata();
     if let Some(known) = content_type(&plan.key).filter(|_| plan.attr.kind == FileKind::File) {
         metadata.insert(CONTENT_TYPE.to_owned(), known.to_owned());
     }

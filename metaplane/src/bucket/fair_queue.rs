@@ -16,12 +16,12 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 
 /// Maximum number of clients' S3 requests that wait for a permit to be sent.
-const WAITING_MAX: usize = 32_768;
+const WAITING_REQUESTS_MAX: usize = 32_768;
 /// A connection may always have this many waiting requests, even if the queue is full.
-const WAITING_PER_CONNECTION_MIN: usize = 4;
+const WAITING_REQUESTS_PER_CONNECTION_MIN: usize = 4;
 
 tokio::task_local! {
-    static CLIENT: Client;
+    static CURRENT_CLIENT: Client;
 }
 
 /// The user and the connection on whose behalf a task sends S3 requests.
@@ -44,10 +44,10 @@ impl Client {
 
     /// Runs `work`, and accounts all its S3 requests to this client in the fair queue.
     pub(crate) fn serve<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        CLIENT.scope(self, work)
+        CURRENT_CLIENT.scope(self, work)
     }
 
-    fn release(&self) {
+    fn release_user_permit(&self) {
         self.user_permit.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
@@ -56,23 +56,23 @@ impl Client {
 pub(crate) fn spawn<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    match CLIENT.try_with(|client| Client::new(client.user, client.connection, None)) {
+    match CURRENT_CLIENT.try_with(|client| Client::new(client.user, client.connection, None)) {
         Ok(client) => tokio::spawn(client.serve(work)),
         Err(_) => tokio::spawn(work),
     }
 }
 
 /// The user to whom an S3 request is accounted. `None` stands for the leader's own loops.
-type Account = Option<UserId>;
+type QueueOwner = Option<UserId>;
 
 /// The running and waiting S3 requests of one user.
 #[derive(Default)]
 struct UserQueue {
-    running: usize,
-    waiting: usize,
+    running_requests: usize,
+    waiting_requests: usize,
     /// The user's connections that have waiting requests, in round-robin order. The first
     /// connection gets the user's next permit.
-    order: VecDeque<u64>,
+    round_robin_order: VecDeque<u64>,
     requests: HashMap<u64, VecDeque<oneshot::Sender<S3Permit>>>,
 }
 
@@ -80,65 +80,69 @@ impl UserQueue {
     fn push(&mut self, connection: u64, request: oneshot::Sender<S3Permit>) {
         let requests = self.requests.entry(connection).or_default();
         if requests.is_empty() {
-            self.order.push_back(connection);
+            self.round_robin_order.push_back(connection);
         }
         requests.push_back(request);
-        self.waiting += 1;
+        self.waiting_requests += 1;
     }
 
     fn pop(&mut self) -> Option<oneshot::Sender<S3Permit>> {
-        let connection = self.order.pop_front()?;
+        let connection = self.round_robin_order.pop_front()?;
         let mut requests = self.requests.remove(&connection)?;
         let request = requests.pop_front();
         if !requests.is_empty() {
             self.requests.insert(connection, requests);
-            self.order.push_back(connection);
+            self.round_robin_order.push_back(connection);
         }
-        self.waiting -= 1;
+        self.waiting_requests -= 1;
         request
     }
 }
 
 #[derive(Default)]
 struct QueueState {
-    running: usize,
-    waiting: usize,
+    running_requests: usize,
+    waiting_requests: usize,
     /// The users with waiting requests, in round-robin order. The next permit goes to the first
     /// user that holds less than its fair share of the permits.
-    order: VecDeque<Account>,
+    round_robin_order: VecDeque<QueueOwner>,
     /// The queue of each user. The size of the user table bounds the number of entries.
-    queues: HashMap<Account, UserQueue>,
+    queues: HashMap<QueueOwner, UserQueue>,
 }
 
 impl QueueState {
-    fn may_wait(&self, account: Account, connection: u64) -> bool {
+    fn has_room_to_wait(&self, account: QueueOwner, connection: u64) -> bool {
         let queue = self.queues.get(&account);
         let own = queue.and_then(|queue| queue.requests.get(&connection)).map_or(0, VecDeque::len);
         account.is_none()
-            || own < WAITING_PER_CONNECTION_MIN
-            || self.waiting < WAITING_MAX
-                && has_room(WAITING_MAX, self.waiting, queue.map_or(0, |queue| queue.waiting))
+            || own < WAITING_REQUESTS_PER_CONNECTION_MIN
+            || self.waiting_requests < WAITING_REQUESTS_MAX
+                && has_room(
+                    WAITING_REQUESTS_MAX,
+                    self.waiting_requests,
+                    queue.map_or(0, |queue| queue.waiting_requests),
+                )
     }
 }
 
 /// A queue that shares the permits for S3 HEAD and LIST requests fairly among users. All metadata
 /// shards of a process use the same queue, as they use the same S3 client.
 pub(crate) struct FairQueue {
-    size: usize,
+    permits_max: usize,
     state: Mutex<QueueState>,
 }
 
 /// The right to have one request in flight at S3.
 pub(crate) struct S3Permit {
     fair_queue: Arc<FairQueue>,
-    account: Account,
+    account: QueueOwner,
 }
 
 impl Drop for S3Permit {
     fn drop(&mut self) {
         let mut state = self.fair_queue.state();
-        state.running -= 1;
-        state.queues.entry(self.account).and_modify(|queue| queue.running -= 1);
+        state.running_requests -= 1;
+        state.queues.entry(self.account).and_modify(|queue| queue.running_requests -= 1);
         self.fair_queue.grant_permits(state);
     }
 }
@@ -147,7 +151,7 @@ impl FairQueue {
     /// Creates the queue. `concurrency` is the S3 client's limit of requests in flight. The queue
     /// hands out three quarters of that limit, so the rest stays free for uploads and deletes.
     pub(crate) fn new(concurrency: usize) -> Arc<Self> {
-        Arc::new(Self { size: (concurrency / 4 * 3).max(2), state: Mutex::default() })
+        Arc::new(Self { permits_max: (concurrency / 4 * 3).max(2), state: Mutex::default() })
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {
@@ -156,13 +160,13 @@ impl FairQueue {
 
     /// Waits for a permit to send one S3 request. Fails with `Throttled` if the request is for a
     /// client and the queue is full.
-    pub(crate) async fn take(
+    pub(crate) async fn acquire_permit(
         self: &Arc<Self>,
         op: Operation,
         key: &str,
     ) -> Result<S3Permit, S3Error> {
-        let client = CLIENT.try_with(|client| {
-            client.release();
+        let client = CURRENT_CLIENT.try_with(|client| {
+            client.release_user_permit();
             (Some(client.user), client.connection)
         });
         let (account, connection) = client.unwrap_or_default();
@@ -171,14 +175,14 @@ impl FairQueue {
         let (request, permit) = oneshot::channel();
         {
             let mut state = self.state();
-            if !state.may_wait(account, connection) {
+            if !state.has_room_to_wait(account, connection) {
                 return Err(refusal());
             }
-            state.waiting += 1;
+            state.waiting_requests += 1;
             let queue = state.queues.entry(account).or_default();
             queue.push(connection, request);
-            if queue.waiting == 1 {
-                state.order.push_back(account);
+            if queue.waiting_requests == 1 {
+                state.round_robin_order.push_back(account);
             }
             self.grant_permits(state);
         }
@@ -187,21 +191,27 @@ impl FairQueue {
 
     /// Gives the free permits to waiting requests.
     fn grant_permits(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
-        let QueueState { running, waiting, order, queues } = &mut *state;
+        let QueueState {
+            running_requests: running,
+            waiting_requests: waiting,
+            round_robin_order: order,
+            queues,
+        } = &mut *state;
         let mut chosen = Vec::new();
-        while *running < self.size {
-            let may_run =
-                |account: &Account| has_room(self.size, *running, queues[account].running);
+        while *running < self.permits_max {
+            let may_run = |account: &QueueOwner| {
+                has_room(self.permits_max, *running, queues[account].running_requests)
+            };
             let next = order.iter().position(may_run).and_then(|at| order.remove(at));
             let Some(account) = next else { break };
             let queue = queues.entry(account).or_default();
             let Some(request) = queue.pop() else { continue };
             *waiting -= 1;
-            if queue.waiting > 0 {
+            if queue.waiting_requests > 0 {
                 order.push_back(account);
             }
             if !request.is_closed() {
-                (*running, queue.running) = (*running + 1, queue.running + 1);
+                (*running, queue.running_requests) = (*running + 1, queue.running_requests + 1);
                 chosen.push((request, account));
             }
         }
@@ -225,7 +235,8 @@ mod tests {
 
     fn request(fair_queue: &Arc<FairQueue>, client: Client) -> Request {
         let fair_queue = Arc::clone(fair_queue);
-        let take = client.serve(async move { fair_queue.take(Operation::Head, "key").await });
+        let take =
+            client.serve(async move { fair_queue.acquire_permit(Operation::Head, "key").await });
         tokio::task::unconstrained(take).boxed()
     }
 
@@ -251,11 +262,11 @@ mod tests {
     #[test]
     fn one_user_leaves_permits_and_places_in_the_queue_to_others() {
         let fair_queue = FairQueue::new(64);
-        let (running, waiting) = send(&fair_queue, 1, 1, 2 * WAITING_MAX);
-        assert_eq!((running.len(), waiting.len()), (36, WAITING_MAX / 4 * 3));
+        let (running, waiting) = send(&fair_queue, 1, 1, 2 * WAITING_REQUESTS_MAX);
+        assert_eq!((running.len(), waiting.len()), (36, WAITING_REQUESTS_MAX / 4 * 3));
         let (others, waiting) = send(&fair_queue, 2, 2, 100);
         assert_eq!((others.len(), waiting.len()), (12, 88));
-        assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), WAITING_PER_CONNECTION_MIN);
+        assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), WAITING_REQUESTS_PER_CONNECTION_MIN);
     }
 
     #[test]

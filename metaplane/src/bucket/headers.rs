@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 
 /// Whether this header may be sent to S3. The client that writes a file chooses its headers, and
 /// must be able to set neither Ebbtide's own entries nor an ACL or a storage class.
-fn may_be_sent(name: &str, value: &str) -> bool {
+fn is_allowed_header(name: &str, value: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     let is_allowed = match name.strip_prefix(':') {
         Some(header) => KEPT.contains(&header),
@@ -18,24 +18,24 @@ fn may_be_sent(name: &str, value: &str) -> bool {
     is_allowed && is_text && !name.is_empty() && !value.is_empty()
 }
 
-fn set(xattrs: &mut Xattrs, headers: &Headers, etag: Etag) -> bool {
+fn store_in_xattrs(xattrs: &mut Xattrs, headers: &Headers, etag: Etag) -> bool {
     let record = headers.record(etag);
     xattr::change(xattrs, HEADERS, record.as_deref(), XattrMode::Any).is_ok()
 }
 
 /// Records an object's headers in the file's extended attributes. Headers that don't fit are
 /// skipped.
-pub(super) fn record<'a>(
+pub(super) fn record_in_xattrs<'a>(
     found: impl Iterator<Item = (&'a String, &'a String)>,
     etag: &str,
     xattrs: &mut Xattrs,
 ) {
     let etag = Etag::of_object(etag);
     let mut headers = Headers::of(xattrs, etag);
-    for (name, value) in found.filter(|(name, value)| may_be_sent(name, value)) {
+    for (name, value) in found.filter(|(name, value)| is_allowed_header(name, value)) {
         let mut more = headers.clone();
         more.0.insert(name.clone(), value.clone());
-        if set(xattrs, &more, etag) {
+        if store_in_xattrs(xattrs, &more, etag) {
             headers = more;
         }
     }
@@ -52,9 +52,9 @@ pub(super) fn with_xattrs(ours: Metadata, plan: &StorePlan) -> Metadata {
         metadata
     };
     let headers = Headers::of(&plan.xattrs, plan.attr.etag).0.into_iter();
-    let (sent, kept): (Metadata, Metadata) = headers.partition(|(n, v)| may_be_sent(n, v));
+    let (sent, kept): (Metadata, Metadata) = headers.partition(|(n, v)| is_allowed_header(n, v));
     let mut xattrs = plan.xattrs.clone();
-    set(&mut xattrs, &Headers(kept), plan.attr.etag);
+    store_in_xattrs(&mut xattrs, &Headers(kept), plan.attr.etag);
     let metadata = with(ours.clone().into_iter().chain(sent).collect(), &xattrs);
     // S3 counts a prefix for each header. So many short headers may exceed its limit, although they
     // fit as one extended attribute.
@@ -71,9 +71,9 @@ mod tests {
     #[test]
     fn no_writer_of_a_file_sets_rights_or_entries_of_ebbtide() {
         for name in OURS.into_iter().chain([":x-amz-acl", ":x-amz-storage-class", ":host", "A"]) {
-            assert!(!may_be_sent(name, "x"), "{name}");
+            assert!(!is_allowed_header(name, "x"), "{name}");
         }
-        assert!(!may_be_sent("a", "x\r\nx-amz-acl: public-read"));
-        assert!(may_be_sent("a", "b c") && may_be_sent(":content-type", "text/plain"));
+        assert!(!is_allowed_header("a", "x\r\nx-amz-acl: public-read"));
+        assert!(is_allowed_header("a", "b c") && is_allowed_header(":content-type", "text/plain"));
     }
 }

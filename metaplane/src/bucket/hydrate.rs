@@ -13,12 +13,12 @@ use ebb_namespace::Reader;
 use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of HEAD requests in flight for one client request.
-const CONCURRENCY: usize = 32;
+const HEADS_IN_FLIGHT_MAX: usize = 32;
 /// Maximum number of further inodes in the same directory whose attributes are prefetched when a
 /// client waits for the attributes of one inode.
-const AHEAD_MAX: usize = 127;
+const PREFETCH_INODES_MAX: usize = 127;
 
-enum Found {
+enum HeadOutcome {
     Attrs(InodeId, String, IngestAttrs),
     Gone(Adopt),
     Known,
@@ -33,44 +33,48 @@ impl Objects {
     }
 
     /// Fetches the missing attributes of these inodes. Fails if S3 refuses the HEAD of any of them.
-    pub(crate) async fn hydrate(&self, inodes: Vec<InodeId>) -> FsResult<()> {
-        self.hydrate_readable(inodes).await?.pop().map_or(Ok(()), |(_, why)| Err(why))
+    pub(crate) async fn fetch_missing_attrs(&self, inodes: Vec<InodeId>) -> FsResult<()> {
+        self.fetch_readable_attrs(inodes).await?.pop().map_or(Ok(()), |(_, why)| Err(why))
     }
 
     /// Fetches the missing attributes of an inode, and of the next inodes in its directory, which
     /// the client will probably want, too. Returns S3's error if S3 refuses the HEAD of `inode`.
-    pub(crate) async fn hydrate_ahead(&self, inode: InodeId) -> FsResult<Option<FsError>> {
-        let ahead = self.voter.peek(|_, r| r.due_after(inode, AHEAD_MAX)).map_err(fs_error)?;
+    pub(crate) async fn fetch_attrs_and_prefetch(
+        &self,
+        inode: InodeId,
+    ) -> FsResult<Option<FsError>> {
+        let ahead =
+            self.voter.peek(|_, r| r.due_after(inode, PREFETCH_INODES_MAX)).map_err(fs_error)?;
         let inodes = [inode].into_iter().chain(ahead.unwrap_or_default()).collect();
-        let refused = self.hydrate_readable(inodes).await?;
+        let refused = self.fetch_readable_attrs(inodes).await?;
         Ok(refused.into_iter().find(|(id, _)| *id == inode).map(|(_, why)| why))
     }
 
     /// Fetches the missing attributes of these inodes. Returns the inodes whose HEAD S3 refuses.
-    pub(crate) async fn hydrate_readable(
+    pub(crate) async fn fetch_readable_attrs(
         &self,
         inodes: Vec<InodeId>,
     ) -> FsResult<Vec<(InodeId, FsError)>> {
-        let found: Vec<Found> = futures::stream::iter(inodes)
+        let found: Vec<HeadOutcome> = futures::stream::iter(inodes)
             .map(|inode| async move {
                 match self.head_attrs(inode).await {
                     Err(e @ (FsError::S3Refused(_) | FsError::Io(_))) => {
-                        Ok(Found::Refused(inode, e))
+                        Ok(HeadOutcome::Refused(inode, e))
                     }
                     found => found,
                 }
             })
-            .buffer_unordered(CONCURRENCY)
+            .buffer_unordered(HEADS_IN_FLIGHT_MAX)
             .try_collect()
             .await?;
         let mut attrs = Vec::new();
         let (mut gone, mut refused) = (Vec::new(), Vec::new());
         for f in found {
             match f {
-                Found::Attrs(inode, etag, a) => attrs.push((inode, etag, a)),
-                Found::Gone(adopt) => gone.push(adopt),
-                Found::Known => {}
-                Found::Refused(inode, why) => refused.push((inode, why)),
+                HeadOutcome::Attrs(inode, etag, a) => attrs.push((inode, etag, a)),
+                HeadOutcome::Gone(adopt) => gone.push(adopt),
+                HeadOutcome::Known => {}
+                HeadOutcome::Refused(inode, why) => refused.push((inode, why)),
             }
         }
         if !attrs.is_empty() {
@@ -84,51 +88,58 @@ impl Objects {
 
     /// Gives default attributes to a directory whose listing shows no marker object (the empty
     /// object `dir/` that would carry the attributes). This needs no HEAD.
-    pub(super) async fn hydrate_without_marker(&self, dir: InodeId) -> FsResult<()> {
+    pub(super) async fn set_default_dir_attrs(&self, dir: InodeId) -> FsResult<()> {
         let Ok((attr, true)) = self.voter.peek(|_, r| r.attr(dir)).map_err(fs_error)? else {
             return Ok(());
         };
-        let attrs =
-            IngestAttrs { mtime: attr.mtime, ..attributes::of_prefix(&self.config.bucket, true) };
+        let attrs = IngestAttrs {
+            mtime: attr.mtime,
+            ..attributes::for_prefix_directory(&self.config.bucket, true)
+        };
         let command = Command::SetIngestAttrs(vec![(dir, String::new(), attrs)]);
         self.submit_internal(command).await.map(drop)
     }
 
-    async fn head_attrs(&self, inode: InodeId) -> FsResult<Found> {
+    async fn head_attrs(&self, inode: InodeId) -> FsResult<HeadOutcome> {
         let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
-        let Ok(inode) = file else { return Ok(Found::Known) };
+        let Ok(inode) = file else { return Ok(HeadOutcome::Known) };
         let source = || self.voter.peek(|_, r| r.attrs_source(inode)).map_err(fs_error);
         // The inode was removed meanwhile, which the caller will notice.
-        let Ok(Some((key, _))) = source()? else { return Ok(Found::Known) };
-        let permit =
-            self.fair_queue.take(Operation::Head, &key).await.map_err(|e| super::fs_error(&e))?;
+        let Ok(Some((key, _))) = source()? else { return Ok(HeadOutcome::Known) };
+        let permit = self
+            .fair_queue
+            .acquire_permit(Operation::Head, &key)
+            .await
+            .map_err(|e| super::fs_error(&e))?;
         // Checks again: another request may have fetched the attributes while this task waited for
         // its S3 permit, and then no HEAD is needed (R150).
-        let Ok(Some((key, etag))) = source()? else { return Ok(Found::Known) };
+        let Ok(Some((key, etag))) = source()? else { return Ok(HeadOutcome::Known) };
         let info = match etag.is_empty() {
             true => self.head_with_permit(permit, &key).await,
-            false => self.head_known_with_permit(permit, &key).await,
+            false => self.head_known_object_with_permit(permit, &key).await,
         };
         match info.map_err(|e| super::fs_error(&e))? {
             Some(info) if etag.is_empty() || info.etag.as_str() == etag => {
-                let attrs = attributes::of_object(&self.bucket, &key, &info).await?;
-                Ok(Found::Attrs(inode, info.etag.as_str().to_owned(), attrs))
+                let attrs = attributes::from_object(&self.bucket, &key, &info).await?;
+                Ok(HeadOutcome::Attrs(inode, info.etag.as_str().to_owned(), attrs))
             }
             // A directory without a marker object has default attributes.
-            None if etag.is_empty() => Ok(Found::Attrs(
+            None if etag.is_empty() => Ok(HeadOutcome::Attrs(
                 inode,
                 String::new(),
-                attributes::of_prefix(&self.config.bucket, true),
+                attributes::for_prefix_directory(&self.config.bucket, true),
             )),
             changed => {
                 let lineage = self.voter.peek(|_, r| r.attr(inode)).map_err(fs_error)?;
-                let Ok((attr, _)) = lineage else { return Ok(Found::Known) };
+                let Ok((attr, _)) = lineage else { return Ok(HeadOutcome::Known) };
                 let object = match changed {
-                    Some(info) => Some(attributes::foreign(&self.bucket, &key, &info).await?),
+                    Some(info) => {
+                        Some(attributes::describe_foreign_object(&self.bucket, &key, &info).await?)
+                    }
                     None => None,
                 };
                 let old_etag = Some(etag);
-                Ok(Found::Gone(Adopt { inode, lineage: attr.lineage, old_etag, object }))
+                Ok(HeadOutcome::Gone(Adopt { inode, lineage: attr.lineage, old_etag, object }))
             }
         }
     }

@@ -16,7 +16,7 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 /// The prefix of a link mark that gives its format version. Marks of version 1 had no signature,
 /// and are ignored.
-const VERSION: &str = "2.";
+const MARK_VERSION_PREFIX: &str = "2.";
 
 /// Returns the link mark (the signed metadata entry of a hard-linked file) for the object at `key`.
 /// `key` is relative to the cluster's prefix in the bucket.
@@ -25,7 +25,7 @@ pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> Stri
     let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
     let bytes = [pair.public_key().as_ref(), pair.sign(key.as_bytes()).as_ref()].concat();
-    format!("{VERSION}{}", BASE64.encode(bytes))
+    format!("{MARK_VERSION_PREFIX}{}", BASE64.encode(bytes))
 }
 
 /// Verifies a mark, and returns the tag that all names of its file share. `None`: the mark is
@@ -35,7 +35,7 @@ pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> Stri
 /// mark, the file's other names get neither the new length nor the new owner.
 pub(super) fn check(mark: &str, key: &str, size: u64, found: &Attributes) -> Option<LinkTag> {
     let bytes: [u8; 96] =
-        BASE64.decode(mark.trim().strip_prefix(VERSION)?).ok()?.try_into().ok()?;
+        BASE64.decode(mark.trim().strip_prefix(MARK_VERSION_PREFIX)?).ok()?.try_into().ok()?;
     let (public, signature) = bytes.split_at(32);
     UnparsedPublicKey::new(&ED25519, public).verify(key.as_bytes(), signature).ok()?;
     let access = [found.mode(), found.uid, found.gid].map(u32::to_be_bytes).concat();

@@ -20,22 +20,22 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 /// Maximum number of keys in one page of a listing. This is S3's own limit.
-pub(super) const PAGE_KEYS: u32 = 1000;
+pub(super) const LIST_PAGE_KEYS_MAX: u32 = 1000;
 /// Maximum number of pages that one background listing of a directory fetches.
-const BACKGROUND_PAGES_MAX: usize = 100;
+const BACKGROUND_LISTING_PAGES_MAX: usize = 100;
 
 /// Maximum number of prefetched listing pages that are kept, and the maximum age at which a
 /// prefetched page may still be used.
-const EARLY_PAGES_MAX: usize = 32;
-const EARLY_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
+const PREFETCHED_PAGES_MAX: usize = 32;
+const PREFETCHED_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A LIST request that is in flight, or whose page hasn't been used yet.
 #[derive(Debug)]
 struct PageRequest {
-    at: Instant,
+    sent_at: Instant,
     /// The state machine's sequence number from before the LIST was sent. Names that changed after
     /// that number are skipped when the page is committed.
-    listed_at: u64,
+    sequence_before_list: u64,
     /// The task that fetches the page. The outer error means that the fair queue refused to send
     /// the LIST; only the inner error comes from S3.
     page: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
@@ -43,12 +43,12 @@ struct PageRequest {
 
 /// The prefetched pages of long listings, by their prefix and the key after which they begin.
 #[derive(Debug, Default)]
-pub(crate) struct EarlyPages(Mutex<HashMap<(String, String), PageRequest>>);
+pub(crate) struct PrefetchedPages(Mutex<HashMap<(String, String), PageRequest>>);
 
-impl EarlyPages {
-    fn unexpired(&self) -> MutexGuard<'_, HashMap<(String, String), PageRequest>> {
+impl PrefetchedPages {
+    fn lock_and_drop_expired(&self) -> MutexGuard<'_, HashMap<(String, String), PageRequest>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, asked| asked.at.elapsed() < EARLY_PAGE_AGE_MAX);
+        all.retain(|_, asked| asked.sent_at.elapsed() < PREFETCHED_PAGE_AGE_MAX);
         all
     }
 }
@@ -87,34 +87,39 @@ impl Objects {
     }
 
     async fn list_next_page(&self, dir: InodeId) -> FsResult<bool> {
-        let lock = self.listings.lock(dir);
-        let before = self.origin(dir)?;
+        let lock = self.listing_locks.lock(dir);
+        let before = self.listing_progress(dir)?;
         let Origin::Listing { continuation: seen } = &before.1 else { return Ok(true) };
         let _listing = lock.lock().await;
         // Reads the progress again: another task may have listed this page while we waited for the
         // lock.
-        let (prefix, origin, sequence) = self.origin(dir)?;
+        let (prefix, origin, sequence) = self.listing_progress(dir)?;
         let Origin::Listing { continuation } = origin else { return Ok(true) };
         if continuation != *seen {
             return Ok(false);
         }
-        self.check_may_grow()?;
-        let early = self.early_pages.unexpired().remove(&(prefix.clone(), continuation.clone()));
-        let PageRequest { listed_at, page, .. } =
+        self.check_disk_has_space()?;
+        let early = self
+            .prefetched_pages
+            .lock_and_drop_expired()
+            .remove(&(prefix.clone(), continuation.clone()));
+        let PageRequest { sequence_before_list: listed_at, page, .. } =
             early.unwrap_or_else(|| self.request_page(&prefix, &continuation, sequence));
         let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
-        let page = page.and_then(|page| self.health.note(page)).map_err(|e| super::fs_error(&e))?;
-        let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
+        let page = page
+            .and_then(|page| self.s3_health.record_result(page))
+            .map_err(|e| super::fs_error(&e))?;
+        let (entries, last) = entries_of_page(&self.config.bucket, &page, &prefix);
         let next = page.next.is_some().then_some(last);
         let complete = next.is_none();
         if continuation.is_empty() {
             match page.objects.iter().any(|object| object.key == prefix) {
-                true => self.load_policy(dir).await?,
-                false => self.hydrate_without_marker(dir).await?,
+                true => self.load_directory_attrs(dir).await?,
+                false => self.set_default_dir_attrs(dir).await?,
             }
         } else if let Some(next) = &next {
-            let mut early = self.early_pages.unexpired();
-            if early.len() < EARLY_PAGES_MAX {
+            let mut early = self.prefetched_pages.lock_and_drop_expired();
+            if early.len() < PREFETCHED_PAGES_MAX {
                 let asked = self.request_page(&prefix, next, sequence);
                 early.insert((prefix, next.clone()), asked);
             }
@@ -131,28 +136,28 @@ impl Objects {
 
     /// Sends the LIST for the page that begins after the key `after`.
     fn request_page(&self, prefix: &str, after: &str, listed_at: u64) -> PageRequest {
-        count(&self.counts.lists);
+        count(&self.counts.s3_lists);
         let request = ListRequest {
             prefix: prefix.to_owned(),
             delimiter: Some("/".into()),
             start_after: (!after.is_empty()).then(|| after.to_owned()),
             continuation: None,
-            max_keys: Some(PAGE_KEYS),
+            max_keys: Some(LIST_PAGE_KEYS_MAX),
         };
         let (bucket, fair_queue) = (self.bucket.clone(), Arc::clone(&self.fair_queue));
         let page = fair_queue::spawn(async move {
-            let _permit = fair_queue.take(Operation::List, &request.prefix).await?;
+            let _permit = fair_queue.acquire_permit(Operation::List, &request.prefix).await?;
             Ok(bucket.list(&request).await)
         });
-        PageRequest { at: Instant::now(), listed_at, page }
+        PageRequest { sent_at: Instant::now(), sequence_before_list: listed_at, page }
     }
 
     /// Loads a directory's attributes, which say how many copies the files in it get.
-    pub(super) async fn load_policy(&self, dir: InodeId) -> FsResult<()> {
+    pub(super) async fn load_directory_attrs(&self, dir: InodeId) -> FsResult<()> {
         match self.voter.peek(|_, r| r.attr(dir)).map_err(crate::base::fs_error)? {
             // If S3 refuses the HEAD of the directory's marker object, that error is ignored, so
             // that the names in the directory stay visible.
-            Ok((_, true)) => self.hydrate_readable(vec![dir]).await.map(drop),
+            Ok((_, true)) => self.fetch_readable_attrs(vec![dir]).await.map(drop),
             // Either the attributes are known, or reading them failed. The caller's Raft command
             // reports such a failure.
             Ok((_, false)) | Err(_) => Ok(()),
@@ -161,7 +166,7 @@ impl Objects {
 
     /// Returns a directory's S3 prefix, the progress of its listing, and the state machine's
     /// present sequence number.
-    fn origin(&self, dir: InodeId) -> FsResult<(String, Origin, u64)> {
+    fn listing_progress(&self, dir: InodeId) -> FsResult<(String, Origin, u64)> {
         let read = self.voter.peek(|_, r| {
             let (prefix, origin) = r.directory_origin(dir)?;
             Ok((prefix, origin, r.sequence()?))
@@ -171,18 +176,18 @@ impl Objects {
 
     /// Whether at least the first page of a directory's S3 listing has been committed.
     pub(super) fn has_first_page(&self, dir: InodeId) -> FsResult<bool> {
-        Ok(self.origin(dir)?.1 != Origin::Listing { continuation: String::new() })
+        Ok(self.listing_progress(dir)?.1 != Origin::Listing { continuation: String::new() })
     }
 
     /// Lists all remaining pages of a directory from S3.
-    pub(crate) async fn list_all(&self, dir: InodeId) -> FsResult<()> {
+    pub(crate) async fn list_whole_directory(&self, dir: InodeId) -> FsResult<()> {
         while !self.list_page(dir).await? {}
         Ok(())
     }
 
     /// Completes the S3 listing of every directory in the subtree at `root`, as a rename of `root`
     /// requires.
-    pub(crate) async fn list_below(&self, root: InodeId) -> FsResult<()> {
+    pub(crate) async fn list_subtree(&self, root: InodeId) -> FsResult<()> {
         loop {
             let dirs = self
                 .voter
@@ -191,20 +196,21 @@ impl Objects {
             if dirs.is_empty() {
                 return Ok(());
             }
-            futures::future::try_join_all(dirs.into_iter().map(|d| self.list_all(d))).await?;
+            futures::future::try_join_all(dirs.into_iter().map(|d| self.list_whole_directory(d)))
+                .await?;
         }
     }
 
     /// Begins to list a directory in which a client looked up a name. Later lookups of missing
     /// names then need no request to S3.
     pub(crate) fn list_in_background(self: &Arc<Self>, dir: InodeId) {
-        let lock = self.listings.lock(dir);
+        let lock = self.listing_locks.lock(dir);
         if lock.try_lock().is_err() {
             return;
         }
         let objects = Arc::clone(self);
         fair_queue::spawn(async move {
-            for _ in 0..BACKGROUND_PAGES_MAX {
+            for _ in 0..BACKGROUND_LISTING_PAGES_MAX {
                 match objects.list_page(dir).await {
                     Ok(false) => {}
                     Ok(true) => return,
@@ -219,7 +225,7 @@ impl Objects {
 }
 
 /// Converts a page of an S3 listing into directory entries. Also returns the page's last key.
-pub(super) fn entries_of(
+pub(super) fn entries_of_page(
     config: &BucketConfig,
     page: &ListPage,
     prefix: &str,
@@ -231,20 +237,20 @@ pub(super) fn entries_of(
         let Some(name) = object.key.strip_prefix(prefix).filter(|n| !n.is_empty()) else {
             continue;
         };
-        entries.push(entry_of(config, name, object));
+        entries.push(file_entry(config, name, object));
     }
     for key in &page.prefixes {
         last = last.max(key.clone());
         let Some(name) = key.strip_prefix(prefix).and_then(|n| n.strip_suffix('/')) else {
             continue;
         };
-        entries.push(directory_of(config, name, key.clone()));
+        entries.push(directory_entry(config, name, key.clone()));
     }
     (entries, last)
 }
 
 /// Builds the directory entry for a file that an S3 listing shows.
-pub(super) fn entry_of(config: &BucketConfig, name: &str, object: &ListedObject) -> IngestEntry {
+pub(super) fn file_entry(config: &BucketConfig, name: &str, object: &ListedObject) -> IngestEntry {
     IngestEntry {
         name: name.as_bytes().to_vec(),
         object: Some(IngestObject {
@@ -252,16 +258,16 @@ pub(super) fn entry_of(config: &BucketConfig, name: &str, object: &ListedObject)
             etag: object.etag.as_str().to_owned(),
             size: object.size,
         }),
-        attrs: attributes::of_listed(config, object),
+        attrs: attributes::from_listed_object(config, object),
     }
 }
 
 /// Builds the directory entry for a subdirectory that is known only as a prefix of S3 keys.
-pub(super) fn directory_of(config: &BucketConfig, name: &str, prefix: String) -> IngestEntry {
+pub(super) fn directory_entry(config: &BucketConfig, name: &str, prefix: String) -> IngestEntry {
     IngestEntry {
         name: name.as_bytes().to_vec(),
         object: Some(IngestObject::none_at(prefix)),
-        attrs: attributes::of_prefix(config, false),
+        attrs: attributes::for_prefix_directory(config, false),
     }
 }
 
@@ -273,7 +279,7 @@ mod tests {
     #[test]
     fn every_entry_says_where_it_was_found() {
         let page = ListPage { objects: Vec::new(), prefixes: vec!["d/sub/".into()], next: None };
-        let (entries, _) = entries_of(&BucketConfig::new("b"), &page, "d/");
+        let (entries, _) = entries_of_page(&BucketConfig::new("b"), &page, "d/");
         let keys: Vec<_> = entries.iter().map(|e| Some(e.object.as_ref()?.key.as_str())).collect();
         assert_eq!(keys, [Some("d/sub/")]);
     }

@@ -4,7 +4,7 @@
 use super::Objects;
 use super::attributes;
 use super::fair_queue::S3Permit;
-use super::list::directory_of;
+use super::list::directory_entry;
 use crate::base::count;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
@@ -19,12 +19,13 @@ use std::time::Duration;
 /// S3, and doesn't conclude that the leader is down.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// While a LIST has no reply, a HEAD is sent at this interval to test whether S3 answers at all.
-const PING_EVERY: Duration = Duration::from_secs(3);
+const S3_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Objects {
     /// Sends a HEAD for `key`. Returns `None` if there is no such object.
     pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_with_permit(self.fair_queue.take(Operation::Head, key).await?, key).await
+        self.head_with_permit(self.fair_queue.acquire_permit(Operation::Head, key).await?, key)
+            .await
     }
 
     /// Like [`Self::head`], for a caller that already has a permit of the fair queue.
@@ -33,10 +34,10 @@ impl Objects {
         _permit: S3Permit,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
-        count(&self.counts.heads);
+        count(&self.counts.s3_heads);
         let silent = || S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
         let found = awake::timeout(HEAD_TIMEOUT, self.bucket.head(key)).await;
-        match self.health.note(found.unwrap_or_else(|_| Err(silent()))) {
+        match self.s3_health.record_result(found.unwrap_or_else(|_| Err(silent()))) {
             Ok(info) => Ok(Some(info)),
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e),
@@ -46,12 +47,16 @@ impl Objects {
     /// Like [`Self::head`], for an object that is known to have existed. The reply to a HEAD has no
     /// body, so a 404 may be about the whole bucket, or come from a proxy. The object counts as
     /// missing only if a LIST then succeeds.
-    pub(crate) async fn head_known(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_known_with_permit(self.fair_queue.take(Operation::Head, key).await?, key).await
+    pub(crate) async fn head_known_object(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
+        self.head_known_object_with_permit(
+            self.fair_queue.acquire_permit(Operation::Head, key).await?,
+            key,
+        )
+        .await
     }
 
-    /// Like [`Self::head_known`], for a caller that already has a permit of the fair queue.
-    pub(super) async fn head_known_with_permit(
+    /// Like [`Self::head_known_object`], for a caller that already has a permit of the fair queue.
+    pub(super) async fn head_known_object_with_permit(
         &self,
         permit: S3Permit,
         key: &str,
@@ -59,7 +64,7 @@ impl Objects {
         if let Some(info) = self.head_with_permit(permit, key).await? {
             return Ok(Some(info));
         }
-        match self.any_below(key).await {
+        match self.has_key_with_prefix(key).await {
             Ok(false) => Ok(None),
             // The LIST found a key. Either that is another key which begins with `key`, or the 404
             // was wrong. A second HEAD decides.
@@ -74,8 +79,8 @@ impl Objects {
     /// healthy server.
     pub(super) async fn until_s3_is_down(&self) -> S3Error {
         loop {
-            tokio::time::sleep(PING_EVERY).await;
-            if self.health.has_answered_within(PING_EVERY) {
+            tokio::time::sleep(S3_PING_INTERVAL).await;
+            if self.s3_health.has_answered_within(S3_PING_INTERVAL) {
                 continue;
             }
             if let Some(error) = self.head(".ebb/owner").await.err().filter(S3Error::is_transient) {
@@ -89,26 +94,29 @@ impl Objects {
         &self,
         request: &ListRequest,
     ) -> Result<ListPage, S3Error> {
-        let _permit = self.fair_queue.take(Operation::List, &request.prefix).await?;
-        self.health.note(self.bucket.list(request).await)
+        let _permit = self.fair_queue.acquire_permit(Operation::List, &request.prefix).await?;
+        self.s3_health.record_result(self.bucket.list(request).await)
     }
 
     /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
-    async fn any_below(&self, prefix: &str) -> Result<bool, S3Error> {
-        self.any_below_with_permit(self.fair_queue.take(Operation::List, prefix).await?, prefix)
-            .await
+    async fn has_key_with_prefix(&self, prefix: &str) -> Result<bool, S3Error> {
+        self.has_key_with_prefix_with_permit(
+            self.fair_queue.acquire_permit(Operation::List, prefix).await?,
+            prefix,
+        )
+        .await
     }
 
-    async fn any_below_with_permit(
+    async fn has_key_with_prefix_with_permit(
         &self,
         _permit: S3Permit,
         prefix: &str,
     ) -> Result<bool, S3Error> {
-        count(&self.counts.lists);
+        count(&self.counts.s3_lists);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
         let page = tokio::select! {
-            page = self.bucket.list(&request) => self.health.note(page)?,
+            page = self.bucket.list(&request) => self.s3_health.record_result(page)?,
             error = self.until_s3_is_down() => return Err(error),
         };
         Ok(!page.objects.is_empty())
@@ -129,7 +137,7 @@ impl Objects {
             // names.
             return self.list_page(dir).await.map(|_| true);
         }
-        self.load_policy(dir).await?;
+        self.load_directory_attrs(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
         let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(crate::base::fs_error)??;
         // While this lookup waits for an S3 permit, another request may find the name. So each S3
@@ -141,17 +149,17 @@ impl Objects {
             !is_answered.load(Relaxed)
         };
         let file = async {
-            let permit = self.fair_queue.take(Operation::Head, file_key).await?;
+            let permit = self.fair_queue.acquire_permit(Operation::Head, file_key).await?;
             let file =
                 if is_unknown() { self.head_with_permit(permit, file_key).await? } else { None };
             is_file.store(file.is_some(), Relaxed);
             Ok(file)
         };
         let below = async {
-            let permit = self.fair_queue.take(Operation::List, dir_key).await?;
+            let permit = self.fair_queue.acquire_permit(Operation::List, dir_key).await?;
             Ok(is_unknown()
                 && !is_file.load(Relaxed)
-                && self.any_below_with_permit(permit, dir_key).await?)
+                && self.has_key_with_prefix_with_permit(permit, dir_key).await?)
         };
         let (file, below) = tokio::join!(file, below);
         if !is_file.load(Relaxed) && !is_unknown() {
@@ -172,9 +180,9 @@ impl Objects {
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
                 }),
-                attrs: attributes::of_object(&self.bucket, file_key, &info).await?,
+                attrs: attributes::from_object(&self.bucket, file_key, &info).await?,
             },
-            (None, true) => self.found_dir(name, dir_key).await?,
+            (None, true) => self.fetch_directory_entry(name, dir_key).await?,
             (None, false) => return Ok(false),
         };
         self.commit_entry(dir, listed_at, entry).await.map(|()| true)
@@ -189,10 +197,10 @@ impl Objects {
         else {
             return Ok(());
         };
-        if !self.any_below(&dir_key).await.map_err(|e| super::fs_error(&e))? {
+        if !self.has_key_with_prefix(&dir_key).await.map_err(|e| super::fs_error(&e))? {
             return Ok(());
         }
-        let entry = directory_of(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
+        let entry = directory_entry(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
         self.commit_entry(dir, listed_at, entry).await
     }
 
@@ -209,9 +217,9 @@ impl Objects {
     /// Checks whether an S3 key that can't be shown as a path still exists. If the key exists,
     /// returns an error, which refuses the operation that would leave the object behind (R77).
     /// Otherwise commits that the key is gone.
-    pub(crate) async fn check_hidden_key(&self, key: &str) -> FsResult<()> {
+    pub(crate) async fn check_unmappable_key_is_gone(&self, key: &str) -> FsResult<()> {
         let there = match key.ends_with('/') {
-            true => self.any_below(key).await,
+            true => self.has_key_with_prefix(key).await,
             false => self.head(key).await.map(|info| info.is_some()),
         };
         if there.map_err(|e| super::fs_error(&e))? {
@@ -223,12 +231,12 @@ impl Objects {
         self.submit_internal(Command::UnmappableGone(vec![key.to_owned()])).await.map(drop)
     }
 
-    async fn found_dir(&self, name: &[u8], dir_key: &str) -> FsResult<IngestEntry> {
+    async fn fetch_directory_entry(&self, name: &[u8], dir_key: &str) -> FsResult<IngestEntry> {
         let marker = match self.head(dir_key).await.map_err(|e| super::fs_error(&e)) {
             // S3 refuses the HEAD of the directory's marker object. The directory is entered
             // without those attributes, so that the names in it stay visible.
             Err(FsError::S3Refused(_)) => {
-                return Ok(directory_of(
+                return Ok(directory_entry(
                     &self.config.bucket,
                     &String::from_utf8_lossy(name),
                     dir_key.to_owned(),
@@ -244,12 +252,12 @@ impl Objects {
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
                 }),
-                attrs: attributes::of_object(&self.bucket, dir_key, &info).await?,
+                attrs: attributes::from_object(&self.bucket, dir_key, &info).await?,
             },
             None => IngestEntry {
                 name: name.to_vec(),
                 object: Some(IngestObject::none_at(dir_key.to_owned())),
-                attrs: attributes::of_prefix(&self.config.bucket, true),
+                attrs: attributes::for_prefix_directory(&self.config.bucket, true),
             },
         })
     }

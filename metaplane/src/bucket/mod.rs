@@ -38,8 +38,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// The error text for a remove or a rename, if the credentials may not delete objects.
-pub(crate) const NO_DELETE: &str = "the credentials lack s3:DeleteObject: files and directories \
-    that are in S3 can be overwritten, but not removed or renamed";
+pub(crate) const DELETE_DENIED_MESSAGE: &str = "the credentials lack s3:DeleteObject: \
+    files and directories that are in S3 can be overwritten, but not removed or renamed";
 
 /// The leader's access to the bucket: the S3 client, and the state of listings, scans and bucket
 /// ownership. This part of the server never calls a data node.
@@ -48,24 +48,24 @@ pub(crate) struct Objects {
     pub(crate) bucket: Bucket,
     /// The conditional requests and other features that the S3 server supports. Set when the bucket
     /// is probed.
-    pub(crate) conditions: OnceLock<Conditions>,
-    pub(crate) health: S3Health,
+    pub(crate) s3_conditions: OnceLock<Conditions>,
+    pub(crate) s3_health: S3Health,
     fair_queue: Arc<fair_queue::FairQueue>,
     /// One lock for each directory that is being listed from S3.
-    listings: list::ListingLocks<InodeId>,
-    early_pages: list::EarlyPages,
+    listing_locks: list::ListingLocks<InodeId>,
+    prefetched_pages: list::PrefetchedPages,
     /// One lock for each running scan of the bucket for outside changes, by the scan's first key.
-    scans: list::ListingLocks<String>,
-    comparisons: outside::Comparisons,
+    scan_locks: list::ListingLocks<String>,
+    comparisons: outside::BucketComparisons,
     /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
     /// bucket. The process may change the bucket only while it leads in that term.
-    pub(crate) owned_in: AtomicU64,
+    pub(crate) bucket_owned_in_term: AtomicU64,
     /// The last Raft term in which this process, as a new leader, recorded the previous leader's
     /// unanswered S3 requests in the Raft log. Uploads wait for that step.
-    pub(crate) recovered_in: AtomicU64,
-    pub(crate) ownership: owner::Ownership,
+    pub(crate) s3_requests_recovered_in_term: AtomicU64,
+    pub(crate) ownership: owner::BucketOwnership,
     /// The version of the user table that this process has last seen in the bucket.
-    user_table_stored: tokio::sync::Mutex<u64>,
+    stored_user_table_version: tokio::sync::Mutex<u64>,
 }
 
 impl std::ops::Deref for Objects {
@@ -86,16 +86,16 @@ impl Objects {
             base,
             bucket,
             fair_queue,
-            conditions: Default::default(),
-            health: Default::default(),
-            listings: Default::default(),
-            early_pages: Default::default(),
-            scans: Default::default(),
+            s3_conditions: Default::default(),
+            s3_health: Default::default(),
+            listing_locks: Default::default(),
+            prefetched_pages: Default::default(),
+            scan_locks: Default::default(),
             comparisons: Default::default(),
-            owned_in: Default::default(),
-            recovered_in: Default::default(),
+            bucket_owned_in_term: Default::default(),
+            s3_requests_recovered_in_term: Default::default(),
             ownership: Default::default(),
-            user_table_stored: Default::default(),
+            stored_user_table_version: Default::default(),
         }
     }
 
@@ -111,34 +111,34 @@ impl Objects {
     /// Returns which conditional requests the S3 server honours. Until the server has been probed,
     /// reports none, which is the safe assumption.
     pub(crate) fn conditions(&self) -> Conditions {
-        self.conditions.get().copied().unwrap_or_default()
+        self.s3_conditions.get().copied().unwrap_or_default()
     }
 
     /// Returns the settings with which a new state machine is formatted: the read-only flag, and
     /// the root directory's mode and owner.
-    pub(crate) fn access(&self) -> Access {
+    pub(crate) fn root_access_settings(&self) -> Access {
         let bucket = &self.config.bucket;
         Access { read_only: bucket.read_only, root: (bucket.dir_mode, bucket.uid, bucket.gid) }
     }
 
     /// Warnings about the features and rights that the S3 server or the credentials lack.
-    pub(crate) fn missing_features(&self) -> Vec<String> {
+    pub(crate) fn s3_feature_warnings(&self) -> Vec<String> {
         if self.config.bucket.read_only {
             return Vec::new();
         }
         // There are no warnings until S3 has answered the probe.
-        self.conditions.get().map(warnings_of).unwrap_or_default()
+        self.s3_conditions.get().map(missing_feature_warnings).unwrap_or_default()
     }
 
     pub(crate) fn owns_bucket(&self) -> bool {
-        let term = self.owned_in.load(Ordering::Acquire);
+        let term = self.bucket_owned_in_term.load(Ordering::Acquire);
         term != 0 && self.voter.leading_term() == Some(term)
     }
 
     /// Whether files may be uploaded: this leader owns the bucket, and has logged the unanswered S3
     /// requests of the previous leader.
-    pub(crate) fn may_store(&self) -> bool {
-        let settled = self.recovered_in.load(Ordering::Acquire);
+    pub(crate) fn may_upload(&self) -> bool {
+        let settled = self.s3_requests_recovered_in_term.load(Ordering::Acquire);
         self.owns_bucket() && self.voter.leading_term() == Some(settled)
     }
 }
@@ -155,7 +155,7 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
 
 /// Returns one warning for each S3 feature or permission that the probe of the bucket found
 /// missing.
-fn warnings_of(found: &Conditions) -> Vec<String> {
+fn missing_feature_warnings(found: &Conditions) -> Vec<String> {
     let mut warnings = Vec::new();
     if !found.missing().is_empty() {
         warnings.push(format!(
@@ -177,7 +177,8 @@ fn warnings_of(found: &Conditions) -> Vec<String> {
         warnings.push(why.into());
     }
     if found.delete_denied {
-        warnings.push(format!("{NO_DELETE}. The cluster tests this right when it starts"));
+        warnings
+            .push(format!("{DELETE_DENIED_MESSAGE}. The cluster tests this right when it starts"));
     }
     if found.tags_denied {
         let why = "the credentials lack s3:GetObjectTagging: an object may lose its tags when \
@@ -199,6 +200,6 @@ fn warnings_of(found: &Conditions) -> Vec<String> {
 pub async fn lacks_of_bucket(bucket: &ebb_bucket::Bucket) -> Result<Vec<String>, crate::MetaError> {
     let found = ebb_bucket::probe::probe(bucket, "doctor").await;
     found
-        .map(|found| warnings_of(&found))
-        .map_err(|e| crate::MetaError::of_probe(&e, bucket.config()))
+        .map(|found| missing_feature_warnings(&found))
+        .map_err(|e| crate::MetaError::from_probe_error(&e, bucket.config()))
 }

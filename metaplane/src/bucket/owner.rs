@@ -7,7 +7,7 @@
 //! (R105).
 
 use super::Objects;
-use crate::base::Stop;
+use crate::base::StopSignal;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint};
 use bytes::Bytes;
@@ -24,18 +24,18 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 /// How often the leader checks that the owner object still names this cluster.
-const CHECK_EVERY: Duration = Duration::from_secs(10);
+const OWNERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the owner object is rewritten although nothing has changed. This is rare because, in a
 /// versioned bucket, each PUT leaves an object version.
-const RENEW_EVERY: Duration = Duration::from_secs(600);
+const OWNER_OBJECT_REWRITE_INTERVAL: Duration = Duration::from_secs(600);
 /// The S3 key of the owner object, which records the cluster that owns the bucket.
-const KEY: &str = ".ebb/owner";
+const OWNER_OBJECT_KEY: &str = ".ebb/owner";
 /// Maximum number of bytes that are read of the owner object.
-const BYTES_MAX: u64 = 64 << 10;
+const OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
 
 /// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Owner {
+pub(crate) struct OwnerObject {
     cluster: String,
     incarnation: u16,
     /// A counter that each compare-and-swap of the owner object increments.
@@ -61,7 +61,7 @@ const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The change that a compare-and-swap makes to the owner object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Swap {
+enum OwnerUpdate {
     /// Renews the ownership. A bucket that is marked as asleep (its cluster was shut down) keeps
     /// that mark.
     Keep,
@@ -71,32 +71,34 @@ enum Swap {
 
 /// The owner object as this leader last wrote it, or last read it while the bucket was asleep.
 #[derive(Debug)]
-struct OwnerCopy {
+struct CachedOwnerObject {
     /// The Raft term in which this leader wrote or read the owner object. In a later term this copy
     /// is outdated: another leader has changed the object, or will.
     term: u64,
-    owner: Owner,
+    owner: OwnerObject,
     etag: Etag,
 }
 
 /// What this process knows about the bucket's owner object, `.ebb/owner`.
 #[derive(Debug, Default)]
-pub(crate) struct Ownership {
-    held: Mutex<Option<OwnerCopy>>,
+pub(crate) struct BucketOwnership {
+    cached_owner_object: Mutex<Option<CachedOwnerObject>>,
     /// Another cluster has taken the bucket. That cluster may still run, even if the owner object
     /// is gone.
     is_lost: AtomicBool,
 }
 
-impl Ownership {
+impl BucketOwnership {
     /// Whether this leader has seen another cluster take the bucket.
     pub(crate) fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }
 }
 
-/// The message that users get after another cluster has taken the bucket ([`Ownership::is_lost`]).
-pub(crate) const BUCKET_LOST: &str = "another cluster took the bucket (`.ebb/owner` there names it), \
+/// The message that users get after another cluster has taken the bucket
+/// ([`BucketOwnership::is_lost`]).
+pub(crate) const BUCKET_LOST_MESSAGE: &str = "another cluster took the bucket \
+    (`.ebb/owner` there names it), \
     and this one doesn't own it any more. Its dirty files will never be stored: copy them out with \
     `ebb cp` now. Then `ebb down --keep` stops it for good";
 
@@ -186,13 +188,15 @@ impl Objects {
         swapped.map(drop).map_err(|e| super::fs_error(&e))
     }
 
-    async fn read_owner(&self) -> Result<Option<(Owner, Etag)>, S3Error> {
-        let Some((bytes, etag)) = self.read_cluster_object(KEY, BYTES_MAX).await? else {
+    async fn read_owner(&self) -> Result<Option<(OwnerObject, Etag)>, S3Error> {
+        let Some((bytes, etag)) =
+            self.read_cluster_object(OWNER_OBJECT_KEY, OWNER_OBJECT_BYTES_MAX).await?
+        else {
             return Ok(None);
         };
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
             let text = format!("the owner object is unreadable: {e}");
-            S3Error::new(ErrorKind::Invalid, ebb_bucket::Operation::Get, KEY, text)
+            S3Error::new(ErrorKind::Invalid, ebb_bucket::Operation::Get, OWNER_OBJECT_KEY, text)
         })?;
         Ok(Some((owner, etag)))
     }
@@ -202,18 +206,18 @@ impl Objects {
     async fn swap_owner(
         &self,
         from: Option<&Etag>,
-        owner: Owner,
-    ) -> Result<Option<(Owner, Etag)>, S3Error> {
+        owner: OwnerObject,
+    ) -> Result<Option<(OwnerObject, Etag)>, S3Error> {
         let body = serde_json::to_vec(&owner).unwrap_or_default();
-        match self.swap_cluster_object(KEY, from, body).await {
+        match self.swap_cluster_object(OWNER_OBJECT_KEY, from, body).await {
             Ok(etag) => Ok(Some((owner, etag))),
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
-                self.read_if_equal(&owner).await
+                self.read_owner_if_equal(&owner).await
             }
             // AWS answers a PUT with If-Match with 404 if the object was deleted. That counts as a
             // change by another process.
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) if e.is_ambiguous() => match self.read_if_equal(&owner).await? {
+            Err(e) if e.is_ambiguous() => match self.read_owner_if_equal(&owner).await? {
                 Some(held) => Ok(Some(held)),
                 None => Err(e),
             },
@@ -221,7 +225,10 @@ impl Objects {
         }
     }
 
-    async fn read_if_equal(&self, owner: &Owner) -> Result<Option<(Owner, Etag)>, S3Error> {
+    async fn read_owner_if_equal(
+        &self,
+        owner: &OwnerObject,
+    ) -> Result<Option<(OwnerObject, Etag)>, S3Error> {
         Ok(self.read_owner().await?.filter(|(found, _)| found == owner))
     }
 
@@ -238,16 +245,16 @@ impl Objects {
         let begun = Instant::now();
         let mut pause = Duration::from_millis(100);
         loop {
-            let error = match self.try_take(term, ours, writer).await {
+            let error = match self.try_take_bucket(term, ours, writer).await {
                 Ok(Ok(incarnation)) => return Ok(incarnation),
                 Ok(Err(fatal)) => return Err(fatal),
                 Err(e) => e,
             };
-            if let Some(fatal) = MetaError::of_s3(&error, &self.config.bucket) {
+            if let Some(fatal) = MetaError::from_fatal_s3_error(&error, &self.config.bucket) {
                 return Err(fatal);
             }
             if begun.elapsed() + pause > timeout {
-                return Err(down(&self.config, &error));
+                return Err(s3_down_error(&self.config, &error));
             }
             tracing::warn!(error = %error, "S3 is not available yet; trying again");
             tokio::time::sleep(pause).await;
@@ -255,7 +262,7 @@ impl Objects {
         }
     }
 
-    async fn try_take(
+    async fn try_take_bucket(
         &self,
         term: u64,
         ours: Option<Incarnation>,
@@ -263,14 +270,14 @@ impl Objects {
     ) -> Result<Result<Incarnation, MetaError>, S3Error> {
         let cluster = self.cluster.to_string();
         let found = self.read_owner().await?;
-        let mut next = Owner {
+        let mut next = OwnerObject {
             cluster: cluster.clone(),
             incarnation: ours.map_or(1, |i| i.0),
             n: 1,
             asleep: false,
             writer: format!("{writer:032x}"),
             renewed_ms: now_ms(),
-            group: self.voter.group(),
+            group: self.voter.raft_group_name(),
             place: format!("{}:{}", host_name(), self.config.dir.display()),
         };
         let etag = match &found {
@@ -327,9 +334,10 @@ impl Objects {
         let incarnation = Incarnation(next.incarnation);
         match self.swap_owner(etag, next).await? {
             Some((owner, etag)) => {
-                *self.ownership.held.lock().await = Some(OwnerCopy { term, owner, etag });
+                *self.ownership.cached_owner_object.lock().await =
+                    Some(CachedOwnerObject { term, owner, etag });
                 self.ownership.is_lost.store(false, Ordering::Relaxed);
-                self.owned_in.store(term, Ordering::Release);
+                self.bucket_owned_in_term.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
             }
             // Another process won the compare-and-swap. After this error the caller reads the owner
@@ -337,27 +345,32 @@ impl Objects {
             None => Err(S3Error::new(
                 ErrorKind::Conflict,
                 ebb_bucket::Operation::Put,
-                KEY,
+                OWNER_OBJECT_KEY,
                 "another process takes the bucket at the same time",
             )),
         }
     }
 
     /// Whether this leader has read the owner object in its present term.
-    pub(crate) async fn is_attached(&self) -> bool {
+    pub(crate) async fn has_read_owner(&self) -> bool {
         let term = self.voter.leading_term();
-        self.ownership.held.lock().await.as_ref().is_some_and(|h| Some(h.term) == term)
+        self.ownership
+            .cached_owner_object
+            .lock()
+            .await
+            .as_ref()
+            .is_some_and(|h| Some(h.term) == term)
     }
 
     /// Takes ownership of the bucket over from an earlier leader, and retries until that succeeds.
     /// Returns `false` if this voter stopped leading first.
-    async fn take_over_bucket(&self, stop: &Stop, every: Duration) -> bool {
+    async fn take_over_bucket(&self, stop: &StopSignal, every: Duration) -> bool {
         loop {
             // Waits until the S3 server has been probed: how the owner object is written depends on
             // the conditional requests that the server supports.
-            let pause = match self.conditions.get() {
+            let pause = match self.s3_conditions.get() {
                 None => PROBE_POLL_INTERVAL,
-                Some(_) => match self.attach(false).await {
+                Some(_) => match self.take_bucket_and_format(false).await {
                     Ok(()) => return true,
                     Err(e) => {
                         tracing::error!(error = %e, "the leader can't take ownership of the bucket");
@@ -372,64 +385,66 @@ impl Objects {
     }
 
     /// The leader's loop: takes the bucket over from an earlier leader, then renews the ownership.
-    pub(crate) async fn run_owner(&self, stop: Stop) {
+    pub(crate) async fn run_ownership_renewal(&self, stop: StopSignal) {
         if self.config.bucket.read_only {
             return;
         }
-        let mut attached = self.is_attached().await;
+        let mut attached = self.has_read_owner().await;
         loop {
-            if !attached && !self.take_over_bucket(&stop, CHECK_EVERY).await {
+            if !attached && !self.take_over_bucket(&stop, OWNERSHIP_CHECK_INTERVAL).await {
                 return;
             }
             attached = true;
             // Wakes the loops that need ownership of the bucket. Otherwise they would start only at
             // their next periodic check.
-            self.wakes.applied.notify_one();
-            self.wakes.flush.notify_one();
-            if stop.wait(&self.wakes.owner, CHECK_EVERY).await {
+            self.wakes.command_applied.notify_one();
+            self.wakes.flush_due.notify_one();
+            if stop.wait(&self.wakes.bucket_ownership, OWNERSHIP_CHECK_INTERVAL).await {
                 return;
             }
-            let renewed =
-                self.health.wait_for_call("the renewal of .ebb/owner", self.renew(Swap::Keep));
+            let renewed = self.s3_health.wait_for_call(
+                "the renewal of .ebb/owner",
+                self.renew_ownership(OwnerUpdate::Keep),
+            );
             match renewed.await {
                 Ok(RenewOutcome::Kept) => {}
                 Ok(RenewOutcome::ChangedByEarlierLeader | RenewOutcome::NotReadYet) => {
                     attached = false
                 }
                 Ok(RenewOutcome::Lost) => {
-                    if self.owned_in.swap(0, Ordering::AcqRel) != 0 {
+                    if self.bucket_owned_in_term.swap(0, Ordering::AcqRel) != 0 {
                         tracing::error!(
                             "another cluster took the bucket: this one stores nothing any more"
                         );
                     }
                 }
                 Err(e) => {
-                    let _ = self.health.note::<()>(Err(e));
+                    let _ = self.s3_health.record_result::<()>(Err(e));
                 }
             }
         }
     }
 
-    /// Rewrites the owner object by compare-and-swap. For [`Swap::Keep`] a HEAD is enough, if the
-    /// object is unchanged and was written within [`RENEW_EVERY`].
-    async fn renew(&self, what: Swap) -> Result<RenewOutcome, S3Error> {
-        let mut slot = self.ownership.held.lock().await;
+    /// Rewrites the owner object by compare-and-swap. For [`OwnerUpdate::Keep`] a HEAD is enough,
+    /// if the object is unchanged and was written within [`OWNER_OBJECT_REWRITE_INTERVAL`].
+    async fn renew_ownership(&self, what: OwnerUpdate) -> Result<RenewOutcome, S3Error> {
+        let mut slot = self.ownership.cached_owner_object.lock().await;
         let lead = self.voter.leading_term();
         let Some(held) = slot.as_mut().filter(|h| Some(h.term) == lead) else {
             return Ok(RenewOutcome::NotReadYet);
         };
-        if held.owner.asleep && what == Swap::Keep {
+        if held.owner.asleep && what == OwnerUpdate::Keep {
             return Ok(RenewOutcome::Kept);
         }
-        let asleep = what == Swap::Sleep;
+        let asleep = what == OwnerUpdate::Sleep;
         let owner = &held.owner;
-        let next = Owner { n: owner.n + 1, asleep, renewed_ms: now_ms(), ..owner.clone() };
+        let next = OwnerObject { n: owner.n + 1, asleep, renewed_ms: now_ms(), ..owner.clone() };
         if self.ownership.is_lost() {
             return Ok(RenewOutcome::Lost);
         }
         let age_ms = u128::from(now_ms().abs_diff(held.owner.renewed_ms));
-        if what == Swap::Keep && age_ms < RENEW_EVERY.as_millis() {
-            match self.bucket.head(KEY).await {
+        if what == OwnerUpdate::Keep && age_ms < OWNER_OBJECT_REWRITE_INTERVAL.as_millis() {
+            match self.bucket.head(OWNER_OBJECT_KEY).await {
                 Ok(info) if info.etag == held.etag => return Ok(RenewOutcome::Kept),
                 Err(e) if e.is_transient() => return Err(e),
                 // The owner object has changed or can't be read. The compare-and-swap below finds
@@ -449,14 +464,14 @@ impl Objects {
             match self.read_owner().await? {
                 Some(found) => break found,
                 None if from.take().is_some() => {
-                    tracing::warn!("another program deleted {KEY}; writing it again");
+                    tracing::warn!("another program deleted {OWNER_OBJECT_KEY}; writing it again");
                 }
                 None => {
                     let why = "another program deleted the object again";
                     return Err(S3Error::new(
                         ErrorKind::Conflict,
                         ebb_bucket::Operation::Put,
-                        KEY,
+                        OWNER_OBJECT_KEY,
                         why,
                     ));
                 }
@@ -468,7 +483,7 @@ impl Objects {
             (found, etag) if found.writer == held.owner.writer && found.asleep != asleep => {
                 (held.owner.n, held.etag) = (found.n, etag);
                 drop(slot);
-                Box::pin(self.renew(what)).await
+                Box::pin(self.renew_ownership(what)).await
             }
             // This process wrote the object that is there, and only the reply was lost. So the
             // renewal has succeeded.
@@ -491,42 +506,47 @@ impl Objects {
     }
 
     /// Like `renew`, but each outcome except success is an error.
-    async fn renew_now(&self, what: Swap) -> FsResult<()> {
-        match self.renew(what).await {
+    async fn renew_ownership_or_fail(&self, what: OwnerUpdate) -> FsResult<()> {
+        match self.renew_ownership(what).await {
             Ok(RenewOutcome::Kept) => Ok(()),
             Ok(RenewOutcome::NotReadYet | RenewOutcome::ChangedByEarlierLeader) => {
-                self.wakes.owner.notify_one();
+                self.wakes.bucket_ownership.notify_one();
                 Err(ebb_namespace::again("the new leader doesn't own the bucket yet"))
             }
-            Ok(RenewOutcome::Lost) => Err(FsError::Io(BUCKET_LOST.into())),
+            Ok(RenewOutcome::Lost) => Err(FsError::Io(BUCKET_LOST_MESSAGE.into())),
             Err(e) => Err(super::fs_error(&e)),
         }
     }
 
     /// Marks the bucket as asleep in the owner object: the cluster has shut down, and the bucket
     /// has everything that a new cluster needs.
-    pub(crate) async fn mark_asleep(&self) -> FsResult<()> {
-        self.renew_now(Swap::Sleep).await?;
-        self.owned_in.store(0, Ordering::Release);
+    pub(crate) async fn mark_bucket_shut_down(&self) -> FsResult<()> {
+        self.renew_ownership_or_fail(OwnerUpdate::Sleep).await?;
+        self.bucket_owned_in_term.store(0, Ordering::Release);
         Ok(())
     }
 
     /// Removes the shutdown mark (`asleep`) from the owner object, after a shutdown was cancelled.
-    pub(crate) async fn mark_awake(&self) -> FsResult<()> {
+    pub(crate) async fn mark_bucket_running(&self) -> FsResult<()> {
         let term = self.voter.leading_term().unwrap_or(0);
-        self.renew_now(Swap::Wake).await?;
-        self.owned_in.store(term, Ordering::Release);
+        self.renew_ownership_or_fail(OwnerUpdate::Wake).await?;
+        self.bucket_owned_in_term.store(term, Ordering::Release);
         Ok(())
     }
 
     /// Whether the owner object says that this cluster has shut down (is `asleep`). A new leader
     /// then leaves that mark in place.
-    async fn is_asleep(&self, term: u64, ours: Incarnation) -> Result<bool, S3Error> {
+    async fn is_bucket_marked_shut_down(
+        &self,
+        term: u64,
+        ours: Incarnation,
+    ) -> Result<bool, S3Error> {
         let found = self.read_owner().await?;
         let cluster = self.cluster.to_string();
-        let asleep = |o: &Owner| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
+        let asleep = |o: &OwnerObject| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
         let Some((owner, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
-        *self.ownership.held.lock().await = Some(OwnerCopy { term, owner, etag });
+        *self.ownership.cached_owner_object.lock().await =
+            Some(CachedOwnerObject { term, owner, etag });
         Ok(true)
     }
 
@@ -536,7 +556,7 @@ impl Objects {
     /// With `starting`, a cluster that was shut down resumes. Without `starting`, this voter
     /// succeeds another leader: a bucket that is marked as asleep stays so, and the shutdown
     /// continues.
-    pub(crate) async fn attach(&self, starting: bool) -> Result<(), MetaError> {
+    pub(crate) async fn take_bucket_and_format(&self, starting: bool) -> Result<(), MetaError> {
         let raft = |e: String| MetaError::from(VoterError::Raft(e));
         let Some(term) = self.voter.leading_term() else {
             return Err(raft("another voter leads".into()));
@@ -580,7 +600,10 @@ impl Objects {
         }
         let ours = state.as_ref().map(|s| s.1);
         if let (Some((_, ours, true)), false) = (&state, starting)
-            && self.is_asleep(term, *ours).await.map_err(|e| down(&self.config, &e))?
+            && self
+                .is_bucket_marked_shut_down(term, *ours)
+                .await
+                .map_err(|e| s3_down_error(&self.config, &e))?
         {
             return Ok(());
         }
@@ -601,7 +624,7 @@ impl Objects {
                     pg_count: self.config.pg_count,
                     incarnation,
                     backed: true,
-                    access: self.access(),
+                    access: self.root_access_settings(),
                 };
                 self.submit_internal(format).await.map_err(|e| raft(e.to_string()))?;
             }
@@ -614,13 +637,13 @@ impl Objects {
         if read_only {
             return Ok(());
         }
-        self.sweep_jobs(incarnation);
+        self.delete_old_job_objects(incarnation);
         Ok(())
     }
 }
 
 /// Builds the error that ends the server's start when S3 was unavailable for too long.
-pub(crate) fn down(config: &MetaConfig, e: &S3Error) -> MetaError {
+pub(crate) fn s3_down_error(config: &MetaConfig, e: &S3Error) -> MetaError {
     MetaError::S3Down {
         endpoint: endpoint(&config.bucket),
         why: e.to_string(),

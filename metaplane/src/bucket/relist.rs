@@ -4,7 +4,7 @@
 
 use super::Objects;
 use super::attributes;
-use super::list::entries_of;
+use super::list::entries_of_page;
 use crate::base::{count, fs_error};
 use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::InodeId;
@@ -15,50 +15,50 @@ use std::collections::HashSet;
 
 /// Maximum number of pages that one repeated listing of a directory reads. New names beyond those
 /// pages are found only by a lookup.
-const PAGES_MAX: usize = 1_000;
+const RELIST_PAGES_MAX: usize = 1_000;
 /// Number of entries that are compared in one read of the state machine. That takes about a
 /// millisecond; then other tasks run.
-const STEP: usize = 200;
+const ENTRIES_PER_STATE_READ: usize = 200;
 
 impl Objects {
     /// Lists each already listed directory of the subtree at `root` from S3 again, regardless of
     /// `user.ebb.outside`.
-    pub(crate) async fn compare_below(&self, root: InodeId) -> FsResult<()> {
+    pub(crate) async fn relist_subtree(&self, root: InodeId) -> FsResult<()> {
         let (mut walk, mut inodes) = (ebb_namespace::Walk::below(root), vec![root]);
         while !inodes.is_empty() || !walk.is_done() {
             for dir in inodes {
                 if let Ok(Some(_)) = self.voter.peek(|_, r| r.listed(dir)).map_err(fs_error)? {
-                    self.relist(dir).await?;
+                    self.relist_directory(dir).await?;
                 }
             }
-            let step = self.voter.step(|_, r| r.inodes_under(&mut walk, STEP));
+            let step = self.voter.step(|_, r| r.inodes_under(&mut walk, ENTRIES_PER_STATE_READ));
             inodes = step.await.map_err(fs_error)??;
         }
         Ok(())
     }
 
     /// Lists a directory again and commits the changes.
-    pub(super) async fn relist(&self, dir: InodeId) -> FsResult<()> {
+    pub(super) async fn relist_directory(&self, dir: InodeId) -> FsResult<()> {
         let begun = now();
         let mut names: HashSet<Vec<u8>> = HashSet::new();
         let mut after: Option<String> = None;
         let mut is_complete = false;
-        for _ in 0..PAGES_MAX {
+        for _ in 0..RELIST_PAGES_MAX {
             let (prefix, listed_at) = self
                 .voter
                 .peek(|_, r| -> FsResult<_> { Ok((r.directory_origin(dir)?.0, r.sequence()?)) })
                 .map_err(fs_error)??;
-            count(&self.counts.lists);
+            count(&self.counts.s3_lists);
             let request = ListRequest {
                 prefix: prefix.clone(),
                 delimiter: Some("/".into()),
                 start_after: after.clone(),
                 continuation: None,
-                max_keys: Some(super::list::PAGE_KEYS),
+                max_keys: Some(super::list::LIST_PAGE_KEYS_MAX),
             };
             let page = self.list_with_permit(&request).await;
             let page = page.map_err(|e| super::fs_error(&e))?;
-            let (entries, last) = entries_of(&self.config.bucket, &page, &prefix);
+            let (entries, last) = entries_of_page(&self.config.bucket, &page, &prefix);
             names.extend(entries.iter().map(|e| e.name.clone()));
             self.commit_changes(dir, listed_at, begun, entries).await?;
             if page.next.is_none() {
@@ -81,7 +81,7 @@ impl Objects {
         let (mut new, mut changed) = (Vec::new(), Vec::new());
         let mut entries = entries.into_iter();
         while !entries.as_slice().is_empty() {
-            let step: Vec<IngestEntry> = entries.by_ref().take(STEP).collect();
+            let step: Vec<IngestEntry> = entries.by_ref().take(ENTRIES_PER_STATE_READ).collect();
             self.voter
                 .step(|_, r| -> FsResult<()> {
                     for e in step {
@@ -94,7 +94,7 @@ impl Objects {
                         let listed = e.object.as_ref().filter(|o| !o.etag.is_empty());
                         let written =
                             attributes::written_at(ebb_bucket::Timestamp(e.attrs.mtime.0));
-                        let written = self.comparisons.written(inode, written);
+                        let written = self.comparisons.unchecked_mtime(inode, written);
                         let listed = listed.map(|o| (o, written));
                         // An error means that the inode's record is damaged. The inode is skipped
                         // and left to `ebb fsck`, so that the other files are still compared.
@@ -110,7 +110,7 @@ impl Objects {
                 .map_err(fs_error)??;
         }
         for inode in changed {
-            self.compare(inode).await?;
+            self.compare_file_with_s3(inode).await?;
         }
         if new.is_empty() {
             return Ok(());
@@ -137,7 +137,7 @@ impl Objects {
             let (missing, last) = self
                 .voter
                 .step(|_, r| -> FsResult<_> {
-                    let page = r.entries_held(dir, &after, STEP)?;
+                    let page = r.entries_held(dir, &after, ENTRIES_PER_STATE_READ)?;
                     let last = page.last().map(|(name, _)| name.clone());
                     let mut missing = Vec::new();
                     for (name, inode) in page {
@@ -150,7 +150,7 @@ impl Objects {
                 .await
                 .map_err(fs_error)??;
             for inode in missing {
-                self.compare(inode).await?;
+                self.compare_file_with_s3(inode).await?;
             }
             match last {
                 Some(last) => after = last,

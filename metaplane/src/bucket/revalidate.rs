@@ -3,7 +3,7 @@
 
 use super::Objects;
 use super::attributes;
-use super::outside::OUTSIDE_WAIT;
+use super::outside::S3_COMPARISON_WAIT_MAX;
 use crate::base::{count, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::Adopt;
@@ -14,39 +14,52 @@ use std::time::Instant;
 impl Objects {
     /// Compares a file with its object now. A difference counts as an outside change only if this
     /// cluster has no S3 request in flight for the file (R35).
-    pub(crate) async fn compare(&self, inode: InodeId) -> FsResult<()> {
+    pub(crate) async fn compare_file_with_s3(&self, inode: InodeId) -> FsResult<()> {
         let known = self.voter.peek(|_, r| r.revalidation(inode)).map_err(fs_error)?;
         match known {
-            Ok(Some(known)) => self.compare_with(inode, known).await,
+            Ok(Some(known)) => self.compare_with_known_object(inode, known).await,
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn compare_with(&self, inode: InodeId, known: Revalidation) -> FsResult<()> {
+    pub(super) async fn compare_with_known_object(
+        &self,
+        inode: InodeId,
+        known: Revalidation,
+    ) -> FsResult<()> {
         let asked = Instant::now();
-        let info = match ebb_rpc::awake::timeout(OUTSIDE_WAIT, self.head_known(&known.key)).await {
+        let info = match ebb_rpc::awake::timeout(
+            S3_COMPARISON_WAIT_MAX,
+            self.head_known_object(&known.key),
+        )
+        .await
+        {
             Ok(Ok(info)) => info,
             Ok(Err(_)) => return Ok(()),
             Err(_) => {
-                self.health.timed_out("a HEAD took too long");
+                self.s3_health.record_timeout("a HEAD took too long");
                 return Ok(());
             }
         };
         let same = info.as_ref().filter(|i| i.etag.as_str() == known.etag);
         if let Some(info) = same {
-            self.comparisons.compared(&known.key, asked);
+            self.comparisons.record_key_compared(&known.key, asked);
             let written = attributes::written_at(info.last_modified.into());
-            if written <= known.validated || self.comparisons.written(inode, written) < written {
+            if written <= known.validated
+                || self.comparisons.unchecked_mtime(inode, written) < written
+            {
                 return Ok(());
             }
-            self.comparisons.record_checked(inode, written);
+            self.comparisons.record_mtime_checked(inode, written);
             if attributes::is_object_of_inode(self.cluster, info, inode) {
                 return Ok(());
             }
         }
         let object = match &info {
             None => None,
-            Some(i) => Some(attributes::foreign(&self.bucket, &known.key, i).await?),
+            Some(i) => {
+                Some(attributes::describe_foreign_object(&self.bucket, &known.key, i).await?)
+            }
         };
         if let Some(object) = object.as_ref().filter(|_| same.is_some()) {
             let has =
@@ -55,7 +68,7 @@ impl Objects {
                 return Ok(());
             }
         }
-        count(&self.counts.adopted);
+        count(&self.counts.outside_changes);
         tracing::info!(key = known.key, "another program changed the object");
         let adopt = Adopt { inode, lineage: known.lineage, old_etag: Some(known.etag), object };
         self.submit_internal(Command::Adopt(vec![adopt])).await?;

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of compared key ranges that are remembered. At the limit all ranges are
 /// forgotten, which only costs more LIST requests.
-const PARTS_MAX: usize = 10_000;
+const KEY_RANGES_MAX: usize = 10_000;
 
 /// Returns the smallest S3 key that sorts after `key`.
-pub(super) fn after(key: &str) -> String {
+pub(super) fn key_after(key: &str) -> String {
     format!("{key}\0")
 }
 
 /// A key that sorts before `key` and all keys that begin with it, but after most other smaller
 /// keys. A LIST that starts after it includes `key`.
-pub(crate) fn before(key: &str) -> String {
+pub(crate) fn key_before(key: &str) -> String {
     let mut chars = key.chars();
     let Some(last) = chars.next_back() else { return String::new() };
     let mut less = chars.as_str().to_owned();
@@ -34,7 +34,7 @@ pub(crate) fn before(key: &str) -> String {
 
 /// Returns the range of the S3 keys below a directory's prefix: the first key, and the exclusive
 /// end (`None` for the end of the bucket).
-pub(super) fn below(prefix: &str) -> (&str, Option<String>) {
+pub(super) fn key_range_of_prefix(prefix: &str) -> (&str, Option<String>) {
     // The character '0' sorts right after '/'.
     (prefix, prefix.strip_suffix('/').map(|dir| format!("{dir}0")))
 }
@@ -42,9 +42,9 @@ pub(super) fn below(prefix: &str) -> (&str, Option<String>) {
 #[derive(Clone, Debug)]
 struct KeyRange {
     /// The first key after the range. `None`: the range reaches to the end of the bucket.
-    end: Option<String>,
-    at: Instant,
-    used: Instant,
+    end_key: Option<String>,
+    compared_at: Instant,
+    last_used_at: Instant,
 }
 
 /// The ranges of S3 keys that were compared with the bucket, by their first key. The ranges don't
@@ -52,15 +52,15 @@ struct KeyRange {
 #[derive(Debug, Default)]
 pub(super) struct ComparedRanges(BTreeMap<String, KeyRange>);
 
-fn is_before(key: &str, end: Option<&str>) -> bool {
+fn is_before_end(key: &str, end: Option<&str>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
 impl ComparedRanges {
     /// Records that the keys in `from..end` were compared with the bucket, by a request that was
     /// sent at `at`. The new range inherits the time of last use from the ranges that it replaces.
-    pub(super) fn note(&mut self, from: &str, end: Option<String>, at: Instant) {
-        if self.0.len() >= PARTS_MAX {
+    pub(super) fn record_compared(&mut self, from: &str, end: Option<String>, at: Instant) {
+        if self.0.len() >= KEY_RANGES_MAX {
             self.0.clear();
         }
         self.split_at(from);
@@ -69,38 +69,46 @@ impl ComparedRanges {
         }
         let mut used = None;
         while let Some((key, part)) = self.0.range(from.to_owned()..).next()
-            && is_before(key, end.as_deref())
+            && is_before_end(key, end.as_deref())
         {
-            used = used.max(Some(part.used));
+            used = used.max(Some(part.last_used_at));
             let key = key.clone();
             self.0.remove(&key);
         }
         let used = used.unwrap_or(at);
-        self.0.insert(from.to_owned(), KeyRange { end, at, used });
+        self.0.insert(
+            from.to_owned(),
+            KeyRange { end_key: end, compared_at: at, last_used_at: used },
+        );
     }
 
     /// Splits the range that includes `key`, so that a range begins at `key`.
     fn split_at(&mut self, key: &str) {
         let Some((_, part)) = self.0.range_mut(..key.to_owned()).next_back() else { return };
-        if is_before(key, part.end.as_deref()) {
+        if is_before_end(key, part.end_key.as_deref()) {
             let rest = part.clone();
-            part.end = Some(key.to_owned());
+            part.end_key = Some(key.to_owned());
             self.0.insert(key.to_owned(), rest);
         }
     }
 
     /// Returns when the least recently compared key in `from..end` was compared with the bucket, or
     /// `None` if some key never was. Also marks the key ranges as in use.
-    pub(super) fn since(&mut self, from: &str, end: Option<&str>, now: Instant) -> Option<Instant> {
+    pub(super) fn oldest_comparison_in(
+        &mut self,
+        from: &str,
+        end: Option<&str>,
+        now: Instant,
+    ) -> Option<Instant> {
         let first = self.0.range(..=from.to_owned()).next_back()?.0.clone();
         let (mut oldest, mut known_to) = (None, from.to_owned());
         for (key, part) in self.0.range_mut(first..) {
-            if *key > known_to || !is_before(&known_to, part.end.as_deref()) {
+            if *key > known_to || !is_before_end(&known_to, part.end_key.as_deref()) {
                 return None;
             }
-            part.used = now;
-            oldest = Some(oldest.map_or(part.at, |at: Instant| at.min(part.at)));
-            match &part.end {
+            part.last_used_at = now;
+            oldest = Some(oldest.map_or(part.compared_at, |at: Instant| at.min(part.compared_at)));
+            match &part.end_key {
                 Some(part_end) if end.is_none_or(|end| part_end.as_str() < end) => {
                     known_to.clone_from(part_end);
                 }
@@ -111,30 +119,39 @@ impl ComparedRanges {
     }
 
     /// Returns when the key range that includes `key` was last compared with the bucket.
-    pub(super) fn at(&self, key: &str) -> Option<Instant> {
+    pub(super) fn key_compared_at(&self, key: &str) -> Option<Instant> {
         let (_, part) = self.0.range(..=key.to_owned()).next_back()?;
-        is_before(key, part.end.as_deref()).then_some(part.at)
+        is_before_end(key, part.end_key.as_deref()).then_some(part.compared_at)
     }
 
     /// Returns the first key at or after `from` that hasn't been compared with the bucket since the
     /// instant `since`.
-    pub(super) fn first_older(&self, from: &str, since: Instant) -> Option<String> {
+    pub(super) fn first_key_not_compared_since(
+        &self,
+        from: &str,
+        since: Instant,
+    ) -> Option<String> {
         let mut key = from.to_owned();
-        while self.at(&key).is_some_and(|at| at >= since) {
-            key = self.0.range(..=key).next_back()?.1.end.clone()?;
+        while self.key_compared_at(&key).is_some_and(|at| at >= since) {
+            key = self.0.range(..=key).next_back()?.1.end_key.clone()?;
         }
         Some(key)
     }
 
     /// Returns the first key of each range that is due for a scan: used less than `keep` ago, and
     /// compared at least `age` ago. The range with the oldest comparison comes first.
-    pub(super) fn due(&self, now: Instant, keep: Duration, age: Duration) -> Vec<String> {
+    pub(super) fn ranges_due_for_scan(
+        &self,
+        now: Instant,
+        keep: Duration,
+        age: Duration,
+    ) -> Vec<String> {
         let is_due = |part: &KeyRange| {
-            now.saturating_duration_since(part.used) < keep
-                && now.saturating_duration_since(part.at) >= age
+            now.saturating_duration_since(part.last_used_at) < keep
+                && now.saturating_duration_since(part.compared_at) >= age
         };
         let mut due: Vec<_> = self.0.iter().filter(|(_, part)| is_due(part)).collect();
-        due.sort_by_key(|(_, part)| part.at);
+        due.sort_by_key(|(_, part)| part.compared_at);
         due.into_iter().map(|(key, _)| key.clone()).collect()
     }
 }
@@ -148,12 +165,12 @@ mod tests {
     #[test]
     fn a_listing_that_starts_before_a_key_includes_it() {
         for key in ["a", "a/", "dir/b", "\0", "x\0", "\u{e000}", "é", "a/\u{10ffff}"] {
-            assert!(before(key).as_str() < key, "{key:?}");
+            assert!(key_before(key).as_str() < key, "{key:?}");
         }
-        assert_eq!(before("dir/"), "dir.");
-        assert_eq!(before(&after("k")), "k");
-        assert_eq!(below("a/b/"), ("a/b/", Some("a/b0".to_owned())));
-        assert_eq!(below(""), ("", None));
+        assert_eq!(key_before("dir/"), "dir.");
+        assert_eq!(key_before(&key_after("k")), "k");
+        assert_eq!(key_range_of_prefix("a/b/"), ("a/b/", Some("a/b0".to_owned())));
+        assert_eq!(key_range_of_prefix(""), ("", None));
     }
 
     /// Compares with a simple model that remembers each single key.
@@ -171,12 +188,12 @@ mod tests {
                 let end_key = (end < 20).then(|| key(end));
                 if rng.random_bool(0.5) {
                     let at = begun + Duration::from_secs(step);
-                    seen.note(&key(from), end_key, at);
+                    seen.record_compared(&key(from), end_key, at);
                     each[from as usize..end as usize].fill(Some(at));
                 } else {
                     let keys = &each[from as usize..end as usize];
                     let oldest = keys.iter().copied().min().flatten();
-                    let known = seen.since(&key(from), end_key.as_deref(), begun);
+                    let known = seen.oldest_comparison_in(&key(from), end_key.as_deref(), begun);
                     assert_eq!(known, oldest, "EBB_SEED={seed}: {from}..{end} in {seen:?}");
                 }
             }
@@ -191,15 +208,16 @@ mod tests {
         for (from, end, at, used) in
             [("a", "b", 90, 70), ("b", "c", 10, 5), ("c", "d", 1, 1), ("d", "e", 20, 1)]
         {
-            seen.note(from, Some(end.to_owned()), ago(at));
-            seen.since(from, Some(end), ago(used));
+            seen.record_compared(from, Some(end.to_owned()), ago(at));
+            seen.oldest_comparison_in(from, Some(end), ago(used));
         }
-        let due =
-            |seen: &ComparedRanges| seen.due(now, Duration::from_secs(60), Duration::from_secs(2));
+        let due = |seen: &ComparedRanges| {
+            seen.ranges_due_for_scan(now, Duration::from_secs(60), Duration::from_secs(2))
+        };
         assert_eq!(due(&seen), ["d", "b"]);
         // A comparison doesn't count as a use: a new range keeps the time of the last use.
-        seen.note("a", Some("c".to_owned()), ago(3));
+        seen.record_compared("a", Some("c".to_owned()), ago(3));
         assert_eq!(due(&seen), ["d", "a"]);
-        assert_eq!(seen.since("a", Some("c"), now), Some(ago(3)));
+        assert_eq!(seen.oldest_comparison_in("a", Some("c"), now), Some(ago(3)));
     }
 }

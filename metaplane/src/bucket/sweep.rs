@@ -8,24 +8,24 @@ use ebb_metaplane_protocol::job::SPILLED;
 use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of objects that are deleted concurrently.
-const CONCURRENCY: usize = 16;
+const DELETES_IN_FLIGHT_MAX: usize = 16;
 
 impl Objects {
     /// Deletes the spilled job files of earlier incarnations, in the background.
-    pub(crate) fn sweep_jobs(&self, ours: Incarnation) {
+    pub(crate) fn delete_old_job_objects(&self, ours: Incarnation) {
         if ours == Incarnation(1) {
             return;
         }
         let bucket = self.bucket.clone();
         self.background.spawn(async move {
-            if let Err(error) = delete_spilled(&bucket, ours).await {
+            if let Err(error) = delete_spilled_objects(&bucket, ours).await {
                 tracing::warn!(%error, "objects of ended jobs stay until the next leader");
             }
         });
     }
 }
 
-async fn delete_spilled(bucket: &Bucket, ours: Incarnation) -> Result<(), S3Error> {
+async fn delete_spilled_objects(bucket: &Bucket, ours: Incarnation) -> Result<(), S3Error> {
     let is_old = |key: &str| {
         let incarnation = key.strip_prefix(SPILLED).and_then(|rest| rest.split_once('/'));
         incarnation.is_some_and(|(number, _)| number.parse().is_ok_and(|n: u16| n < ours.0))
@@ -36,7 +36,7 @@ async fn delete_spilled(bucket: &Bucket, ours: Incarnation) -> Result<(), S3Erro
         page.objects.retain(|object| is_old(&object.key));
         futures::stream::iter(page.objects)
             .map(Ok)
-            .try_for_each_concurrent(CONCURRENCY, |object| async move {
+            .try_for_each_concurrent(DELETES_IN_FLIGHT_MAX, |object| async move {
                 bucket.delete_sums(&object.key).await?;
                 bucket.delete(&object.key, None).await
             })

@@ -9,10 +9,10 @@ use crate::error::MetaError;
 use ebb_metaplane_protocol::user_table::{USER_TABLE_BYTES_MAX, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-const KEY: &str = ".ebb/users";
+const USER_TABLE_KEY: &str = ".ebb/users";
 /// Maximum number of bytes that are read of `.ebb/users`. The factor allows for JSON being longer
 /// than the user table's binary record.
-const BYTES_MAX: u64 = 16 * USER_TABLE_BYTES_MAX as u64;
+const USER_TABLE_JSON_BYTES_MAX: u64 = 16 * USER_TABLE_BYTES_MAX as u64;
 
 fn parse(bytes: &[u8]) -> Result<UserTable, String> {
     let table: UserTable = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
@@ -22,11 +22,11 @@ fn parse(bytes: &[u8]) -> Result<UserTable, String> {
 impl Objects {
     /// Reads the user table that an earlier cluster has left in the bucket.
     pub(super) async fn read_user_table(&self) -> Result<Option<UserTable>, MetaError> {
-        let found = self.read_cluster_object(KEY, BYTES_MAX).await;
-        let found = found.map_err(|e| super::owner::down(&self.config, &e))?;
+        let found = self.read_cluster_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX).await;
+        let found = found.map_err(|e| super::owner::s3_down_error(&self.config, &e))?;
         found.map(|(bytes, _)| parse(&bytes)).transpose().map_err(|why| {
             MetaError::Config(format!(
-                "{KEY} in the bucket is unreadable ({why}): restore it, or remove it to begin \
+                "{USER_TABLE_KEY} in the bucket is unreadable ({why}): restore it, or remove it to begin \
                  without users and volumes"
             ))
         })
@@ -36,7 +36,7 @@ impl Objects {
     /// `verify`, reads the object even if this leader has already written this version, because
     /// another program may have deleted the object.
     pub(crate) async fn store_user_table(&self, verify: bool) -> FsResult<()> {
-        let mut stored = self.user_table_stored.lock().await;
+        let mut stored = self.stored_user_table_version.lock().await;
         let version = self.voter.peek(|_, r| r.user_table_version()).map_err(fs_error)??;
         if version == 0 || self.config.bucket.read_only || *stored == version && !verify {
             return Ok(());
@@ -44,14 +44,17 @@ impl Objects {
         if !self.owns_bucket() {
             return Err(ebb_namespace::again("this leader doesn't own the bucket"));
         }
-        let found =
-            self.read_cluster_object(KEY, BYTES_MAX).await.map_err(|e| super::fs_error(&e))?;
+        let found = self
+            .read_cluster_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
+            .await
+            .map_err(|e| super::fs_error(&e))?;
         // The table is read after the object, so a deposed leader can't overwrite a newer table.
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let body = serde_json::to_vec_pretty(&table).map_err(|e| FsError::Io(e.to_string()))?;
         if found.as_ref().is_none_or(|(bytes, _)| *bytes != body) {
-            let swapped =
-                self.swap_cluster_object(KEY, found.as_ref().map(|(_, etag)| etag), body).await;
+            let swapped = self
+                .swap_cluster_object(USER_TABLE_KEY, found.as_ref().map(|(_, etag)| etag), body)
+                .await;
             swapped.map_err(|e| super::fs_error(&e))?;
         }
         *stored = table.version;

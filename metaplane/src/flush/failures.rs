@@ -10,22 +10,22 @@ use std::hash::Hash;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-const REFUSED_PAUSE_MIN: Duration = Duration::from_secs(1);
-const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(300);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(200);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY_PAUSE_AFTER_REFUSAL_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_AFTER_REFUSAL_MAX: Duration = Duration::from_secs(300);
 /// For how long a change without file data, such as a rename, is retried automatically after S3
 /// first refused it.
-const REFUSED_FOR: Duration = Duration::from_secs(15 * 60);
+const REFUSED_CHANGE_RETRY_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// `ebb status` warns of an upload or a delete that has been failing for this long. It warns at
 /// once if S3 refuses the request.
-const OVERDUE_AFTER: Duration = Duration::from_secs(10);
+const FAILURE_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of failures that are remembered. At the limit, all failures are forgotten.
-const FAILURES_MAX: usize = 200_000;
+const REMEMBERED_FAILURES_MAX: usize = 200_000;
 
 /// The kind of failure of an upload or a delete, which decides when it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum FailureCause {
     /// The failure is transient: a retry may succeed.
     Transient,
     /// S3 refuses the upload of a file whose new data exists only in the cluster.
@@ -38,23 +38,23 @@ pub(crate) enum Cause {
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) why: String,
-    pub(crate) cause: Cause,
-    pub(crate) since: Instant,
+    pub(crate) cause: FailureCause,
+    pub(crate) first_failed_at: Instant,
     /// When the most recent attempt failed.
-    pub(crate) last: Instant,
+    pub(crate) last_failed_at: Instant,
     /// When the next attempt is due. With `None`, the work is retried only when a user asks.
-    next: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl Failure {
     /// Returns a message with the reason for the failure, and what a user can do about it.
     pub(crate) fn text(&self) -> String {
         let advice = match self.cause {
-            Cause::Transient => "",
-            Cause::RefusedData => {
+            FailureCause::Transient => "",
+            FailureCause::RefusedData => {
                 ". The data stays on the nodes: fix the cause and run `ebb flush`, or move the file"
             }
-            Cause::RefusedChange => {
+            FailureCause::RefusedChange => {
                 ". Fix the cause and run `ebb flush`, or take the change back with `ebb revert`"
             }
         };
@@ -62,91 +62,105 @@ impl Failure {
     }
 }
 
-fn pause(cause: Cause, failing_for: Duration) -> Option<Duration> {
+fn retry_pause(cause: FailureCause, failing_for: Duration) -> Option<Duration> {
     match cause {
-        Cause::Transient => Some(failing_for.clamp(PAUSE_MIN, PAUSE_MAX)),
-        Cause::RefusedChange if failing_for >= REFUSED_FOR => None,
-        _ => Some((failing_for * 3).clamp(REFUSED_PAUSE_MIN, REFUSED_PAUSE_MAX)),
+        FailureCause::Transient => Some(failing_for.clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)),
+        FailureCause::RefusedChange if failing_for >= REFUSED_CHANGE_RETRY_PERIOD => None,
+        _ => Some(
+            (failing_for * 3).clamp(RETRY_PAUSE_AFTER_REFUSAL_MIN, RETRY_PAUSE_AFTER_REFUSAL_MAX),
+        ),
     }
 }
 
 /// A table of failed S3 work with its retry times, indexed by inode or by S3 key.
 #[derive(Debug)]
-pub(crate) struct Failures<K>(Mutex<HashMap<K, Failure>>);
+pub(crate) struct FailureTable<K>(Mutex<HashMap<K, Failure>>);
 
-impl<K> Default for Failures<K> {
+impl<K> Default for FailureTable<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Clone + Eq + Hash> Failures<K> {
-    fn all(&self) -> MutexGuard<'_, HashMap<K, Failure>> {
+impl<K: Clone + Eq + Hash> FailureTable<K> {
+    fn lock_table(&self) -> MutexGuard<'_, HashMap<K, Failure>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn note(&self, of: K, cause: Cause, why: String, now: Instant) {
-        let mut all = self.all();
-        if all.len() >= FAILURES_MAX {
+    pub(crate) fn record_failure(&self, of: K, cause: FailureCause, why: String, now: Instant) {
+        let mut all = self.lock_table();
+        if all.len() >= REMEMBERED_FAILURES_MAX {
             all.clear();
         }
-        let since = all.get(&of).map_or(now, |before| before.since);
-        let next = pause(cause, now - since).map(|pause| now + pause);
-        all.insert(of, Failure { why, cause, since, last: now, next });
+        let since = all.get(&of).map_or(now, |before| before.first_failed_at);
+        let next = retry_pause(cause, now - since).map(|pause| now + pause);
+        all.insert(
+            of,
+            Failure { why, cause, first_failed_at: since, last_failed_at: now, retry_at: next },
+        );
     }
 
     pub(crate) fn get(&self, of: &K) -> Option<Failure> {
-        self.all().get(of).cloned()
+        self.lock_table().get(of).cloned()
     }
 
     /// Whether `of` has failed and is in its backoff, so that the next attempt isn't due yet.
-    pub(crate) fn is_waiting(&self, of: &K, now: Instant) -> bool {
-        self.all().get(of).is_some_and(|failure| failure.next.is_none_or(|next| next > now))
+    pub(crate) fn is_in_backoff(&self, of: &K, now: Instant) -> bool {
+        self.lock_table()
+            .get(of)
+            .is_some_and(|failure| failure.retry_at.is_none_or(|next| next > now))
     }
 
     /// Ends the backoff of each failure for which `which` returns `true`, so that its retry is due
     /// at once.
-    pub(crate) fn try_again(&self, which: impl Fn(&K) -> bool) {
-        let mut all = self.all();
-        all.iter_mut().filter(|(of, _)| which(of)).for_each(|(_, f)| f.next = Some(f.last));
+    pub(crate) fn retry_now(&self, which: impl Fn(&K) -> bool) {
+        let mut all = self.lock_table();
+        all.iter_mut()
+            .filter(|(of, _)| which(of))
+            .for_each(|(_, f)| f.retry_at = Some(f.last_failed_at));
     }
 
     /// Brings the retry of `of` forward to `at`, unless the retry is due earlier.
-    pub(crate) fn not_later_than(&self, of: &K, at: Instant) {
-        if let Some(failure) = self.all().get_mut(of) {
-            failure.next = Some(failure.next.map_or(at, |next| next.min(at)));
+    pub(crate) fn retry_no_later_than(&self, of: &K, at: Instant) {
+        if let Some(failure) = self.lock_table().get_mut(of) {
+            failure.retry_at = Some(failure.retry_at.map_or(at, |next| next.min(at)));
         }
     }
 
     pub(crate) fn forget(&self, of: &K) {
-        self.all().remove(of);
+        self.lock_table().remove(of);
     }
 
     pub(crate) fn retain(&self, keeps: impl Fn(&K) -> bool) {
-        self.all().retain(|of, _| keeps(of));
+        self.lock_table().retain(|of, _| keeps(of));
     }
 
-    pub(crate) fn with_cause(&self, cause: Cause) -> Vec<K> {
-        self.all().iter().filter(|(_, f)| f.cause == cause).map(|(of, _)| of.clone()).collect()
+    pub(crate) fn with_cause(&self, cause: FailureCause) -> Vec<K> {
+        self.lock_table()
+            .iter()
+            .filter(|(_, f)| f.cause == cause)
+            .map(|(of, _)| of.clone())
+            .collect()
     }
 
     pub(crate) fn has_refusal(&self) -> bool {
-        self.all().values().any(|failure| failure.cause != Cause::Transient)
+        self.lock_table().values().any(|failure| failure.cause != FailureCause::Transient)
     }
 
-    /// Returns the number of overdue failures (refused by S3, or failing for [`OVERDUE_AFTER`]),
-    /// and the `limit` oldest of those failures.
-    pub(crate) fn overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
-        let all = self.all();
-        let is_overdue =
-            |f: &Failure| f.cause != Cause::Transient || now - f.since >= OVERDUE_AFTER;
+    /// Returns the number of overdue failures (refused by S3, or failing for
+    /// [`FAILURE_WARNING_DELAY`]), and the `limit` oldest of those failures.
+    pub(crate) fn list_overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
+        let all = self.lock_table();
+        let is_overdue = |f: &Failure| {
+            f.cause != FailureCause::Transient || now - f.first_failed_at >= FAILURE_WARNING_DELAY
+        };
         let mut overdue: Vec<_> = all.iter().filter(|(_, f)| is_overdue(f)).collect();
         let count = overdue.len();
         if count > limit {
-            overdue.select_nth_unstable_by_key(limit, |(_, f)| f.since);
+            overdue.select_nth_unstable_by_key(limit, |(_, f)| f.first_failed_at);
             overdue.truncate(limit);
         }
-        overdue.sort_by_key(|(_, f)| f.since);
+        overdue.sort_by_key(|(_, f)| f.first_failed_at);
         (count, overdue.into_iter().map(|(of, f)| (of.clone(), f.clone())).collect())
     }
 }
@@ -156,21 +170,21 @@ mod tests {
     use super::*;
 
     /// The seconds of a day at which work is retried, if it always fails.
-    fn attempts(cause: Cause) -> Vec<u64> {
-        let (failures, begun) = (Failures::default(), Instant::now());
+    fn attempts(cause: FailureCause) -> Vec<u64> {
+        let (failures, begun) = (FailureTable::default(), Instant::now());
         let mut tried = |second: &u64| {
             let now = begun + Duration::from_secs(*second);
-            let is_due = !failures.is_waiting(&1, now);
-            is_due.then(|| failures.note(1, cause, String::new(), now)).is_some()
+            let is_due = !failures.is_in_backoff(&1, now);
+            is_due.then(|| failures.record_failure(1, cause, String::new(), now)).is_some()
         };
         (0..86_400).filter(&mut tried).collect()
     }
 
     #[test]
     fn a_refused_change_is_given_up_and_data_never_is() {
-        let change = attempts(Cause::RefusedChange);
+        let change = attempts(FailureCause::RefusedChange);
         assert!(change.len() <= 10 && change.last() < Some(&1_800), "{change:?}");
-        for (cause, pause) in [(Cause::RefusedData, 300), (Cause::Transient, 30)] {
+        for (cause, pause) in [(FailureCause::RefusedData, 300), (FailureCause::Transient, 30)] {
             let all = attempts(cause);
             assert!(all.windows(2).all(|pair| pair[1] - pair[0] <= pause));
             assert!(

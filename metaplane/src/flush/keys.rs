@@ -8,10 +8,10 @@
 //! time is logged now and then, so the wait doesn't begin anew with each leader.
 
 use super::Flusher;
-use super::failures::Cause;
-use super::pace::Removals;
-use super::store::{UnresolvedUpload, is_fenced};
-use crate::base::{Stop, count, fs_error};
+use super::failures::FailureCause;
+use super::pace::DeleteThrottle;
+use super::store::{UnresolvedUpload, has_enforced_condition};
+use crate::base::{StopSignal, count, fs_error};
 use crate::bucket::attributes;
 use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_TTL};
 use ebb_dataplane_protocol::control::PutCondition;
@@ -26,88 +26,91 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of S3 keys that are read from the state machine at once, and handled in one Raft
 /// command.
-const PAGE: usize = 200;
+const KEYS_PER_PAGE: usize = 200;
 /// Maximum number of S3 requests in flight.
-const CONCURRENCY: usize = 32;
+const S3_REQUESTS_IN_FLIGHT_MAX: usize = 32;
 /// Outcomes of S3 requests that arrive within this time are committed in one Raft command.
-const GATHER: Duration = Duration::from_millis(250);
+const OUTCOME_BATCHING_DELAY: Duration = Duration::from_millis(250);
 /// After its signature has expired, a request that S3 has accepted may still run for this long. The
 /// clocks of S3's servers may differ a little, too.
-const LANDING: Duration = Duration::from_secs(10);
+const GRACE_AFTER_SIGNATURE_EXPIRY: Duration = Duration::from_secs(10);
 
 /// The expected time until the sweep of abandoned multipart uploads has aborted an upload.
-const ABORTED_WITHIN: Duration = Duration::from_millis(200);
+const EXPECTED_UPLOAD_ABORT_TIME: Duration = Duration::from_millis(200);
 
 /// For an unanswered S3 request, the Raft log records how long S3 may still apply it. That
 /// remaining time is logged again when it has shrunk by this much.
-const LOG_TIME_LEFT_EVERY: Duration = Duration::from_secs(2);
+const TIME_LEFT_COMMIT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The S3 requests that got no reply and may still take effect, by nonce. Each pass over the keys
 /// drops the requests whose outcome has become known.
-pub(crate) type Doubts = HashMap<u128, Wait>;
+pub(crate) type UnansweredRequests = HashMap<u128, RequestExpiryTimer>;
 
 /// This leader's timer for an unanswered S3 request that may still take effect. The timer uses the
 /// monotonic clock. The clocks of two leaders may differ, so only durations go into the Raft log.
 #[derive(Clone, Copy)]
-pub(crate) struct Wait {
-    since: Instant,
+pub(crate) struct RequestExpiryTimer {
+    started_at: Instant,
     /// For how long, counted from the start of this wait, S3 may still apply the request.
-    valid: Duration,
+    may_apply_for: Duration,
 }
 
-impl Wait {
+impl RequestExpiryTimer {
     fn begin(valid_ms: u64) -> Self {
-        Self { since: Instant::now(), valid: Duration::from_millis(valid_ms) }
+        Self { started_at: Instant::now(), may_apply_for: Duration::from_millis(valid_ms) }
     }
 
     fn time_left(self) -> Duration {
-        self.valid.saturating_sub(self.since.elapsed())
+        self.may_apply_for.saturating_sub(self.started_at.elapsed())
     }
 }
 
 /// The outcome of one S3 request, waiting to be committed to the Raft log.
-struct Outcome {
+struct S3RequestOutcome {
     nonce: u128,
     result: AttemptResult,
     /// Set if S3 may still apply the request, or to record that it no longer can. This is committed
     /// before `result`.
-    doubt: Option<Doubt>,
+    late_arrival_record: Option<Doubt>,
 }
 
 /// The outcome of an attempt to delete an S3 object.
-struct Deleted {
+struct DeleteOutcome {
     result: AttemptResult,
     /// S3's reply to the DELETE was lost, so the request may still take effect.
-    lost: bool,
-    cause: Cause,
+    is_reply_lost: bool,
+    cause: FailureCause,
 }
 
-impl Deleted {
-    fn certainly(result: AttemptResult) -> Self {
-        Self { result, lost: false, cause: Cause::Transient }
+impl DeleteOutcome {
+    fn definite(result: AttemptResult) -> Self {
+        Self { result, is_reply_lost: false, cause: FailureCause::Transient }
     }
 
-    fn not(error: &S3Error) -> Self {
-        let cause = if error.is_lasting() { Cause::RefusedChange } else { Cause::Transient };
-        Self { cause, ..Self::certainly(AttemptResult::Failed(error.to_string())) }
+    fn from_error(error: &S3Error) -> Self {
+        let cause =
+            if error.is_lasting() { FailureCause::RefusedChange } else { FailureCause::Transient };
+        Self { cause, ..Self::definite(AttemptResult::Failed(error.to_string())) }
     }
 }
 
 impl Flusher {
     /// A new leader's first step: records that the outcome of the last leader's S3 requests is
     /// unknown, and aborts the flushes that were still sealing their files.
-    pub(crate) async fn recover(&self) -> FsResult<Doubts> {
+    pub(crate) async fn recover_from_previous_leader(&self) -> FsResult<UnansweredRequests> {
         // This empty command is a barrier: it changes nothing, and is applied after all earlier
         // commands. If this process leads again in the same term, its last commands may still be in
         // flight (R93).
         self.submit(Command::FlushAbort(Vec::new())).await?;
-        let mut doubts = Doubts::default();
+        let mut doubts = UnansweredRequests::default();
         let mut after: Option<String> = None;
         loop {
             let from = after.clone();
             let work = self
                 .voter
-                .step(|_, r| r.key_work(from.as_deref(), PAGE, true, ebb_voter::raft::clock::now()))
+                .step(|_, r| {
+                    r.key_work(from.as_deref(), KEYS_PER_PAGE, true, ebb_voter::raft::clock::now())
+                })
                 .await
                 .map_err(fs_error)??;
             let Some(last) = work.last() else { break };
@@ -116,15 +119,18 @@ impl Flusher {
             for w in work {
                 let KeyWorkKind::Resolve { nonces, valid_ms, .. } = w.kind else { continue };
                 match valid_ms {
-                    Some(ms) => doubts.extend(nonces.into_iter().map(|n| (n, Wait::begin(ms)))),
-                    None => new.extend(nonces.into_iter().map(|n| self.doubt(n, None))),
+                    Some(ms) => doubts
+                        .extend(nonces.into_iter().map(|n| (n, RequestExpiryTimer::begin(ms)))),
+                    None => new.extend(
+                        nonces.into_iter().map(|n| self.unanswered_request_record(n, None)),
+                    ),
                 }
             }
-            self.log_doubts(new).await?;
+            self.commit_unanswered_requests(new).await?;
         }
         let mut after = None;
         loop {
-            let flushes = self.voter.step(|_, r| r.flushes_in_progress(PAGE, after)).await;
+            let flushes = self.voter.step(|_, r| r.flushes_in_progress(KEYS_PER_PAGE, after)).await;
             let flushes = flushes.map_err(fs_error)??;
             let Some(last) = flushes.last() else { return Ok(doubts) };
             after = Some((last.since, last.inode));
@@ -138,14 +144,14 @@ impl Flusher {
 
     /// Builds the record that the reply to an S3 write or delete was lost. S3 may still apply the
     /// request, but not after `at_most_ms`, if that is known.
-    pub(crate) fn doubt(&self, nonce: u128, at_most_ms: Option<u64>) -> Doubt {
+    pub(crate) fn unanswered_request_record(&self, nonce: u128, at_most_ms: Option<u64>) -> Doubt {
         let valid_ms = self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
         Doubt { nonce, valid_ms }
     }
 
     /// Commits the records of unanswered S3 requests. All go into one Raft command, because an
     /// outage of S3 leaves thousands.
-    pub(crate) async fn log_doubts(&self, doubts: Vec<Doubt>) -> FsResult<()> {
+    pub(crate) async fn commit_unanswered_requests(&self, doubts: Vec<Doubt>) -> FsResult<()> {
         if doubts.is_empty() {
             return Ok(());
         }
@@ -154,33 +160,41 @@ impl Flusher {
 
     /// Makes the leader send the pending S3 deletes at once, because a caller waits for them.
     /// Normally deletes are delayed while clients are removing files.
-    pub(crate) fn hurry_keys(&self) {
-        self.flushes.keys_are_awaited.store(true, Ordering::Release);
-        self.wakes.keys.notify_one();
+    pub(crate) fn hurry_deletes(&self) {
+        self.flushes.are_deletes_awaited.store(true, Ordering::Release);
+        self.wakes.s3_key_work.notify_one();
     }
 
     /// The leader's loop that deletes S3 objects and resolves unanswered S3 requests, until `stop`.
-    pub(crate) async fn run_keys(&self, stop: Stop, mut doubts: Doubts) {
+    pub(crate) async fn run_deletes_and_lookups(
+        &self,
+        stop: StopSignal,
+        mut doubts: UnansweredRequests,
+    ) {
         let tick = self.config.timings.tick();
-        let (mut removals, mut pause) = (Removals::default(), tick);
+        let (mut removals, mut pause) = (DeleteThrottle::default(), tick);
         // The deletes that the previous leader has left begin at once. They don't wait until
         // clients stop removing files.
-        self.hurry_keys();
-        while !stop.wait(&self.wakes.keys, pause).await {
-            let is_awaited = self.flushes.keys_are_awaited.swap(false, Ordering::AcqRel);
+        self.hurry_deletes();
+        while !stop.wait(&self.wakes.s3_key_work, pause).await {
+            let is_awaited = self.flushes.are_deletes_awaited.swap(false, Ordering::AcqRel);
             let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
-            let held = removals.hold(left.pending_keys, is_awaited, Instant::now());
+            let held = removals.remaining_delay(left.pending_keys, is_awaited, Instant::now());
             pause = held.unwrap_or(tick);
             if held.is_some() || !self.objects.owns_bucket() {
                 continue;
             }
-            if let Err(e) = self.work_keys(&stop, &mut doubts).await {
+            if let Err(e) = self.process_pending_keys(&stop, &mut doubts).await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
         }
     }
 
-    async fn work_keys(&self, stop: &Stop, doubts: &mut Doubts) -> FsResult<()> {
+    async fn process_pending_keys(
+        &self,
+        stop: &StopSignal,
+        doubts: &mut UnansweredRequests,
+    ) -> FsResult<()> {
         let failures = &self.flushes.key_failures;
         let mut after: Option<String> = None;
         let (mut failing, mut in_doubt) = (HashSet::new(), HashSet::new());
@@ -189,12 +203,12 @@ impl Flusher {
             let mut work = self
                 .voter
                 .step(|_, r| {
-                    r.key_work(from.as_deref(), PAGE, false, ebb_voter::raft::clock::now())
+                    r.key_work(from.as_deref(), KEYS_PER_PAGE, false, ebb_voter::raft::clock::now())
                 })
                 .await
                 .map_err(fs_error)??;
             let Some(last) = work.last() else {
-                failing.extend(self.note_delayed_deletes()?);
+                failing.extend(self.record_delayed_deletes()?);
                 failures.retain(|key| failing.contains(key));
                 doubts.retain(|nonce, _| in_doubt.contains(nonce));
                 break;
@@ -206,8 +220,8 @@ impl Flusher {
                     in_doubt.extend(nonces.iter().copied());
                 }
             }
-            self.log_time_left(&work, doubts).await?;
-            work.retain(|w| !failures.is_waiting(&w.key, Instant::now()));
+            self.commit_time_left(&work, doubts).await?;
+            work.retain(|w| !failures.is_in_backoff(&w.key, Instant::now()));
             self.delete_keys(&work).await?;
             self.run_final_checks(&work).await?;
             self.resolve_keys(work, doubts).await?;
@@ -217,26 +231,28 @@ impl Flusher {
     }
 
     /// Sends one page of due deletes, from the key `first` on, if `which` accepts their keys.
-    /// [`Self::run_keys`] would send them, too, but may be waiting for S3's reply about another
-    /// key.
+    /// [`Self::run_deletes_and_lookups`] would send them, too, but may be waiting for S3's reply
+    /// about another key.
     pub(crate) async fn delete_now(
         &self,
         first: &str,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<()> {
-        let after = format!("{}{}", crate::bucket::seen::before(first), char::MAX);
+        let after = format!("{}{}", crate::bucket::seen::key_before(first), char::MAX);
         let now = ebb_voter::raft::clock::now();
-        let work = self.voter.step(|_, r| r.key_work(Some(&after), PAGE, false, now)).await;
+        let work =
+            self.voter.step(|_, r| r.key_work(Some(&after), KEYS_PER_PAGE, false, now)).await;
         let mut work = work.map_err(fs_error)??;
         let failures = &self.flushes.key_failures;
-        work.retain(|w| which(&w.key) && !failures.is_waiting(&w.key, Instant::now()));
+        work.retain(|w| which(&w.key) && !failures.is_in_backoff(&w.key, Instant::now()));
         if self.objects.owns_bucket() { self.delete_keys(&work).await } else { Ok(()) }
     }
 
     /// Records, for the status, each delete that must wait because S3 may still apply an unanswered
     /// PUT to its key (R33). Returns those keys.
-    fn note_delayed_deletes(&self) -> FsResult<Vec<String>> {
-        let delayed = self.voter.peek(|_, r| r.delayed_deletes(PAGE)).map_err(fs_error)??;
+    fn record_delayed_deletes(&self) -> FsResult<Vec<String>> {
+        let delayed =
+            self.voter.peek(|_, r| r.delayed_deletes(KEYS_PER_PAGE)).map_err(fs_error)??;
         let now = ebb_voter::raft::clock::now();
         for (key, until) in &delayed {
             let seconds = until.0.saturating_sub(now.0).max(0) / 1_000_000_000 + 1;
@@ -244,14 +260,14 @@ impl Flusher {
                 "its object is deleted in {seconds} s: until then S3 may still apply a PUT that got \
                  no reply, and the object would be back"
             );
-            self.key_failed(key, Cause::Transient, why);
-            self.flushes.key_failures.not_later_than(key, Instant::now());
+            self.record_key_failure(key, FailureCause::Transient, why);
+            self.flushes.key_failures.retry_no_later_than(key, Instant::now());
         }
         Ok(delayed.into_iter().map(|(key, _)| key).collect())
     }
 
-    fn key_failed(&self, key: &str, cause: Cause, why: String) {
-        self.flushes.key_failures.note(key.to_owned(), cause, why, Instant::now());
+    fn record_key_failure(&self, key: &str, cause: FailureCause, why: String) {
+        self.flushes.key_failures.record_failure(key.to_owned(), cause, why, Instant::now());
     }
 
     async fn delete_keys(&self, work: &[KeyWork]) -> FsResult<()> {
@@ -270,12 +286,15 @@ impl Flusher {
         let begun = work.iter().filter(|w| begun.contains(&w.key));
         let begun = begun.filter_map(|w| Some((w.clone(), *nonces.get(&w.key)?)));
         let deletes = futures::stream::iter(begun.collect::<Vec<_>>())
-            .map(|(w, nonce)| self.delete_begun(w, nonce));
-        self.commit_outcomes(deletes.buffer_unordered(CONCURRENCY)).await
+            .map(|(w, nonce)| self.send_recorded_delete(w, nonce));
+        self.commit_outcomes(deletes.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
     }
 
     /// Commits the outcomes of S3 requests to the Raft log as they arrive, several in one command.
-    async fn commit_outcomes(&self, outcomes: impl Stream<Item = Outcome>) -> FsResult<()> {
+    async fn commit_outcomes(
+        &self,
+        outcomes: impl Stream<Item = S3RequestOutcome>,
+    ) -> FsResult<()> {
         let (sender, mut ended) = tokio::sync::mpsc::unbounded_channel();
         // The S3 requests must still be polled during a commit. A suspended request may hold a lock
         // that the commit needs, which would deadlock.
@@ -285,15 +304,19 @@ impl Flusher {
         });
         let commit = async move {
             while let Some(first) = ended.recv().await {
-                let (mut some, until) = (vec![first], tokio::time::Instant::now() + GATHER);
+                let (mut some, until) =
+                    (vec![first], tokio::time::Instant::now() + OUTCOME_BATCHING_DELAY);
                 while let Ok(Some(next)) = tokio::time::timeout_at(until, ended.recv()).await {
                     some.push(next);
                 }
-                self.log_doubts(some.iter().filter_map(|o| o.doubt).collect()).await?;
+                self.commit_unanswered_requests(
+                    some.iter().filter_map(|o| o.late_arrival_record).collect(),
+                )
+                .await?;
                 let results = some.into_iter().map(|o| (o.nonce, o.result)).collect();
                 self.voter.submit(Command::KeyDone(results)).await.map_err(fs_error)?;
                 // Flushes that waited for these keys can continue.
-                self.wakes.flush.notify_one();
+                self.wakes.flush_due.notify_one();
             }
             Ok(())
         };
@@ -301,20 +324,24 @@ impl Flusher {
     }
 
     /// Sends an S3 DELETE whose start is already in the Raft log, and returns its outcome.
-    async fn delete_begun(&self, w: KeyWork, nonce: u128) -> Outcome {
-        let Deleted { result, lost, cause } = self.delete_key(&w, nonce).await;
+    async fn send_recorded_delete(&self, w: KeyWork, nonce: u128) -> S3RequestOutcome {
+        let DeleteOutcome { result, is_reply_lost: lost, cause } = self.delete_key(&w, nonce).await;
         match &result {
             AttemptResult::Deleted => {
                 count(&self.counts.keys_deleted);
                 self.flushes.key_failures.forget(&w.key);
-                self.forget_sums(&w.key, &w.condition).await;
+                self.delete_old_checksums(&w.key, &w.condition).await;
             }
             AttemptResult::Failed(why) => {
-                self.key_failed(&w.key, cause, format!("its object is not deleted: {why}"));
+                self.record_key_failure(&w.key, cause, format!("its object is not deleted: {why}"));
             }
             _ => {}
         }
-        Outcome { nonce, result, doubt: lost.then(|| self.doubt(nonce, None)) }
+        S3RequestOutcome {
+            nonce,
+            result,
+            late_arrival_record: lost.then(|| self.unanswered_request_record(nonce, None)),
+        }
     }
 
     /// Sends a last HEAD for each key whose unanswered requests have expired, to find any object
@@ -335,7 +362,7 @@ impl Flusher {
         let checks =
             futures::stream::iter(begun.collect::<Vec<_>>()).map(|(nonce, key)| async move {
                 let result = match self.objects.head(&key).await {
-                    Ok(Some(info)) => match self.left_over(&key, &info) {
+                    Ok(Some(info)) => match self.find_abandoned_write(&key, &info) {
                         Ok(found) => found.map_or(AttemptResult::Deleted, AttemptResult::LeftOver),
                         Err(e) => AttemptResult::Failed(e.to_string()),
                     },
@@ -346,20 +373,20 @@ impl Flusher {
                     Err(e) => AttemptResult::Failed(e.to_string()),
                 };
                 if let AttemptResult::Failed(why) = &result {
-                    self.key_failed(&key, Cause::Transient, why.clone());
+                    self.record_key_failure(&key, FailureCause::Transient, why.clone());
                 }
-                Outcome { nonce, result, doubt: None }
+                S3RequestOutcome { nonce, result, late_arrival_record: None }
             });
-        self.commit_outcomes(checks.buffer_unordered(CONCURRENCY)).await
+        self.commit_outcomes(checks.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
     }
 
-    async fn delete_key(&self, w: &KeyWork, nonce: u128) -> Deleted {
+    async fn delete_key(&self, w: &KeyWork, nonce: u128) -> DeleteOutcome {
         let PutCondition::IfMatch(etag) = &w.condition else {
             // Without a known etag nothing is deleted: the object may be another program's (I13).
-            return Deleted::certainly(AttemptResult::Deleted);
+            return DeleteOutcome::definite(AttemptResult::Deleted);
         };
         let expected = Etag::new(etag);
-        let fenced = is_fenced(&self.objects.conditions(), None, &w.condition);
+        let fenced = has_enforced_condition(&self.objects.conditions(), None, &w.condition);
         let deleted = if fenced {
             self.objects.bucket.delete(&w.key, Some(&expected)).await
         } else {
@@ -367,20 +394,20 @@ impl Flusher {
             // still write in between.
             match self.look_up_delete(&w.key, Some(&expected)).await {
                 Ok(AttemptResult::Failed(_)) => {}
-                Ok(settled) => return Deleted::certainly(settled),
+                Ok(settled) => return DeleteOutcome::definite(settled),
                 Err(FsError::S3Refused(why)) => {
-                    let failed = Deleted::certainly(AttemptResult::Failed(why));
-                    return Deleted { cause: Cause::RefusedChange, ..failed };
+                    let failed = DeleteOutcome::definite(AttemptResult::Failed(why));
+                    return DeleteOutcome { cause: FailureCause::RefusedChange, ..failed };
                 }
-                Err(e) => return Deleted::certainly(AttemptResult::Failed(e.to_string())),
+                Err(e) => return DeleteOutcome::definite(AttemptResult::Failed(e.to_string())),
             }
-            match self.for_unfenced(&w.key, nonce).await {
+            match self.bucket_for_unconditional_request(&w.key, nonce).await {
                 Ok(bucket) => bucket.delete(&w.key, None).await,
-                Err(why) => return Deleted::certainly(AttemptResult::Failed(why)),
+                Err(why) => return DeleteOutcome::definite(AttemptResult::Failed(why)),
             }
         };
-        let Err(e) = self.objects.health.note(deleted) else {
-            return Deleted::certainly(AttemptResult::Deleted);
+        let Err(e) = self.objects.s3_health.record_result(deleted) else {
+            return DeleteOutcome::definite(AttemptResult::Deleted);
         };
         let result = match e.kind {
             ErrorKind::Ambiguous if !fenced => AttemptResult::Ambiguous,
@@ -388,28 +415,35 @@ impl Flusher {
                 let found = self.look_up_delete(&w.key, Some(&expected)).await;
                 found.unwrap_or(AttemptResult::Ambiguous)
             }
-            _ => return Deleted::not(&e),
+            _ => return DeleteOutcome::from_error(&e),
         };
-        Deleted { lost: e.is_ambiguous(), ..Deleted::certainly(result) }
+        DeleteOutcome { is_reply_lost: e.is_ambiguous(), ..DeleteOutcome::definite(result) }
     }
 
     /// Finds out with a HEAD whether a delete took effect. Returns `Failed` if the object is still
     /// there, unchanged.
     async fn look_up_delete(&self, key: &str, expected: Option<&Etag>) -> FsResult<AttemptResult> {
-        let found = self.objects.head_known(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let found =
+            self.objects.head_known_object(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let Some(info) = found else { return Ok(AttemptResult::Deleted) };
         if expected.is_none_or(|e| *e == info.etag) {
             return Ok(AttemptResult::Failed("the object is still there".into()));
         }
-        if let Some(found) = self.left_over(key, &info)? {
+        if let Some(found) = self.find_abandoned_write(key, &info)? {
             return Ok(AttemptResult::LeftOver(found));
         }
-        Ok(AttemptResult::Foreign(attributes::foreign(&self.objects.bucket, key, &info).await?))
+        Ok(AttemptResult::Foreign(
+            attributes::describe_foreign_object(&self.objects.bucket, key, &info).await?,
+        ))
     }
 
     /// Starts a timer for each new unanswered S3 request. Commits the remaining time of the older
     /// requests, so that the next leader needn't wait from the start.
-    async fn log_time_left(&self, work: &[KeyWork], doubts: &mut Doubts) -> FsResult<()> {
+    async fn commit_time_left(
+        &self,
+        work: &[KeyWork],
+        doubts: &mut UnansweredRequests,
+    ) -> FsResult<()> {
         let mut shorter = Vec::new();
         for w in work {
             let KeyWorkKind::Resolve { nonces, way, valid_ms: Some(logged_ms), .. } = &w.kind
@@ -417,34 +451,35 @@ impl Flusher {
                 continue;
             };
             let Some(&nonce) = nonces.last() else { continue };
-            let wait = doubts.entry(nonce).or_insert_with(|| Wait::begin(*logged_ms));
+            let wait = doubts.entry(nonce).or_insert_with(|| RequestExpiryTimer::begin(*logged_ms));
             if self.waits_for_expiry(*way, &w.condition) {
-                wait.valid = wait.valid.min(self.lands_within(*way));
+                wait.may_apply_for = wait.may_apply_for.min(self.late_arrival_limit(*way));
                 let left = wait.time_left();
-                if left + LOG_TIME_LEFT_EVERY <= Duration::from_millis(*logged_ms) {
+                if left + TIME_LEFT_COMMIT_INTERVAL <= Duration::from_millis(*logged_ms) {
                     let valid_ms = left.as_micros().div_ceil(1_000) as u64;
                     shorter.push(Doubt { nonce, valid_ms });
                 }
             }
         }
-        self.log_doubts(shorter).await
+        self.commit_unanswered_requests(shorter).await
     }
 
     /// Whether the leader must wait for an unanswered request's signature to expire, because
     /// neither a condition nor an abort can keep S3 from applying the request.
     fn waits_for_expiry(&self, way: Option<Way>, condition: &PutCondition) -> bool {
-        !self.ends_by_abort(way) && !is_fenced(&self.objects.conditions(), way, condition)
+        !self.can_be_aborted(way)
+            && !has_enforced_condition(&self.objects.conditions(), way, condition)
     }
 
     /// Whether the request completes a multipart upload. Aborting the upload then keeps the request
     /// from taking effect, if the credentials allow aborts (R97).
-    fn ends_by_abort(&self, way: Option<Way>) -> bool {
+    fn can_be_aborted(&self, way: Option<Way>) -> bool {
         way == Some(Way::Multipart) && !self.objects.conditions().abort_denied
     }
 
     /// Looks up in S3 the unanswered requests among `work`, and commits the outcomes that are now
     /// known.
-    async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &Doubts) -> FsResult<()> {
+    async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &UnansweredRequests) -> FsResult<()> {
         let mut due = Vec::new();
         for w in work {
             let KeyWorkKind::Resolve { nonces, way, .. } = &w.kind else { continue };
@@ -453,14 +488,18 @@ impl Flusher {
             };
             // How long the request may still take effect is computed before the lookup in S3. Only
             // a lookup that begins after that time shows the request's final outcome.
-            let lands_for = if self.ends_by_abort(*way) {
-                Some(if self.has_upload(&w.key)? { ABORTED_WITHIN } else { Duration::ZERO })
+            let lands_for = if self.can_be_aborted(*way) {
+                Some(if self.has_upload(&w.key)? {
+                    EXPECTED_UPLOAD_ABORT_TIME
+                } else {
+                    Duration::ZERO
+                })
             } else {
                 self.waits_for_expiry(*way, &w.condition).then(|| wait.time_left())
             };
-            due.push(self.resolve_key(w, nonce, wait.since.elapsed(), lands_for));
+            due.push(self.resolve_key(w, nonce, wait.started_at.elapsed(), lands_for));
         }
-        let lookups = futures::stream::iter(due).buffer_unordered(CONCURRENCY);
+        let lookups = futures::stream::iter(due).buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX);
         self.commit_outcomes(lookups.filter_map(std::future::ready)).await
     }
 
@@ -473,8 +512,8 @@ impl Flusher {
         nonce: u128,
         waited: Duration,
         lands_for: Option<Duration>,
-    ) -> Option<Outcome> {
-        let found = match self.resolve(&w).await {
+    ) -> Option<S3RequestOutcome> {
+        let found = match self.look_up_request_outcome(&w).await {
             // If S3 refuses the lookup, the request is given up. The next request for the key
             // reports the refusal.
             Err(FsError::S3Refused(_)) => Ok(AttemptResult::Ambiguous),
@@ -482,7 +521,11 @@ impl Flusher {
         };
         let result = match (found, lands_for) {
             (Err(e), _) => {
-                self.key_failed(&w.key, Cause::Transient, format!("a request is in doubt: {e}"));
+                self.record_key_failure(
+                    &w.key,
+                    FailureCause::Transient,
+                    format!("a request is in doubt: {e}"),
+                );
                 return None;
             }
             (Ok(stored @ AttemptResult::Stored { .. }), _) => stored,
@@ -493,8 +536,8 @@ impl Flusher {
                     "a request got no reply, and S3 may still apply it for {} s",
                     left.as_secs() + 1
                 );
-                self.key_failed(&w.key, Cause::Transient, why);
-                self.flushes.key_failures.not_later_than(&w.key, Instant::now() + left);
+                self.record_key_failure(&w.key, FailureCause::Transient, why);
+                self.flushes.key_failures.retry_no_later_than(&w.key, Instant::now() + left);
                 return None;
             }
             // The key has no object from this request, but the request may still be in flight. It
@@ -509,23 +552,27 @@ impl Flusher {
         };
         self.flushes.key_failures.forget(&w.key);
         if let KeyWorkKind::Resolve { inode: Some(inode), .. } = w.kind {
-            self.flushes.failures.not_later_than(&inode, Instant::now());
+            self.flushes.failures.retry_no_later_than(&inode, Instant::now());
         }
         // The request has expired: nothing has to wait for it any more (R33).
         let doubt = (lands_for == Some(Duration::ZERO)).then_some(Doubt { nonce, valid_ms: 0 });
-        Some(Outcome { nonce, result, doubt })
+        Some(S3RequestOutcome { nonce, result, late_arrival_record: doubt })
     }
 
     /// Returns for how long after it was sent an S3 request without an enforced condition may take
     /// effect.
-    fn lands_within(&self, way: Option<Way>) -> Duration {
+    fn late_arrival_limit(&self, way: Option<Way>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
         let is_short_lived =
             self.objects.conditions().short_lived_requests && matches!(way, None | Some(Way::Copy));
-        if is_short_lived { usual.min(SHORT_LIVED_TTL + LANDING) } else { usual }
+        if is_short_lived {
+            usual.min(SHORT_LIVED_TTL + GRACE_AFTER_SIGNATURE_EXPIRY)
+        } else {
+            usual
+        }
     }
 
-    async fn resolve(&self, w: &KeyWork) -> FsResult<AttemptResult> {
+    async fn look_up_request_outcome(&self, w: &KeyWork) -> FsResult<AttemptResult> {
         let KeyWorkKind::Resolve { nonces, inode, length, .. } = &w.kind else {
             return Ok(AttemptResult::Ambiguous);
         };
@@ -541,7 +588,7 @@ impl Flusher {
             nonces,
             length: *length,
             condition: &w.condition,
-            definite: false,
+            was_refused: false,
         };
         self.look_up_outcome(&look).await
     }

@@ -2,10 +2,10 @@
 //!
 //! A *lane* is a size class of uploads. A batch is sealed and planned as a whole. Then its uploads
 //! are divided into groups by their lane, and each group ends by itself. Only the small uploads of
-//! a batch hold its [`Slot`]. Each other lane has a limit of its own: while it is full, the flush
-//! loop leaves its files dirty.
+//! a batch hold its [`BatchPermit`]. Each other lane has a limit of its own: while it is full, the
+//! flush loop leaves its files dirty.
 
-use super::store::length_of;
+use super::store::object_length_of;
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::flush::{StorePlan, Way};
@@ -14,15 +14,15 @@ use ebb_namespace::Reader;
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of files that the flush loop uploads at once in [`Lane::LargePut`].
-const LARGE_PUTS_MAX: usize = 400;
-/// Maximum number of multipart uploads that run at once in [`Lane::PartUpload`]. The same limit
-/// applies separately to [`Lane::PartCopy`].
-pub(super) const MULTIPARTS_MAX: usize = 64;
+/// Maximum number of files that the flush loop uploads at once in [`UploadLane::LargePut`].
+const CONCURRENT_LARGE_PUTS_MAX: usize = 400;
+/// Maximum number of multipart uploads that run at once in [`UploadLane::PartUpload`]. The same
+/// limit applies separately to [`UploadLane::PartCopy`].
+pub(super) const CONCURRENT_MULTIPARTS_MAX: usize = 64;
 
 /// A size class of uploads. An upload waits only for others of its own class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Lane {
+pub(super) enum UploadLane {
     /// One request that sends few bytes: a small PUT, or a copy within S3.
     Small,
     /// One PUT of more than [`SMALL_PUT_BYTES_MAX`].
@@ -33,10 +33,10 @@ pub(super) enum Lane {
     PartCopy,
 }
 
-impl Lane {
+impl UploadLane {
     pub(super) fn of_plan(plan: &StorePlan) -> Self {
         match plan.way() {
-            Way::Put if length_of(plan) > SMALL_PUT_BYTES_MAX => Self::LargePut,
+            Way::Put if object_length_of(plan) > SMALL_PUT_BYTES_MAX => Self::LargePut,
             Way::LeaderPut | Way::Copy | Way::Put => Self::Small,
             Way::Multipart if plan.has_data => Self::PartUpload,
             Way::Multipart => Self::PartCopy,
@@ -45,7 +45,7 @@ impl Lane {
 
     /// Predicts the lane (size class) of an inode's upload. The final lane comes from the flush
     /// plan, because sealing the file may reveal writes that the metadata doesn't show yet.
-    pub(super) fn expected(r: Reader<'_>, inode: InodeId) -> FsResult<Self> {
+    pub(super) fn predict_for_inode(r: Reader<'_>, inode: InodeId) -> FsResult<Self> {
         let (attr, _) = r.attr(inode)?;
         if attr.kind != FileKind::File || attr.size <= SMALL_PUT_BYTES_MAX {
             return Ok(Self::Small);
@@ -62,20 +62,20 @@ impl Lane {
     /// Returns the maximum number of files that the flush loop puts into this lane at once.
     pub(super) fn files_max(self) -> usize {
         match self {
-            // Small uploads need no limit here: the number of concurrent batches ([`Slot`]) bounds
-            // them.
+            // Small uploads need no limit here: the number of concurrent batches ([`BatchPermit`])
+            // bounds them.
             Self::Small => usize::MAX,
-            Self::LargePut => LARGE_PUTS_MAX,
-            Self::PartUpload | Self::PartCopy => MULTIPARTS_MAX,
+            Self::LargePut => CONCURRENT_LARGE_PUTS_MAX,
+            Self::PartUpload | Self::PartCopy => CONCURRENT_MULTIPARTS_MAX,
         }
     }
 }
 
 /// The permit for one of the batches that the flush loop runs at once.
 #[derive(Debug)]
-pub(super) struct Slot(Mutex<Option<OwnedSemaphorePermit>>);
+pub(super) struct BatchPermit(Mutex<Option<OwnedSemaphorePermit>>);
 
-impl Slot {
+impl BatchPermit {
     pub(super) fn new(permit: OwnedSemaphorePermit) -> Self {
         Self(Mutex::new(Some(permit)))
     }

@@ -32,7 +32,7 @@ mod uploads;
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::nodes::Nodes;
-use flusher::Flushes;
+use flusher::FlushTracker;
 use std::sync::Arc;
 
 /// The part of the leader that writes dirty files to S3 and deletes old objects. It also remembers
@@ -41,7 +41,7 @@ pub(crate) struct Flusher {
     base: Arc<Base>,
     objects: Arc<Objects>,
     nodes: Arc<Nodes>,
-    pub(crate) flushes: Flushes,
+    pub(crate) flushes: FlushTracker,
 }
 
 impl std::ops::Deref for Flusher {
@@ -54,6 +54,6 @@ impl std::ops::Deref for Flusher {
 
 impl Flusher {
     pub(crate) fn new(base: Arc<Base>, objects: Arc<Objects>, nodes: Arc<Nodes>) -> Self {
-        Self { base, objects, nodes, flushes: Flushes::new() }
+        Self { base, objects, nodes, flushes: FlushTracker::new() }
     }
 }

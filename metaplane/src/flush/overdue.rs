@@ -2,8 +2,8 @@
 //! `ebb status`, and `ebb revert` (PROTOCOL R98).
 
 use super::Flusher;
-use super::failures::{Cause, Failure};
-use super::flusher::{BATCH_INODES, Flushed};
+use super::failures::{Failure, FailureCause};
+use super::flusher::{BATCH_INODES_MAX, FlushResult};
 use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{Conflict, FlushReport, Unstored};
@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of overdue files that `ebb status` lists by name. The same limit applies to S3
 /// keys and to conflicts.
-const NAMED_MAX: usize = 5;
+const LISTED_IN_STATUS_MAX: usize = 5;
 /// The status warns if flushes run and make no progress for this long.
-const STALLED_AFTER: Duration = Duration::from_secs(20);
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(20);
 /// For how long `ebb status` shows a conflict with another writer of the bucket.
-const CONFLICT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
+const CONFLICT_WARNING_DURATION: Duration = Duration::from_secs(3_600);
 
 /// Whether a file was renamed to `name.conflict-<id>` after a conflict with another writer (R36).
 pub(crate) fn has_conflict_name(inode: InodeId, path: &str) -> bool {
@@ -32,31 +32,33 @@ impl Flusher {
         self.flushes.failed_changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change_of(&self, inode: InodeId) -> Option<Change> {
+    fn unflushed_change_of(&self, inode: InodeId) -> Option<Change> {
         self.voter.peek(|_, r| r.change_of(inode)).ok()?.ok()?
     }
 
     /// Records which of these flushes failed, and why. Forgets earlier failures of those that
     /// succeeded.
-    pub(super) fn note(&self, results: &[(InodeId, Flushed)]) {
+    pub(super) fn record_flush_results(&self, results: &[(InodeId, FlushResult)]) {
         let failures = &self.flushes.failures;
         for (inode, result) in results {
             let why = match result {
-                Flushed::Skipped => continue,
-                Flushed::Done(_) => {
+                FlushResult::Skipped => continue,
+                FlushResult::Done(_) => {
                     failures.forget(inode);
                     continue;
                 }
-                Flushed::Failed(why) | Flushed::Refused(why) => why.clone(),
-                Flushed::Blocked(_) => "its key is busy, or waits for an unanswered request".into(),
+                FlushResult::Failed(why) | FlushResult::Refused(why) => why.clone(),
+                FlushResult::Blocked(_) => {
+                    "its key is busy, or waits for an unanswered request".into()
+                }
             };
-            let Some(change) = self.change_of(*inode) else { continue };
+            let Some(change) = self.unflushed_change_of(*inode) else { continue };
             let cause = match result {
-                Flushed::Refused(_) if change.can_revert => Cause::RefusedChange,
-                Flushed::Refused(_) => Cause::RefusedData,
-                _ => Cause::Transient,
+                FlushResult::Refused(_) if change.can_revert => FailureCause::RefusedChange,
+                FlushResult::Refused(_) => FailureCause::RefusedData,
+                _ => FailureCause::Transient,
             };
-            failures.note(*inode, cause, why, Instant::now());
+            failures.record_failure(*inode, cause, why, Instant::now());
             self.failed_changes().insert(*inode, change);
         }
     }
@@ -67,7 +69,7 @@ impl Flusher {
     pub(super) async fn review_failures(&self) -> FsResult<()> {
         let inodes: Vec<InodeId> = self.failed_changes().keys().copied().collect();
         let mut changed = HashSet::new();
-        for some in inodes.chunks(BATCH_INODES) {
+        for some in inodes.chunks(BATCH_INODES_MAX) {
             let read = self.voter.step(|_, r| some.iter().map(|id| r.change_of(*id)).collect());
             let now: FsResult<Vec<Option<Change>>> = read.await.map_err(fs_error)?;
             let mut failed = self.failed_changes();
@@ -80,7 +82,7 @@ impl Flusher {
                     (Some(failure), Some(then), Some(now))
                         if then.since == now.since && then.key.is_some() == now.key.is_some() =>
                     {
-                        if then != now && failure.cause != Cause::Transient {
+                        if then != now && failure.cause != FailureCause::Transient {
                             changed.insert(*inode);
                         }
                         failed.insert(*inode, now);
@@ -89,14 +91,14 @@ impl Flusher {
                 }
             }
         }
-        self.flushes.failures.try_again(|inode| changed.contains(inode));
+        self.flushes.failures.retry_now(|inode| changed.contains(inode));
         Ok(())
     }
 
     /// Returns why an inode isn't in S3, if its flush has failed. A failure that is recorded for
     /// the inode's S3 key is preferred, because it is more specific.
     pub(crate) fn failure_reason(&self, inode: InodeId) -> Option<String> {
-        let key = self.change_of(inode)?.key;
+        let key = self.unflushed_change_of(inode)?.key;
         let of_key = key.and_then(|key| self.flushes.key_failures.get(&key));
         of_key.or_else(|| self.flushes.failures.get(&inode)).map(|failure| failure.text())
     }
@@ -104,7 +106,7 @@ impl Flusher {
     /// Logs a conflict and remembers it for the status, if the file was renamed to
     /// `name.conflict-<id>` (R36). Either another program's object occupies `key`, or the object at
     /// `source`, from which the file was renamed, is gone.
-    pub(super) fn note_if_conflict(&self, inode: InodeId, key: &str, source: Option<String>) {
+    pub(super) fn record_if_conflict(&self, inode: InodeId, key: &str, source: Option<String>) {
         let path = self.path_text(inode);
         if !has_conflict_name(inode, &path) || path[1..] == *key {
             return;
@@ -123,7 +125,7 @@ impl Flusher {
         };
         tracing::warn!("{text}");
         let mut conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
-        conflicts.truncate(NAMED_MAX - 1);
+        conflicts.truncate(LISTED_IN_STATUS_MAX - 1);
         conflicts.push_front((Conflict { text, is_lost }, inode, Instant::now()));
     }
 
@@ -137,18 +139,19 @@ impl Flusher {
     /// Returns a warning if the running flushes have made no progress for a while. Such flushes
     /// aren't recorded as failures until they time out.
     fn stall_warning(&self, now: Instant) -> Option<String> {
-        let counts = [&self.counts.flushed, &self.counts.upload_steps];
+        let counts = [&self.counts.flushed_inodes, &self.counts.upload_steps];
         let count = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
-        let mut progress = self.flushes.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress =
+            self.flushes.last_progress.lock().unwrap_or_else(PoisonError::into_inner);
         if progress.0 != count {
             *progress = (count, now);
         }
-        let (progressed, active) = (progress.1, self.flushes.active());
+        let (progressed, active) = (progress.1, self.flushes.lock_active());
         let (inode, begun) =
-            active.iter().map(|(id, a)| (*id, a.begun)).min_by_key(|(_, at)| *at)?;
+            active.iter().map(|(id, a)| (*id, a.started_at)).min_by_key(|(_, at)| *at)?;
         let (files, silent) = (active.len(), now - begun.max(progressed));
         drop((progress, active));
-        (silent >= STALLED_AFTER).then(|| {
+        (silent >= STALL_WARNING_DELAY).then(|| {
             let (path, seconds) = (self.path_text(inode), silent.as_secs());
             format!("{path} is overdue: S3 has taken nothing of {files} files for {seconds} s")
         })
@@ -157,16 +160,17 @@ impl Flusher {
     /// Returns, for `ebb status`, the files and S3 keys of this metadata shard whose upload or
     /// delete keeps failing, and the recent conflicts. A conflict is no longer shown once a user
     /// renames or removes its file.
-    pub(crate) fn unstored(&self) -> Unstored {
+    pub(crate) fn overdue_report(&self) -> Unstored {
         let now = Instant::now();
-        let waited = |failure: &Failure| (now - failure.since).as_secs();
-        let (mut files, mut named_files) = self.flushes.failures.overdue(BATCH_INODES, now);
+        let waited = |failure: &Failure| (now - failure.first_failed_at).as_secs();
+        let (mut files, mut named_files) =
+            self.flushes.failures.list_overdue(BATCH_INODES_MAX, now);
         // Drops the files that a running flush has uploaded since their failure.
         let failed = named_files.len();
-        named_files.retain(|(inode, _)| self.change_of(*inode).is_some());
+        named_files.retain(|(inode, _)| self.unflushed_change_of(*inode).is_some());
         files -= failed - named_files.len();
-        named_files.truncate(NAMED_MAX);
-        let (keys, named_keys) = self.flushes.key_failures.overdue(NAMED_MAX, now);
+        named_files.truncate(LISTED_IN_STATUS_MAX);
+        let (keys, named_keys) = self.flushes.key_failures.list_overdue(LISTED_IN_STATUS_MAX, now);
         let more = files + keys - named_files.len() - named_keys.len();
         let (mut warnings, mut named) = (Vec::new(), HashSet::new());
         for (inode, failure) in named_files {
@@ -186,7 +190,7 @@ impl Flusher {
         let found = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let conflicts = found
             .into_iter()
-            .filter(|(_, _, found)| now - *found < CONFLICT_SHOWN_FOR)
+            .filter(|(_, _, found)| now - *found < CONFLICT_WARNING_DURATION)
             .filter(|(c, inode, _)| c.is_lost || has_conflict_name(*inode, &self.path_text(*inode)))
             .map(|(conflict, ..)| conflict)
             .collect();
@@ -201,26 +205,26 @@ impl Flusher {
     pub(crate) async fn revert(&self) -> FsResult<FlushReport> {
         let (failures, key_failures) = (&self.flushes.failures, &self.flushes.key_failures);
         let (inodes, deletes) = (
-            failures.with_cause(Cause::RefusedChange),
-            key_failures.with_cause(Cause::RefusedChange),
+            failures.with_cause(FailureCause::RefusedChange),
+            key_failures.with_cause(FailureCause::RefusedChange),
         );
-        for inodes in inodes.chunks(BATCH_INODES) {
+        for inodes in inodes.chunks(BATCH_INODES_MAX) {
             let revert = Command::Revert { inodes: inodes.to_vec(), deletes: Vec::new() };
             self.submit_internal(revert).await?;
         }
-        for keys in deletes.chunks(BATCH_INODES) {
+        for keys in deletes.chunks(BATCH_INODES_MAX) {
             self.submit_internal(Command::Revert { inodes: Vec::new(), deletes: keys.to_vec() })
                 .await?;
             keys.iter().for_each(|key| key_failures.forget(key));
         }
         self.review_failures().await?;
-        let mut left = failures.with_cause(Cause::RefusedChange);
+        let mut left = failures.with_cause(FailureCause::RefusedChange);
         let flushed = (inodes.len() + deletes.len()).saturating_sub(left.len()) as u64;
-        left.extend(failures.with_cause(Cause::RefusedData));
+        left.extend(failures.with_cause(FailureCause::RefusedData));
         // Retries all failed flushes at once: some may have waited for S3 keys that the undone
         // changes occupied.
-        failures.try_again(|_| true);
-        let named = left.iter().take(NAMED_MAX);
+        failures.retry_now(|_| true);
+        let named = left.iter().take(LISTED_IN_STATUS_MAX);
         let failed =
             named.filter_map(|id| Some((self.path_text(*id), self.failure_reason(*id)?))).collect();
         Ok(FlushReport { flushed, remaining: left.len() as u64, failed, ..FlushReport::default() })

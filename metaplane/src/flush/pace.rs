@@ -6,7 +6,7 @@
 //! They apply only to the flush loop: `ebb flush`, a full node and a group that moves don't wait.
 //! Pure: the caller passes the time. A new leader begins without pauses.
 //!
-//! Deletes wait, too, while a client removes files ([`Removals`]).
+//! Deletes wait, too, while a client removes files ([`DeleteThrottle`]).
 
 use crate::config::Timings;
 use ebb_dataplane_protocol::InodeId;
@@ -16,31 +16,31 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of files for which a pause between uploads is remembered. At the limit, the half
 /// with the shortest pauses is forgotten.
-const PAUSED_MAX: usize = 100_000;
+const PAUSED_FILES_MAX: usize = 100_000;
 
-/// The facts about a file that [`Pace::delays`] needs. The file has been dirty for
+/// The facts about a file that [`UploadThrottle::should_delay`] needs. The file has been dirty for
 /// `flush_after_ms`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DirtyFile {
     pub(super) inode: InodeId,
     /// When the file became dirty.
-    pub(super) since: Time,
+    pub(super) dirty_since: Time,
     /// A client has the file open for writing.
-    pub(super) is_open: bool,
+    pub(super) is_open_for_writing: bool,
     /// The upload would replace the file's own object. False for a new or renamed file.
     pub(super) is_stored_again: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pause {
-    from: Time,
-    ms: u64,
+struct UploadPause {
+    started_at: Time,
+    duration_ms: u64,
 }
 
 /// The pauses of the files that were uploaded more than once.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
-    pauses: HashMap<InodeId, Pause>,
+pub(super) struct UploadThrottle {
+    pauses: HashMap<InodeId, UploadPause>,
 }
 
 fn ms_between(from: Time, to: Time) -> u64 {
@@ -48,63 +48,69 @@ fn ms_between(from: Time, to: Time) -> u64 {
     to.0.abs_diff(from.0) / 1_000_000
 }
 
-impl Pace {
+impl UploadThrottle {
     /// Whether the flush loop should postpone the file's upload, because the file is open for
     /// writing or was uploaded recently.
-    pub(super) fn delays(&self, file: DirtyFile, now: Time, timings: &Timings) -> bool {
+    pub(super) fn should_delay(&self, file: DirtyFile, now: Time, timings: &Timings) -> bool {
         let pause = self.pauses.get(&file.inode).filter(|_| file.is_stored_again);
-        let is_paused = pause.is_some_and(|pause| ms_between(pause.from, now) < pause.ms);
-        (file.is_open || is_paused) && ms_between(file.since, now) < timings.flush_after_max_ms
+        let is_paused =
+            pause.is_some_and(|pause| ms_between(pause.started_at, now) < pause.duration_ms);
+        (file.is_open_for_writing || is_paused)
+            && ms_between(file.dirty_since, now) < timings.flush_after_max_ms
     }
 
     /// Records that a file was uploaded again, and doubles its pause. The pause is also halved for
     /// each `flush_after_max_ms` since the last upload. So on average no file is uploaded more than
     /// once in that time.
-    pub(super) fn stored_again(&mut self, inode: InodeId, now: Time, timings: &Timings) {
+    pub(super) fn record_repeated_upload(&mut self, inode: InodeId, now: Time, timings: &Timings) {
         let (least, most) = (timings.flush_after_ms.max(1), timings.flush_after_max_ms.max(1));
-        let last = self.pauses.get(&inode).copied().unwrap_or(Pause { from: now, ms: least });
-        let halvings = (ms_between(last.from, now) / most).min(63);
-        let ms = (last.ms.saturating_mul(2) >> halvings).max(least).min(most);
-        if self.pauses.len() >= PAUSED_MAX {
+        let last = self
+            .pauses
+            .get(&inode)
+            .copied()
+            .unwrap_or(UploadPause { started_at: now, duration_ms: least });
+        let halvings = (ms_between(last.started_at, now) / most).min(63);
+        let ms = (last.duration_ms.saturating_mul(2) >> halvings).max(least).min(most);
+        if self.pauses.len() >= PAUSED_FILES_MAX {
             let mut all: Vec<_> = self.pauses.drain().collect();
-            all.sort_unstable_by_key(|(_, pause)| (pause.ms, pause.from));
-            self.pauses.extend(all.drain(PAUSED_MAX / 2..));
+            all.sort_unstable_by_key(|(_, pause)| (pause.duration_ms, pause.started_at));
+            self.pauses.extend(all.drain(PAUSED_FILES_MAX / 2..));
         }
-        self.pauses.insert(inode, Pause { from: now, ms });
+        self.pauses.insert(inode, UploadPause { started_at: now, duration_ms: ms });
     }
 }
 
 /// Deletes of S3 objects begin when clients have removed no file for this long.
-const REMOVALS_QUIET: Duration = Duration::from_millis(100);
+const QUIET_TIME_BEFORE_DELETES: Duration = Duration::from_millis(100);
 /// Maximum time for which deletes of S3 objects are delayed while clients keep removing files.
-const REMOVALS_HELD_MAX: Duration = Duration::from_secs(5);
+const DELETE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Delays deletes in S3 while the number of pending deletes grows. The deletes would compete for
 /// the Raft log and the processors with the program that removes the files.
 #[derive(Debug, Default)]
-pub(super) struct Removals {
-    pending: u64,
+pub(super) struct DeleteThrottle {
+    pending_keys: u64,
     /// When the number of pending deletes first grew, and when it last grew. `None` while deletes
     /// aren't being delayed.
-    grew: Option<(Instant, Instant)>,
+    first_and_last_growth_at: Option<(Instant, Instant)>,
 }
 
-impl Removals {
+impl DeleteThrottle {
     /// Returns how long deletes should still wait; `None` if they begin now. `pending` is the
     /// number of keys that need work.
-    pub(super) fn hold(
+    pub(super) fn remaining_delay(
         &mut self,
         pending: u64,
         is_awaited: bool,
         now: Instant,
     ) -> Option<Duration> {
-        if pending > std::mem::replace(&mut self.pending, pending) {
-            self.grew.get_or_insert((now, now)).1 = now;
+        if pending > std::mem::replace(&mut self.pending_keys, pending) {
+            self.first_and_last_growth_at.get_or_insert((now, now)).1 = now;
         }
-        let (first, last) = self.grew?;
-        let end = (last + REMOVALS_QUIET).min(first + REMOVALS_HELD_MAX);
-        self.grew.take_if(|_| is_awaited || end <= now);
-        self.grew.map(|_| end - now)
+        let (first, last) = self.first_and_last_growth_at?;
+        let end = (last + QUIET_TIME_BEFORE_DELETES).min(first + DELETE_DELAY_MAX);
+        self.first_and_last_growth_at.take_if(|_| is_awaited || end <= now);
+        self.first_and_last_growth_at.map(|_| end - now)
     }
 }
 
@@ -114,9 +120,11 @@ mod tests {
 
     #[test]
     fn deletes_wait_while_more_come_but_not_for_long_and_not_for_a_waiting_caller() {
-        let (mut removals, begun) = (Removals::default(), Instant::now());
+        let (mut removals, begun) = (DeleteThrottle::default(), Instant::now());
         let mut works = |pending, is_awaited, ms| {
-            removals.hold(pending, is_awaited, begun + Duration::from_millis(ms)).is_none()
+            removals
+                .remaining_delay(pending, is_awaited, begun + Duration::from_millis(ms))
+                .is_none()
         };
         assert!(!works(1, false, 0) && works(1, false, 100), "one removal");
         assert!(works(1, false, 101), "a delete that fails is tried again");
@@ -134,17 +142,22 @@ mod tests {
 
     /// The seconds of a day at which the flush loop stores a file. Checks the limit of each wait.
     fn stores(is_open: impl Fn(i64) -> bool, changes: impl Fn(i64) -> bool) -> Vec<i64> {
-        let (mut pace, timings) = (Pace::default(), Timings::default());
+        let (mut pace, timings) = (UploadThrottle::default(), Timings::default());
         let (mut dirty, mut stores) = (None, Vec::new());
         for now in 0..DAY_S {
             dirty = dirty.or(changes(now).then_some(now));
             let Some(since) = dirty.filter(|since| now - since >= 5) else { continue };
             assert!(now - since <= 600, "dirty since {since}, at {now}");
             let (is_open, is_stored_again) = (is_open(now), !stores.is_empty());
-            let file = DirtyFile { inode: FILE, since: at(since), is_open, is_stored_again };
-            if !pace.delays(file, at(now), &timings) {
+            let file = DirtyFile {
+                inode: FILE,
+                dirty_since: at(since),
+                is_open_for_writing: is_open,
+                is_stored_again,
+            };
+            if !pace.should_delay(file, at(now), &timings) {
                 if is_stored_again {
-                    pace.stored_again(FILE, at(now), &timings);
+                    pace.record_repeated_upload(FILE, at(now), &timings);
                 }
                 dirty = None;
                 stores.push(now);
@@ -182,14 +195,23 @@ mod tests {
 
     #[test]
     fn a_new_name_ends_the_pause_and_many_other_files_do_not() {
-        let (mut pace, timings) = (Pace::default(), Timings::default());
-        (0..5).for_each(|_| pace.stored_again(FILE, at(0), &timings));
-        for other in 0..3 * PAUSED_MAX as u64 {
-            pace.stored_again(InodeId(100 + other), at(1), &timings);
-            assert!(pace.pauses.len() <= PAUSED_MAX);
+        let (mut pace, timings) = (UploadThrottle::default(), Timings::default());
+        (0..5).for_each(|_| pace.record_repeated_upload(FILE, at(0), &timings));
+        for other in 0..3 * PAUSED_FILES_MAX as u64 {
+            pace.record_repeated_upload(InodeId(100 + other), at(1), &timings);
+            assert!(pace.pauses.len() <= PAUSED_FILES_MAX);
         }
-        let file = DirtyFile { inode: FILE, since: at(1), is_open: false, is_stored_again: true };
-        assert!(pace.delays(file, at(100), &timings));
-        assert!(!pace.delays(DirtyFile { is_stored_again: false, ..file }, at(100), &timings));
+        let file = DirtyFile {
+            inode: FILE,
+            dirty_since: at(1),
+            is_open_for_writing: false,
+            is_stored_again: true,
+        };
+        assert!(pace.should_delay(file, at(100), &timings));
+        assert!(!pace.should_delay(
+            DirtyFile { is_stored_again: false, ..file },
+            at(100),
+            &timings
+        ));
     }
 }

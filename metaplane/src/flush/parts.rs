@@ -8,10 +8,10 @@
 //! If the server can't copy parts, the leader downloads their bytes and uploads them (R147).
 
 use super::Flusher;
-use super::store::length_of;
-use super::uploads::{OpenUpload, STAGED};
+use super::store::object_length_of;
+use super::uploads::{OpenUpload, TEMPORARY_OBJECT_PREFIX};
 use crate::nodes::cores;
-use crate::nodes::seal::Sealed;
+use crate::nodes::seal::SealResult;
 use ebb_bucket::{Condition, ErrorKind, Etag, Metadata, Part};
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
 use ebb_dataplane_protocol::{Backing, ClusterMap, STRIPE_BYTES, StripeIndex};
@@ -21,10 +21,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Maximum number of parts of one multipart upload in flight.
-pub(super) const PARTS_IN_FLIGHT: usize = 8;
+pub(super) const PARTS_IN_FLIGHT_MAX: usize = 8;
 /// Maximum number of attempts to send one part. A retry is safe, because S3 replaces an earlier
 /// part with the same number.
-const PART_ATTEMPTS: usize = 3;
+const PART_ATTEMPTS_MAX: usize = 3;
 
 /// Maximum number of bytes of parts that the leader has downloaded from S3 and not yet uploaded
 /// again.
@@ -34,36 +34,36 @@ pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 const _: () = assert!(STRIPE_BYTES == ebb_bucket::SUMMED_PART_BYTES);
 
 /// One list of checksums for each stripe. A list is empty if its checksums are unknown.
-pub(super) type Sums = Vec<Vec<u32>>;
+pub(super) type StripeChecksums = Vec<Vec<u32>>;
 
 /// Describes where the bytes of a new object come from: the file's old object for clean stripes,
 /// and the data nodes for dirty stripes.
-pub(super) struct Source<'a> {
+pub(super) struct ObjectSource<'a> {
     plan: &'a StorePlan,
     map: &'a ClusterMap,
     /// The stripes that have dirty data.
-    dirty: BTreeSet<u32>,
+    dirty_stripes: BTreeSet<u32>,
 }
 
-impl<'a> Source<'a> {
-    pub(super) fn new(plan: &'a StorePlan, sealed: &Sealed, map: &'a ClusterMap) -> Self {
-        let extents = sealed.extents.iter().filter(|e| e.start < e.end);
+impl<'a> ObjectSource<'a> {
+    pub(super) fn new(plan: &'a StorePlan, sealed: &SealResult, map: &'a ClusterMap) -> Self {
+        let extents = sealed.dirty_ranges.iter().filter(|e| e.start < e.end);
         let dirty =
             extents.flat_map(|e| (e.start / STRIPE_BYTES) as u32..StripeIndex::count_for(e.end));
-        Self { plan, map, dirty: dirty.collect() }
+        Self { plan, map, dirty_stripes: dirty.collect() }
     }
 
-    fn bytes_of(&self, stripes: &Range<u32>) -> Range<u64> {
+    fn byte_range_of(&self, stripes: &Range<u32>) -> Range<u64> {
         StripeIndex(stripes.start).start()
             ..StripeIndex(stripes.end).start().min(self.plan.attr.size)
     }
 
     /// Returns the existing S3 object from which these stripes can be copied. Returns `None` if a
     /// stripe is dirty, or the object doesn't have all their bytes.
-    fn base_of(&self, stripes: &Range<u32>) -> Option<&'a Backing> {
-        let is_clean = self.dirty.range(stripes.clone()).next().is_none();
+    fn copyable_object_for(&self, stripes: &Range<u32>) -> Option<&'a Backing> {
+        let is_clean = self.dirty_stripes.range(stripes.clone()).next().is_none();
         let base = self.plan.layout.backing.as_ref().filter(|_| self.plan.is_on_nodes());
-        base.filter(|base| is_clean && self.bytes_of(stripes).end <= base.valid_bytes())
+        base.filter(|base| is_clean && self.byte_range_of(stripes).end <= base.valid_bytes())
     }
 }
 
@@ -87,12 +87,12 @@ fn stripes_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u
 }
 
 /// Sends the request for a part, and retries it after a transient failure.
-async fn with_attempts<F>(number: u32, send: impl Fn() -> F) -> Result<Part, StoreOutcome>
+async fn send_part_with_retries<F>(number: u32, send: impl Fn() -> F) -> Result<Part, StoreOutcome>
 where
     F: Future<Output = StoreOutcome>,
 {
     let mut why = String::new();
-    for _ in 0..PART_ATTEMPTS {
+    for _ in 0..PART_ATTEMPTS_MAX {
         why = match send().await {
             StoreOutcome::Stored { etag, crcs } => {
                 return Ok(Part { number, etag: Etag::new(etag), crcs });
@@ -110,36 +110,40 @@ impl Flusher {
     /// checksums of the object's stripes.
     pub(super) async fn upload_parts(
         &self,
-        source: &Source<'_>,
+        source: &ObjectSource<'_>,
         upload: &OpenUpload<'_>,
-    ) -> Result<(Vec<Part>, Sums), StoreOutcome> {
-        let parts = stripes_of_parts(length_of(source.plan), self.config.bucket.parts_max);
-        let mut parts: Vec<(Part, Sums)> = futures::stream::iter(Vec::from_iter(parts.zip(1..)))
-            .map(|(stripes, number)| self.part(source, upload, number, stripes))
-            .buffer_unordered(PARTS_IN_FLIGHT)
-            .inspect_ok(|_| self.note_progress(source.plan))
-            .try_collect()
-            .await?;
+    ) -> Result<(Vec<Part>, StripeChecksums), StoreOutcome> {
+        let parts = stripes_of_parts(object_length_of(source.plan), self.config.bucket.parts_max);
+        let mut parts: Vec<(Part, StripeChecksums)> =
+            futures::stream::iter(Vec::from_iter(parts.zip(1..)))
+                .map(|(stripes, number)| self.make_part(source, upload, number, stripes))
+                .buffer_unordered(PARTS_IN_FLIGHT_MAX)
+                .inspect_ok(|_| self.count_upload_step(source.plan))
+                .try_collect()
+                .await?;
         parts.sort_by_key(|(part, _)| part.number);
-        let (parts, sums): (Vec<Part>, Vec<Sums>) = parts.into_iter().unzip();
+        let (parts, sums): (Vec<Part>, Vec<StripeChecksums>) = parts.into_iter().unzip();
         Ok((parts, sums.into_iter().flatten().collect()))
     }
 
-    async fn part(
+    async fn make_part(
         &self,
-        source: &Source<'_>,
+        source: &ObjectSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripes: Range<u32>,
-    ) -> Result<(Part, Sums), StoreOutcome> {
+    ) -> Result<(Part, StripeChecksums), StoreOutcome> {
         if stripes.len() == 1 {
-            return self.stripe_part(source, upload, number, StripeIndex(stripes.start)).await;
+            return self
+                .make_part_from_stripe(source, upload, number, StripeIndex(stripes.start))
+                .await;
         }
-        if let Some(copied) = self.clean_part(source, upload, number, &stripes).await? {
+        if let Some(copied) = self.copy_clean_part(source, upload, number, &stripes).await? {
             return Ok(copied);
         }
-        let bytes = source.bytes_of(&stripes);
-        let (staged, sums) = self.stage(source, stripes.map(StripeIndex).collect(), 1).await?;
+        let bytes = source.byte_range_of(&stripes);
+        let (staged, sums) =
+            self.upload_temporary_object(source, stripes.map(StripeIndex).collect(), 1).await?;
         let length = bytes.end - bytes.start;
         let from = CopySource { key: staged.key(), etag: None, length, bytes: 0..length };
         let copied = self.copy_part(upload, number, from).await;
@@ -158,27 +162,27 @@ impl Flusher {
     /// The key is random and is written once, so a copy from the object needs no If-Match
     /// condition. SeaweedFS would refuse that condition, even with the etag that it returned on
     /// completion.
-    pub(super) async fn stage(
+    pub(super) async fn upload_temporary_object(
         &self,
-        source: &Source<'_>,
+        source: &ObjectSource<'_>,
         stripes: Vec<StripeIndex>,
         in_flight: usize,
-    ) -> Result<(OpenUpload<'_>, Sums), StoreOutcome> {
-        let key = format!("{STAGED}{:032x}", ebb_voter::random());
+    ) -> Result<(OpenUpload<'_>, StripeChecksums), StoreOutcome> {
+        let key = format!("{TEMPORARY_OBJECT_PREFIX}{:032x}", ebb_voter::random());
         let upload = self.begin_upload(&key, &Metadata::new()).await?;
         let fill = async {
-            let (parts, sums): (Vec<Part>, Vec<Sums>) =
+            let (parts, sums): (Vec<Part>, Vec<StripeChecksums>) =
                 futures::stream::iter(Vec::from_iter(stripes.into_iter().zip(1..)))
                     .map(|(stripe_index, number)| {
-                        self.stripe_part(source, &upload, number, stripe_index)
+                        self.make_part_from_stripe(source, &upload, number, stripe_index)
                     })
                     .buffered(in_flight)
-                    .inspect_ok(|_| self.note_progress(source.plan))
+                    .inspect_ok(|_| self.count_upload_step(source.plan))
                     .try_collect()
                     .await?;
             let bucket = &self.objects.bucket;
             let done = bucket.complete_multipart(&key, &upload.id, &parts, &Condition::None).await;
-            self.objects.health.note(done).map_err(|e| e.prevents())?;
+            self.objects.s3_health.record_result(done).map_err(|e| e.prevents())?;
             Ok(sums.into_iter().flatten().collect())
         };
         match fill.await {
@@ -207,16 +211,18 @@ impl Flusher {
             let range = (from.bytes != (0..from.length)).then(|| from.bytes.clone());
             let (to, id) = (upload.key(), &upload.id);
             let copied = bucket.upload_part_copy(to, id, number, from.key, condition, range).await;
-            super::store::outcome(self.objects.health.note(copied).map(|part| part.etag))
+            super::store::to_store_outcome(
+                self.objects.s3_health.record_result(copied).map(|part| part.etag),
+            )
         };
-        let copied = with_attempts(number, copy).await;
+        let copied = send_part_with_retries(number, copy).await;
         // If the copy didn't verify the source's etag, a HEAD does that now. A copy without a
         // condition reads whatever object is there; only a download by the leader checks the etag
         // itself. After a failed copy the HEAD also shows whether S3 refused the range because the
         // object was replaced by a shorter one.
         let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
-            let found = self.objects.head_known(from.key).await.map_err(|e| e.prevents())?;
+            let found = self.objects.head_known_object(from.key).await.map_err(|e| e.prevents())?;
             if found.is_none_or(|info| info.etag != *etag) {
                 return Err(StoreOutcome::ConditionFailed);
             }
@@ -237,35 +243,37 @@ impl Flusher {
             let why = "the S3 server lacks UploadPartCopy, which a file of this size needs";
             return StoreOutcome::Refused(why.into());
         }
-        let _memory = self.flushes.relayed_bytes.acquire_many(length as u32).await;
+        let _memory = self.flushes.relay_memory_permits.acquire_many(length as u32).await;
         let (bucket, mut body) = (&self.objects.bucket, Vec::with_capacity(length));
         let take = |at, piece: &[u8]| {
             body.truncate(at);
             body.extend_from_slice(piece);
         };
         let read = bucket.fetch(from.key, from.etag, from.bytes.clone(), Some(from.length), take);
-        match self.objects.health.note(read.await) {
+        match self.objects.s3_health.record_result(read.await) {
             Ok(bytes) if bytes == length as u64 => {}
             Ok(bytes) => return StoreOutcome::Failed(format!("S3 sent {bytes} of {length} bytes")),
             Err(e) if e.kind == ErrorKind::Corrupt => return StoreOutcome::Damaged(e.to_string()),
             Err(e) => return e.outcome(),
         }
         let sent = bucket.upload_part(upload.key(), &upload.id, number, body).await;
-        super::store::outcome(self.objects.health.note(sent).map(|part| part.etag))
+        super::store::to_store_outcome(
+            self.objects.s3_health.record_result(sent).map(|part| part.etag),
+        )
     }
 
     /// Has S3 copy stripes from the file's existing object into a part. Returns `None` if a stripe
     /// is dirty or the object has changed. The caller then asks the data nodes, which may still
     /// have the bytes in their caches.
-    async fn clean_part(
+    async fn copy_clean_part(
         &self,
-        source: &Source<'_>,
+        source: &ObjectSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripes: &Range<u32>,
-    ) -> Result<Option<(Part, Sums)>, StoreOutcome> {
-        let Some(base) = source.base_of(stripes) else { return Ok(None) };
-        let (bytes, etag) = (source.bytes_of(stripes), Etag::new(&base.etag));
+    ) -> Result<Option<(Part, StripeChecksums)>, StoreOutcome> {
+        let Some(base) = source.copyable_object_for(stripes) else { return Ok(None) };
+        let (bytes, etag) = (source.byte_range_of(stripes), Etag::new(&base.etag));
         let from = CopySource {
             key: &base.key,
             etag: Some(&etag),
@@ -276,7 +284,7 @@ impl Flusher {
             Err(StoreOutcome::ConditionFailed) => return Ok(None),
             part => part?,
         };
-        let mut sums = Sums::new();
+        let mut sums = StripeChecksums::new();
         for start in bytes.clone().step_by(STRIPE_BYTES as usize) {
             // If the old object is longer than the file, its last checksum here covers bytes that
             // aren't copied.
@@ -291,19 +299,23 @@ impl Flusher {
 
     /// Makes an upload part from one stripe. S3 copies the stripe if it is clean; otherwise the
     /// stripe is uploaded.
-    async fn stripe_part(
+    async fn make_part_from_stripe(
         &self,
-        source: &Source<'_>,
+        source: &ObjectSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripe_index: StripeIndex,
-    ) -> Result<(Part, Sums), StoreOutcome> {
-        if let Some(copied) =
-            self.clean_part(source, upload, number, &(stripe_index.0..stripe_index.0 + 1)).await?
+    ) -> Result<(Part, StripeChecksums), StoreOutcome> {
+        if let Some(copied) = self
+            .copy_clean_part(source, upload, number, &(stripe_index.0..stripe_index.0 + 1))
+            .await?
         {
             return Ok(copied);
         }
-        match with_attempts(number, || self.send_stripe(source, upload, number, stripe_index)).await
+        match send_part_with_retries(number, || {
+            self.send_stripe(source, upload, number, stripe_index)
+        })
+        .await
         {
             Ok(mut part) => {
                 let crcs = std::mem::take(&mut part.crcs);
@@ -315,7 +327,7 @@ impl Flusher {
             // The stripe is clean, so its data node was never asked to seal it. The node was tried
             // only because the copy from the old object failed, so this means that the old object
             // is gone.
-            Err(StoreOutcome::NotSealed) if !source.dirty.contains(&stripe_index.0) => {
+            Err(StoreOutcome::NotSealed) if !source.dirty_stripes.contains(&stripe_index.0) => {
                 Err(StoreOutcome::BaseGone)
             }
             Err(other) => Err(other),
@@ -327,32 +339,34 @@ impl Flusher {
     /// has no data node.
     async fn send_stripe(
         &self,
-        source: &Source<'_>,
+        source: &ObjectSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripe_index: StripeIndex,
     ) -> StoreOutcome {
-        let Source { plan, map, .. } = *source;
-        let bytes = source.bytes_of(&(stripe_index.0..stripe_index.0 + 1));
+        let ObjectSource { plan, map, .. } = *source;
+        let bytes = source.byte_range_of(&(stripe_index.0..stripe_index.0 + 1));
         let length = (bytes.end - bytes.start) as u32;
-        let is_hole =
-            !source.dirty.contains(&stripe_index.0) && plan.layout.valid_bytes() <= bytes.start;
+        let is_hole = !source.dirty_stripes.contains(&stripe_index.0)
+            && plan.layout.valid_bytes() <= bytes.start;
         let body = match cores::primary_of_stripe(map, plan.inode, stripe_index) {
             _ if !plan.is_on_nodes() => plan.target.clone().unwrap_or_default(),
             Some(core) => {
                 let request = Control::UploadPart(UploadPart {
                     inode: plan.inode,
                     generation: plan.generation,
-                    grant: self.plan_grant(plan, map),
+                    grant: self.read_grant_for_plan(plan, map),
                     key: upload.key().to_owned(),
                     upload_id: upload.id.as_str().to_owned(),
                     part_number: number,
                     stripe: stripe_index,
                     length,
                 });
-                return match self.nodes.cores.upload(map, core, &request).await {
+                return match self.nodes.cores.call_for_upload(map, core, &request).await {
                     Ok(ControlReply::Part(outcome)) => outcome,
-                    Ok(other) => StoreOutcome::Failed(cores::unexpected(core, &other).to_string()),
+                    Ok(other) => {
+                        StoreOutcome::Failed(cores::unexpected_reply(core, &other).to_string())
+                    }
                     Err(e) => StoreOutcome::Failed(e.to_string()),
                 };
             }
@@ -360,12 +374,12 @@ impl Flusher {
             // zero, when placement groups without dirty data lose their node first.
             None if is_hole => vec![0; length as usize],
             None => {
-                self.want_nodes();
+                self.request_data_nodes();
                 return StoreOutcome::Failed("no data node holds the stripe's group".into());
             }
         };
         let sent = self.objects.bucket.upload_part(upload.key(), &upload.id, number, body).await;
-        match self.objects.health.note(sent) {
+        match self.objects.s3_health.record_result(sent) {
             Ok(Part { etag, crcs, .. }) => StoreOutcome::Stored { etag: etag.to_string(), crcs },
             Err(e) => e.outcome(),
         }

@@ -7,9 +7,9 @@
 //! An upload with an unknown outcome is aborted, so none takes effect late.
 
 use super::Flusher;
-use super::parts::{CopySource, PARTS_IN_FLIGHT, Source};
+use super::parts::{CopySource, ObjectSource, PARTS_IN_FLIGHT_MAX};
 use crate::bucket::attributes;
-use crate::nodes::seal::Sealed;
+use crate::nodes::seal::SealResult;
 use ebb_bucket::{Condition, EbbTag};
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_dataplane_protocol::{ByteRange, ClusterMap, STRIPE_BYTES, StripeIndex};
@@ -19,14 +19,14 @@ use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of dirty ranges of one file that are rescued as separate objects. A file with
 /// more ranges stays dirty, and its flush error says so.
-const RANGES_MAX: usize = 10_000;
+const RESCUED_RANGES_MAX: usize = 10_000;
 /// The size in bytes of each part that S3 copies for a rescued range. Only the last part is
 /// smaller.
 const COPY_PART_BYTES: u64 = 1 << 30;
 
 /// Returns the byte ranges sorted, merged where they touch or overlap, and clipped to the file's
 /// `size`.
-fn merged(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
+fn merge_ranges(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
     let mut all: Vec<ByteRange> = extents
         .iter()
         .map(|e| ByteRange { start: e.start, end: e.end.min(size) })
@@ -55,7 +55,7 @@ fn stripes_of(ranges: &[ByteRange]) -> Vec<StripeIndex> {
 
 /// Converts the file offset `at` into an offset in the temporary object that consists of only
 /// `stripes`. A contiguous dirty range of the file is contiguous in that object, too.
-fn staged_offset(stripes: &[StripeIndex], at: u64) -> u64 {
+fn offset_in_temporary_object(stripes: &[StripeIndex], at: u64) -> u64 {
     let stripe = (at / STRIPE_BYTES) as u32;
     let before = stripes.partition_point(|r| r.0 < stripe) as u64;
     before * STRIPE_BYTES + at % STRIPE_BYTES
@@ -64,14 +64,14 @@ fn staged_offset(stripes: &[StripeIndex], at: u64) -> u64 {
 impl Flusher {
     /// Uploads each dirty range of a file as a separate object, because the object with the file's
     /// clean bytes is lost. An error is a message that says why the ranges aren't in S3 yet.
-    pub(crate) async fn rescue(
+    pub(crate) async fn rescue_dirty_ranges(
         &self,
         plan: &StorePlan,
-        sealed: &Sealed,
+        sealed: &SealResult,
         map: &ClusterMap,
     ) -> Result<Vec<RescuedRange>, String> {
-        let ranges = merged(&sealed.extents, plan.attr.size);
-        if ranges.len() > RANGES_MAX {
+        let ranges = merge_ranges(&sealed.dirty_ranges, plan.attr.size);
+        if ranges.len() > RESCUED_RANGES_MAX {
             return Err(format!(
                 "another program changed its object, and its {} dirty ranges are too many to store \
                  one by one; overwrite the whole file or remove it",
@@ -84,19 +84,20 @@ impl Flusher {
         let stripes = stripes_of(&ranges);
         let mut dirty_only = plan.clone();
         dirty_only.layout.backing = None;
-        let source = Source::new(&dirty_only, sealed, map);
-        let staged = self.stage(&source, stripes.clone(), PARTS_IN_FLIGHT).await;
-        let (staged, _) = staged.map_err(failed)?;
+        let source = ObjectSource::new(&dirty_only, sealed, map);
+        let staged =
+            self.upload_temporary_object(&source, stripes.clone(), PARTS_IN_FLIGHT_MAX).await;
+        let (staged, _) = staged.map_err(rescue_error_text)?;
         let mut copies: Vec<BoxFuture<'_, Result<RescuedRange, StoreOutcome>>> = Vec::new();
         for range in ranges {
             copies.push(Box::pin(self.copy_range(plan, staged.key(), &stripes, range)));
         }
         let stored = futures::stream::iter(copies)
-            .buffer_unordered(PARTS_IN_FLIGHT)
+            .buffer_unordered(PARTS_IN_FLIGHT_MAX)
             .try_collect::<Vec<_>>()
             .await;
         self.end_upload(staged, true).await;
-        let mut stored = stored.map_err(failed)?;
+        let mut stored = stored.map_err(rescue_error_text)?;
         stored.sort_unstable_by_key(|r| r.offset);
         tracing::warn!(
             key = plan.key,
@@ -120,7 +121,7 @@ impl Flusher {
         let metadata = attributes::metadata_of(self.cluster, &self.key, plan);
         let upload = self.begin_upload(&key, &metadata).await?;
         let copy = async {
-            let (from, mut parts) = (staged_offset(stripes, range.start), Vec::new());
+            let (from, mut parts) = (offset_in_temporary_object(stripes, range.start), Vec::new());
             let step = match self.objects.conditions().part_copy {
                 true => COPY_PART_BYTES,
                 // The S3 server can't copy parts, so each part goes through the leader's memory and
@@ -131,14 +132,14 @@ impl Flusher {
             };
             let last = stripes.last().map_or(0, |stripe| stripe.start());
             let staged_bytes =
-                staged_offset(stripes, last) + STRIPE_BYTES.min(plan.attr.size - last);
+                offset_in_temporary_object(stripes, last) + STRIPE_BYTES.min(plan.attr.size - last);
             for (at, number) in (0..length).step_by(step as usize).zip(1..) {
                 let bytes = from + at..from + (at + step).min(length);
                 let part = CopySource { key: staged, etag: None, length: staged_bytes, bytes };
                 parts.push(self.copy_part(&upload, number, part).await?);
             }
             let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
-            self.objects.health.note(done.await).map_err(|e| e.prevents())
+            self.objects.s3_health.record_result(done.await).map_err(|e| e.prevents())
         };
         // After a failure the upload is aborted. If the object was completed and only S3's reply
         // was lost, the next attempt replaces the object.
@@ -168,7 +169,7 @@ impl Flusher {
     }
 }
 
-fn failed(outcome: StoreOutcome) -> String {
+fn rescue_error_text(outcome: StoreOutcome) -> String {
     match outcome {
         StoreOutcome::Failed(why) | StoreOutcome::Refused(why) | StoreOutcome::Damaged(why) => {
             format!("storing its dirty data: {why}")
@@ -187,9 +188,9 @@ mod tests {
 
     #[test]
     fn every_dirty_byte_is_in_one_range_and_no_other_byte_is() {
-        let found = merged(&[range(50, 60), range(0, 10), range(10, 20), range(55, 70)], 65);
+        let found = merge_ranges(&[range(50, 60), range(0, 10), range(10, 20), range(55, 70)], 65);
         assert_eq!(found, [range(0, 20), range(50, 65)]);
-        assert_eq!(merged(&[range(70, 80)], 65), []);
+        assert_eq!(merge_ranges(&[range(70, 80)], 65), []);
     }
 
     #[test]
@@ -197,7 +198,10 @@ mod tests {
         let ranges = [range(5, 6), range(3 * STRIPE_BYTES - 1, 4 * STRIPE_BYTES + 7)];
         let stripes = stripes_of(&ranges);
         assert_eq!(stripes.iter().map(|r| r.0).collect::<Vec<_>>(), [0, 2, 3, 4]);
-        assert_eq!(staged_offset(&stripes, 5), 5);
-        assert_eq!(staged_offset(&stripes, 3 * STRIPE_BYTES - 1), 2 * STRIPE_BYTES - 1);
+        assert_eq!(offset_in_temporary_object(&stripes, 5), 5);
+        assert_eq!(
+            offset_in_temporary_object(&stripes, 3 * STRIPE_BYTES - 1),
+            2 * STRIPE_BYTES - 1
+        );
     }
 }

@@ -6,8 +6,8 @@
 //! a placement group is to have no data node.
 
 use super::Flusher;
-use super::flusher::{BATCH_INODES, Flushed};
-use crate::base::{Stop, fs_error};
+use super::flusher::{BATCH_INODES_MAX, FlushResult};
+use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{CoreRef, InodeId};
 use ebb_metaplane_protocol::FsResult;
@@ -20,37 +20,40 @@ use std::time::Duration;
 
 /// A core's files are spilled to S3 when dirty data fills this many thousandths of the core's
 /// capacity. Automatic sizing adds nodes at 800, and writes of jobs wait at 900 (R90).
-const FULL_PERMILLE: u16 = 850;
+const SPILL_START_PRESSURE_PERMILLE: u16 = 850;
 /// When dirty data fills this many thousandths of a core that stores in memory, new files go to
 /// nodes with devices. Files that are already in memory may still grow.
-const MEMORY_SHORT_PERMILLE: u16 = 500;
+const MEMORY_SHORT_PRESSURE_PERMILLE: u16 = 500;
 /// A spill aims to lower a core's dirty data to this many thousandths of the core's capacity.
-const RELIEVED_PERMILLE: u16 = 700;
+const SPILL_TARGET_PRESSURE_PERMILLE: u16 = 700;
 /// Maximum number of bytes that one core spills to S3 before the leader checks all cores again.
-const ROUND_BYTES_MAX: u64 = 1 << 30;
+const SPILL_BYTES_PER_ROUND_MAX: u64 = 1 << 30;
 /// How long the first spill to S3 is delayed, so that automatic sizing can add data nodes instead.
-const GRACE: Duration = Duration::from_secs(10);
-/// A spill within this time after the last one begins without the wait of [`GRACE`].
-const RECENT_SPILL: Duration = Duration::from_secs(60);
+const FIRST_SPILL_DELAY: Duration = Duration::from_secs(10);
+/// A spill within this time after the last one begins without the wait of [`FIRST_SPILL_DELAY`].
+const RECENT_SPILL_AGE_MAX: Duration = Duration::from_secs(60);
 /// Pause between two checks of how full of dirty data the data nodes are.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Flusher {
     /// The leader's loop that frees space on full cores, by writing files without an S3 key to
     /// temporary objects.
-    pub(crate) async fn run_spills(&self, stop: Stop) {
+    pub(crate) async fn run_spills(&self, stop: StopSignal) {
         if self.config.bucket.read_only {
             return;
         }
         let (mut full_since, mut spilled) = (None, None::<Instant>);
-        while !stop.sleep(POLL_INTERVAL).await {
-            let full = self.nodes.liveness.cores_above(FULL_PERMILLE, spilled);
+        while !stop.sleep(PRESSURE_POLL_INTERVAL).await {
+            let full = self
+                .nodes
+                .liveness
+                .cores_with_pressure_at_least(SPILL_START_PRESSURE_PERMILLE, spilled);
             if full.is_empty() {
                 full_since = None;
                 continue;
             }
-            let is_new = full_since.get_or_insert_with(Instant::now).elapsed() < GRACE
-                && spilled.is_none_or(|at| at.elapsed() >= RECENT_SPILL);
+            let is_new = full_since.get_or_insert_with(Instant::now).elapsed() < FIRST_SPILL_DELAY
+                && spilled.is_none_or(|at| at.elapsed() >= RECENT_SPILL_AGE_MAX);
             // Waits for automatic sizing to add data nodes. That doesn't help a full node that
             // stores in memory, because automatic sizing adds no such nodes.
             if is_new && self.is_sizing_automatic() && !self.is_any_in_memory(&full) {
@@ -67,7 +70,8 @@ impl Flusher {
     /// Whether the data nodes that store in memory are short of space. New files of
     /// latency-sensitive jobs then go to nodes with devices.
     pub(crate) fn is_memory_short(&self) -> bool {
-        let pressed = self.nodes.liveness.cores_above(MEMORY_SHORT_PERMILLE, None);
+        let pressed =
+            self.nodes.liveness.cores_with_pressure_at_least(MEMORY_SHORT_PRESSURE_PERMILLE, None);
         self.nodes.liveness.is_memory_reported_short()
             || !pressed.is_empty() && self.is_any_in_memory(&pressed)
     }
@@ -87,13 +91,13 @@ impl Flusher {
         let map = self.map()?;
         let mut groups = Vec::new();
         for (pg, _) in map.groups().filter(|(_, group)| group.members.contains(&core)) {
-            groups.push(self.nodes.holding(&map, core, pg).await?);
+            groups.push(self.nodes.query_pg_holding(&map, core, pg).await?);
         }
         groups.sort_by_key(|group| Reverse(group.dirty_bytes));
-        let stays =
-            stats.dirty_bytes / u64::from(stats.pressure_permille) * u64::from(RELIEVED_PERMILLE);
+        let stays = stats.dirty_bytes / u64::from(stats.pressure_permille)
+            * u64::from(SPILL_TARGET_PRESSURE_PERMILLE);
         let dirty: u64 = groups.iter().map(|group| group.dirty_bytes).sum();
-        let mut surplus = dirty.saturating_sub(stays).min(ROUND_BYTES_MAX);
+        let mut surplus = dirty.saturating_sub(stays).min(SPILL_BYTES_PER_ROUND_MAX);
         let mut inodes = BTreeSet::new();
         for group in groups {
             if surplus == 0 {
@@ -102,8 +106,8 @@ impl Flusher {
             surplus = surplus.saturating_sub(group.dirty_bytes);
             inodes.extend(group.dirty_inodes);
         }
-        for batch in Vec::from_iter(inodes).chunks(BATCH_INODES) {
-            if self.spill_anywhere(batch.to_vec()).await > 0 {
+        for batch in Vec::from_iter(inodes).chunks(BATCH_INODES_MAX) {
+            if self.spill_in_any_shard(batch.to_vec()).await > 0 {
                 return Err(ebb_namespace::again("S3 did not take all files"));
             }
         }
@@ -116,15 +120,17 @@ impl Flusher {
         let read = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
         read.map_err(fs_error)?;
         let results = self.flush_batch(inodes, true).await;
-        self.note(&results);
+        self.record_flush_results(&results);
         let mut failed = 0;
         for (_, result) in results {
             match result {
-                Flushed::Done(bytes) => {
+                FlushResult::Done(bytes) => {
                     self.counts.spilled_bytes.fetch_add(bytes, Ordering::Relaxed);
                 }
-                Flushed::Failed(_) | Flushed::Refused(_) | Flushed::Blocked(_) => failed += 1,
-                Flushed::Skipped => {}
+                FlushResult::Failed(_) | FlushResult::Refused(_) | FlushResult::Blocked(_) => {
+                    failed += 1
+                }
+                FlushResult::Skipped => {}
             }
         }
         Ok(failed)

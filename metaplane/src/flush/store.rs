@@ -6,11 +6,11 @@
 //! inline data. S3 copies unchanged data.
 
 use super::Flusher;
-use super::parts::Source;
+use super::parts::ObjectSource;
 use crate::base::{count, fs_error};
 use crate::bucket::attributes;
 use crate::nodes::cores;
-use crate::nodes::seal::Sealed;
+use crate::nodes::seal::SealResult;
 use ebb_bucket::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, S3Error};
 use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome,
@@ -27,18 +27,22 @@ use futures::StreamExt;
 use std::time::Duration;
 
 /// While S3 completes a multipart upload, progress is reported at this interval.
-const COMPLETE_STEP: Duration = Duration::from_secs(5);
+const COMPLETION_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum time for which a flush waits for data nodes to cache the inline data that it is about to
 /// upload.
-const CACHE_WAIT_MAX: Duration = Duration::from_millis(500);
+const INLINE_CACHING_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of concurrent requests of one flush batch that ask data nodes to cache an inline
 /// file. Files that reach a node together share one synced write.
-const CACHES_MAX: usize = 64;
+const INLINE_CACHING_CALLS_MAX: usize = 64;
 
 /// Whether a request is *fenced*: it has a condition that the server enforces, so it does no harm
 /// if it arrives late. `way` is `None` for a delete.
-pub(super) fn is_fenced(c: &Conditions, way: Option<Way>, condition: &PutCondition) -> bool {
+pub(super) fn has_enforced_condition(
+    c: &Conditions,
+    way: Option<Way>,
+    condition: &PutCondition,
+) -> bool {
     let (if_absent, if_match) = match way {
         Some(Way::LeaderPut | Way::Put) => (c.put_if_absent, c.put_if_match),
         Some(Way::Copy) => (c.copy_if_absent, c.copy_if_match),
@@ -52,7 +56,7 @@ pub(super) fn is_fenced(c: &Conditions, way: Option<Way>, condition: &PutConditi
     }
 }
 
-pub(super) fn outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
+pub(super) fn to_store_outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
     match result {
         Ok(etag) => StoreOutcome::Stored { etag: etag.as_str().to_owned(), crcs: Vec::new() },
         Err(e) => e.outcome(),
@@ -60,7 +64,7 @@ pub(super) fn outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
 }
 
 /// The size of the object that a plan makes.
-pub(crate) fn length_of(plan: &StorePlan) -> u64 {
+pub(crate) fn object_length_of(plan: &StorePlan) -> u64 {
     match plan.attr.kind {
         FileKind::File => plan.attr.size,
         FileKind::Directory | FileKind::HardLink => 0,
@@ -70,7 +74,7 @@ pub(crate) fn length_of(plan: &StorePlan) -> u64 {
 
 impl Flusher {
     /// Signs a read grant with which a data node can read the file as the flush plan describes it.
-    pub(crate) fn plan_grant(&self, plan: &StorePlan, map: &ClusterMap) -> SignedGrant {
+    pub(crate) fn read_grant_for_plan(&self, plan: &StorePlan, map: &ClusterMap) -> SignedGrant {
         let grant = Grant {
             cluster: self.cluster,
             inode: plan.inode,
@@ -88,7 +92,7 @@ impl Flusher {
     /// enforce that precondition, checks it with a HEAD instead, and fails with `ConditionFailed`
     /// if it doesn't hold.
     async fn checked_condition(&self, plan: &StorePlan) -> Result<PutCondition, StoreOutcome> {
-        if plan.condition == PutCondition::None || self.is_plan_fenced(plan) {
+        if plan.condition == PutCondition::None || self.plan_has_enforced_condition(plan) {
             return Ok(plan.condition.clone());
         }
         let found = self.objects.head(&plan.key).await.map_err(|e| e.prevents())?;
@@ -100,25 +104,29 @@ impl Flusher {
         if holds { Ok(PutCondition::None) } else { Err(StoreOutcome::ConditionFailed) }
     }
 
-    fn is_plan_fenced(&self, plan: &StorePlan) -> bool {
-        is_fenced(&self.objects.conditions(), Some(plan.way()), &plan.condition)
+    fn plan_has_enforced_condition(&self, plan: &StorePlan) -> bool {
+        has_enforced_condition(&self.objects.conditions(), Some(plan.way()), &plan.condition)
     }
 
     /// Returns the S3 client to use for a COPY or a DELETE without an enforced condition. The
     /// client's signatures are valid only for a few seconds, which begin before any leader can have
     /// given the request up. So a later leader knows when the request can no longer take effect
     /// (R32).
-    pub(super) async fn for_unfenced(&self, key: &str, nonce: u128) -> Result<Bucket, String> {
+    pub(super) async fn bucket_for_unconditional_request(
+        &self,
+        key: &str,
+        nonce: u128,
+    ) -> Result<Bucket, String> {
         if !self.objects.conditions().short_lived_requests {
             return Ok(self.objects.bucket.clone());
         }
         let short_lived = self.objects.bucket.short_lived().ok_or("S3 has not said its time")?;
-        self.confirm(key, nonce).await.map(|()| short_lived)
+        self.confirm_attempt_is_current(key, nonce).await.map(|()| short_lived)
     }
 
     /// Confirms that this process still leads, and that no leader has given up the S3 request with
     /// this `nonce`.
-    async fn confirm(&self, key: &str, nonce: u128) -> Result<(), String> {
+    async fn confirm_attempt_is_current(&self, key: &str, nonce: u128) -> Result<(), String> {
         match self.voter.read(|_, r| r.is_in_flight(key, nonce)).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err("another leader has taken over".into()),
@@ -127,7 +135,7 @@ impl Flusher {
 
     /// Reads the metadata of the object that has a plan's clean bytes, with its tags and ACL if
     /// another program wrote it. `None`: the object was replaced or removed.
-    async fn base_of(
+    async fn read_base_object_info(
         &self,
         plan: &StorePlan,
         base: &Backing,
@@ -138,7 +146,7 @@ impl Flusher {
                 false => Ok(Metadata::new()),
             }
         };
-        let (info, more) = tokio::join!(self.objects.head_known(&base.key), more);
+        let (info, more) = tokio::join!(self.objects.head_known_object(&base.key), more);
         let failed = |e: S3Error| e.prevents();
         let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
         Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
@@ -154,7 +162,7 @@ impl Flusher {
         let Some(base) = plan.layout.backing.as_ref().filter(|_| plan.foreign) else {
             return Ok(ours);
         };
-        Ok(match self.base_of(plan, base).await? {
+        Ok(match self.read_base_object_info(plan, base).await? {
             Some(info) => attributes::merge_metadata(&info.metadata, ours, plan),
             // The old object is gone, so there is nothing to merge. The upload itself will notice
             // and report the loss.
@@ -176,12 +184,16 @@ impl Flusher {
         };
         let bucket = self.objects.bucket.until(plan.expires_s);
         let put = bucket.put(&plan.key, body, &metadata, &Condition::from(&sent)).await;
-        outcome(self.objects.health.note(put))
+        to_store_outcome(self.objects.s3_health.record_result(put))
     }
 
     /// Has the nodes cache the inline data that the leader is about to upload, so that later reads
     /// need no S3. The upload goes ahead even if no node caches the data.
-    pub(super) async fn cache_inline_data(&self, plans: &[(StorePlan, Sealed)], map: &ClusterMap) {
+    pub(super) async fn cache_inline_data(
+        &self,
+        plans: &[(StorePlan, SealResult)],
+        map: &ClusterMap,
+    ) {
         let mut orders = Vec::new();
         for (plan, _) in plans.iter().filter(|(p, _)| p.layout.inline_bytes > 0 && !p.is_on_nodes())
         {
@@ -189,15 +201,18 @@ impl Flusher {
                 continue;
             };
             let all = ByteRange { start: 0, end: plan.attr.size };
-            let request = Control::Warm(self.plan_grant(plan, map), all);
+            let request = Control::Warm(self.read_grant_for_plan(plan, map), all);
             orders.push(async move {
                 // The call's own timeout is longer than the overall wait below, because a call that
                 // times out closes its connection, which uploads use, too.
-                self.nodes.cores.order(map, core, &request, 2 * CACHE_WAIT_MAX).await
+                self.nodes
+                    .cores
+                    .call_expecting_done(map, core, &request, 2 * INLINE_CACHING_WAIT_MAX)
+                    .await
             });
         }
-        let all = futures::stream::iter(orders).buffer_unordered(CACHES_MAX).count();
-        let _ = tokio::time::timeout(CACHE_WAIT_MAX, all).await;
+        let all = futures::stream::iter(orders).buffer_unordered(INLINE_CACHING_CALLS_MAX).count();
+        let _ = tokio::time::timeout(INLINE_CACHING_WAIT_MAX, all).await;
     }
 
     pub(crate) fn is_marker_without_metadata(&self, plan: &StorePlan) -> bool {
@@ -208,11 +223,11 @@ impl Flusher {
     /// If a marker already exists, nothing is written.
     pub(crate) async fn store_marker_without_metadata(&self, plan: &StorePlan) -> StoreOutcome {
         match self.objects.head(&plan.key).await {
-            Ok(Some(found)) => outcome(Ok(found.etag)),
+            Ok(Some(found)) => to_store_outcome(Ok(found.etag)),
             Ok(None) => {
                 let (bucket, none) = (self.objects.bucket.until(plan.expires_s), Metadata::new());
                 let put = bucket.put(&plan.key, Vec::<u8>::new(), &none, &Condition::None).await;
-                outcome(self.objects.health.note(put))
+                to_store_outcome(self.objects.s3_health.record_result(put))
             }
             Err(e) => e.prevents(),
         }
@@ -224,7 +239,7 @@ impl Flusher {
         let Some(backing) = &plan.layout.backing else {
             return StoreOutcome::Failed("there is no object to copy".into());
         };
-        let base = match self.base_of(plan, backing).await {
+        let base = match self.read_base_object_info(plan, backing).await {
             Ok(Some(base)) => base,
             Ok(None) => return StoreOutcome::BaseGone,
             Err(outcome) => return outcome,
@@ -244,16 +259,16 @@ impl Flusher {
             Ok(sent) => Condition::from(&sent),
             Err(outcome) => return outcome,
         };
-        let bucket = match self.is_plan_fenced(plan) {
+        let bucket = match self.plan_has_enforced_condition(plan) {
             true => self.objects.bucket.clone(),
-            false => match self.for_unfenced(&plan.key, plan.nonce).await {
+            false => match self.bucket_for_unconditional_request(&plan.key, plan.nonce).await {
                 Ok(bucket) => bucket,
                 Err(why) => return StoreOutcome::Failed(why),
             },
         };
         let copied =
             bucket.copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &sent).await;
-        match self.objects.health.note(copied) {
+        match self.objects.s3_health.record_result(copied) {
             // S3 doesn't say whether the condition on the source or on the destination failed. A
             // HEAD of the source tells.
             Err(e) if matches!(e.outcome(), StoreOutcome::ConditionFailed) => {
@@ -263,18 +278,18 @@ impl Flusher {
                     Err(e) => e.prevents(),
                 }
             }
-            result => outcome(result),
+            result => to_store_outcome(result),
         }
     }
 
     /// Builds the PUT of one small file, and returns it with the primary of the file's only stripe.
-    pub(crate) async fn put_item(
+    pub(crate) async fn build_put_request(
         &self,
         plan: &StorePlan,
         map: &ClusterMap,
     ) -> Result<(CoreRef, PutObject), StoreOutcome> {
         let Some(core) = cores::primary_of_stripe(map, plan.inode, StripeIndex(0)) else {
-            self.want_nodes();
+            self.request_data_nodes();
             return Err(StoreOutcome::Failed("no data node holds the file's group".into()));
         };
         let metadata = self.metadata_of(plan).await?;
@@ -284,7 +299,7 @@ impl Flusher {
             PutObject {
                 inode: plan.inode,
                 generation: plan.generation,
-                grant: self.plan_grant(plan, map),
+                grant: self.read_grant_for_plan(plan, map),
                 key: plan.key.clone(),
                 size: plan.attr.size,
                 metadata: metadata.into_iter().collect(),
@@ -304,10 +319,10 @@ impl Flusher {
     ) -> Option<Vec<StoreOutcome>> {
         let n = items.len();
         let request = Control::PutObjects(items);
-        match self.nodes.cores.upload(map, core, &request).await {
+        match self.nodes.cores.call_for_upload(map, core, &request).await {
             Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => Some(outcomes),
             Ok(other) => {
-                let why = cores::unexpected(core, &other).to_string();
+                let why = cores::unexpected_reply(core, &other).to_string();
                 tracing::error!(error = why, "uploading a batch: unexpected reply");
                 None
             }
@@ -321,7 +336,7 @@ impl Flusher {
     pub(crate) async fn store_multipart(
         &self,
         plan: &StorePlan,
-        sealed: &Sealed,
+        sealed: &SealResult,
         map: &ClusterMap,
     ) -> StoreOutcome {
         let upload = async { self.begin_upload(&plan.key, &self.metadata_of(plan).await?).await };
@@ -333,8 +348,10 @@ impl Flusher {
             // Checks that this attempt hasn't been given up. The multipart upload is in the Raft
             // log by now, so a leader that gives the attempt up after this check will abort the
             // upload.
-            self.confirm(&plan.key, plan.nonce).await.map_err(StoreOutcome::Failed)?;
-            let parts = self.upload_parts(&Source::new(plan, sealed, map), &upload).await?;
+            self.confirm_attempt_is_current(&plan.key, plan.nonce)
+                .await
+                .map_err(StoreOutcome::Failed)?;
+            let parts = self.upload_parts(&ObjectSource::new(plan, sealed, map), &upload).await?;
             Ok((parts, Condition::from(&self.checked_condition(plan).await?)))
         };
         let ((parts, sums), sent) = match ready.await {
@@ -351,13 +368,13 @@ impl Flusher {
             // S3 may need minutes to complete a large object, so progress is reported while we
             // wait. The loop ends because the request has a timeout of its own.
             loop {
-                match tokio::time::timeout(COMPLETE_STEP, &mut request).await {
+                match tokio::time::timeout(COMPLETION_PROGRESS_INTERVAL, &mut request).await {
                     Ok(completed) => break completed,
-                    Err(_) => self.note_progress(plan),
+                    Err(_) => self.count_upload_step(plan),
                 }
             }
         };
-        let outcome = outcome(self.objects.health.note(completed));
+        let outcome = to_store_outcome(self.objects.s3_health.record_result(completed));
         let StoreOutcome::Stored { etag, .. } = &outcome else {
             // Aborting the upload makes a CompleteMultipartUpload that is still in flight fail.
             // After the abort, a HEAD of the key shows for certain whether the upload had
@@ -378,7 +395,7 @@ impl Flusher {
 
     /// Increments the counter of upload steps. Writers that wait for space on a data node keep
     /// waiting while that counter grows. Steps of a file whose last flush failed don't count.
-    pub(super) fn note_progress(&self, plan: &StorePlan) {
+    pub(super) fn count_upload_step(&self, plan: &StorePlan) {
         if self.flushes.failures.get(&plan.inode).is_none() {
             count(&self.counts.upload_steps);
         }
@@ -392,21 +409,21 @@ impl Flusher {
         plan: &StorePlan,
         outcome: &mut StoreOutcome,
     ) -> (AttemptResult, bool) {
-        let length = length_of(plan);
+        let length = object_length_of(plan);
         if let Some(result) = AttemptResult::from_outcome(outcome, length) {
             if matches!(result, AttemptResult::Stored { .. }) && length <= STRIPE_BYTES {
-                self.forget_sums(&plan.key, &plan.condition).await;
+                self.delete_old_checksums(&plan.key, &plan.condition).await;
             }
             return (result, false);
         }
         let lost = *outcome == StoreOutcome::Ambiguous;
-        count(&self.counts.doubts);
+        count(&self.counts.uncertain_uploads);
         let attempt = UnresolvedUpload {
             key: &plan.key,
             nonces: &[plan.nonce],
             length,
             condition: &plan.condition,
-            definite: !lost,
+            was_refused: !lost,
         };
         let result = match self.look_up_outcome(&attempt).await {
             Ok(result) => result,
@@ -421,7 +438,7 @@ impl Flusher {
             }
         };
         let landed = matches!(result, AttemptResult::Stored { .. });
-        if lost && !landed && !self.is_plan_fenced(plan) {
+        if lost && !landed && !self.plan_has_enforced_condition(plan) {
             return (AttemptResult::Ambiguous, true);
         }
         (result, lost && !landed)
@@ -429,7 +446,7 @@ impl Flusher {
 
     /// Deletes the separately stored checksums of an object that was replaced or deleted. Only
     /// objects from multipart uploads have such checksums.
-    pub(crate) async fn forget_sums(&self, key: &str, had: &PutCondition) {
+    pub(crate) async fn delete_old_checksums(&self, key: &str, had: &PutCondition) {
         if let PutCondition::IfMatch(etag) = had
             && Etag::new(etag).is_of_parts()
             && let Err(e) = self.objects.bucket.delete_sums(key).await
@@ -442,15 +459,19 @@ impl Flusher {
     /// that object, and commits the finding.
     pub(crate) async fn check_base_object(&self, plan: &StorePlan) -> FsResult<()> {
         let Some(base) = &plan.layout.backing else { return Ok(()) };
-        let info =
-            self.objects.head_known(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let info = self
+            .objects
+            .head_known_object(&base.key)
+            .await
+            .map_err(|e| crate::bucket::fs_error(&e))?;
         let found = match info {
             None => BaseFound::Gone,
             Some(info) if info.etag.as_str() == base.etag => return Ok(()),
-            Some(info) => match self.left_over(&base.key, &info)? {
+            Some(info) => match self.find_abandoned_write(&base.key, &info)? {
                 Some(found) => BaseFound::LeftOver(found),
                 None => BaseFound::Foreign(
-                    attributes::foreign(&self.objects.bucket, &base.key, &info).await?,
+                    attributes::describe_foreign_object(&self.objects.bucket, &base.key, &info)
+                        .await?,
                 ),
             },
         };
@@ -469,7 +490,7 @@ impl Flusher {
             self.objects.head(attempt.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let not_done = |why: &str| {
             // A refused request had no effect. A lost one may still be in flight.
-            if attempt.definite {
+            if attempt.was_refused {
                 AttemptResult::Failed(why.to_owned())
             } else {
                 AttemptResult::Ambiguous
@@ -490,10 +511,11 @@ impl Flusher {
         if matches!(attempt.condition, PutCondition::IfMatch(e) if *e == etag) {
             return Ok(not_done("the object is unchanged"));
         }
-        if let Some(found) = self.left_over(attempt.key, &info)? {
+        if let Some(found) = self.find_abandoned_write(attempt.key, &info)? {
             return Ok(AttemptResult::LeftOver(found));
         }
-        let object = attributes::foreign(&self.objects.bucket, attempt.key, &info).await?;
+        let object =
+            attributes::describe_foreign_object(&self.objects.bucket, attempt.key, &info).await?;
         Ok(AttemptResult::Foreign(object))
     }
 
@@ -501,7 +523,11 @@ impl Flusher {
     /// and if so describes the object. Ebbtide's tag in the metadata is no proof, because copies by
     /// other programs carry the tag, too. The tag's nonce must be one that was given up for this
     /// key.
-    pub(crate) fn left_over(&self, key: &str, info: &ObjectInfo) -> FsResult<Option<LeftOver>> {
+    pub(crate) fn find_abandoned_write(
+        &self,
+        key: &str,
+        info: &ObjectInfo,
+    ) -> FsResult<Option<LeftOver>> {
         let Some(tag) = ebb_bucket::EbbTag::from_metadata(&info.metadata) else { return Ok(None) };
         if tag.cluster != self.cluster.0 {
             return Ok(None);
@@ -516,8 +542,8 @@ impl Flusher {
 
     /// Sets the flag that asks the controller to start data nodes, because a flush needs a
     /// placement group that has no node.
-    pub(crate) fn want_nodes(&self) {
-        self.nodes.wake_wanted.store(true, std::sync::atomic::Ordering::Release);
+    pub(crate) fn request_data_nodes(&self) {
+        self.nodes.is_node_start_requested.store(true, std::sync::atomic::Ordering::Release);
     }
 }
 
@@ -528,5 +554,5 @@ pub(crate) struct UnresolvedUpload<'a> {
     pub(crate) length: u64,
     pub(crate) condition: &'a PutCondition,
     /// S3 definitely refused the request, so the request can't take effect later.
-    pub(crate) definite: bool,
+    pub(crate) was_refused: bool,
 }

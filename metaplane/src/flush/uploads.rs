@@ -5,7 +5,7 @@
 //! uploads of other programs are never listed.
 
 use super::Flusher;
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use ebb_bucket::{Metadata, S3Error, UploadId};
 use ebb_dataplane_protocol::control::StoreOutcome;
 use ebb_metaplane_protocol::flush::Upload;
@@ -16,12 +16,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The key prefix of temporary objects, which exist only until S3 has copied their bytes into the
 /// final object.
-pub(super) const STAGED: &str = ".ebb/stage/";
+pub(super) const TEMPORARY_OBJECT_PREFIX: &str = ".ebb/stage/";
 /// Maximum number of recorded multipart uploads that one sweep reads. Fewer uploads than this run
 /// at once, so a sweep always reaches abandoned uploads.
-const SWEPT_MAX: usize = 4_096;
+const UPLOADS_PER_SWEEP_MAX: usize = 4_096;
 /// Maximum number of abandoned multipart uploads that are aborted concurrently.
-const CONCURRENCY: usize = 16;
+const ABORTS_IN_FLIGHT_MAX: usize = 16;
 
 /// The multipart uploads that flushes of this process are using. The sweep of abandoned uploads
 /// skips them.
@@ -29,7 +29,7 @@ const CONCURRENCY: usize = 16;
 pub(super) struct RunningUploads(Mutex<HashSet<Upload>>);
 
 impl RunningUploads {
-    fn all(&self) -> MutexGuard<'_, HashSet<Upload>> {
+    fn lock_set(&self) -> MutexGuard<'_, HashSet<Upload>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -37,20 +37,20 @@ impl RunningUploads {
 /// A multipart upload that a flush is using. If this is dropped before the upload has ended, the
 /// sweep aborts the upload.
 pub(super) struct OpenUpload<'a> {
-    running: &'a RunningUploads,
-    logged: Upload,
+    running_uploads: &'a RunningUploads,
+    log_record: Upload,
     pub(super) id: UploadId,
 }
 
 impl OpenUpload<'_> {
     pub(super) fn key(&self) -> &str {
-        &self.logged.key
+        &self.log_record.key
     }
 }
 
 impl Drop for OpenUpload<'_> {
     fn drop(&mut self) {
-        self.running.all().remove(&self.logged);
+        self.running_uploads.lock_set().remove(&self.log_record);
     }
 }
 
@@ -63,10 +63,11 @@ impl Flusher {
         metadata: &Metadata,
     ) -> Result<OpenUpload<'_>, StoreOutcome> {
         let created = self.objects.bucket.create_multipart(key, metadata).await;
-        let id = self.objects.health.note(created).map_err(|e| e.prevents())?;
+        let id = self.objects.s3_health.record_result(created).map_err(|e| e.prevents())?;
         let logged = Upload { key: key.to_owned(), id: id.as_str().to_owned() };
-        self.flushes.uploads.all().insert(logged.clone());
-        let begun = OpenUpload { running: &self.flushes.uploads, logged: logged.clone(), id };
+        self.flushes.uploads.lock_set().insert(logged.clone());
+        let begun =
+            OpenUpload { running_uploads: &self.flushes.uploads, log_record: logged.clone(), id };
         if let Err(e) = self.submit_internal(Command::UploadBegun(logged)).await {
             self.end_upload(begun, false).await;
             return Err(StoreOutcome::Failed(e.to_string()));
@@ -78,16 +79,16 @@ impl Flusher {
     /// that was only temporary. Returns `true` if that succeeded, so that the upload can't be
     /// completed later.
     pub(super) async fn end_upload(&self, upload: OpenUpload<'_>, is_complete: bool) -> bool {
-        self.clean_up(&upload.logged, is_complete).await
+        self.clean_up_upload(&upload.log_record, is_complete).await
     }
 
-    async fn clean_up(&self, upload: &Upload, is_complete: bool) -> bool {
+    async fn clean_up_upload(&self, upload: &Upload, is_complete: bool) -> bool {
         let bucket = &self.objects.bucket;
         let remove = async {
             if !is_complete {
                 bucket.abort_multipart(&upload.key, &UploadId::new(&upload.id)).await?;
             }
-            if upload.key.starts_with(STAGED) {
+            if upload.key.starts_with(TEMPORARY_OBJECT_PREFIX) {
                 bucket.delete(&upload.key, None).await?;
             }
             Ok::<_, S3Error>(())
@@ -108,13 +109,14 @@ impl Flusher {
 
     /// Whether the state machine has a multipart upload to `key` that hasn't ended.
     pub(super) fn has_upload(&self, key: &str) -> FsResult<bool> {
-        let uploads = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;
+        let uploads =
+            self.voter.peek(|_, r| r.uploads(UPLOADS_PER_SWEEP_MAX)).map_err(fs_error)??;
         Ok(uploads.iter().any(|upload| upload.key == key))
     }
 
     /// The leader's loop that aborts abandoned uploads. It is separate from the loop for deletes,
     /// because S3 may answer an abort only when the upload's parts have arrived.
-    pub(crate) async fn run_upload_sweeps(&self, stop: Stop) {
+    pub(crate) async fn run_upload_sweeps(&self, stop: StopSignal) {
         while !stop.sleep(self.config.timings.tick()).await {
             if self.objects.owns_bucket()
                 && let Err(error) = self.sweep_uploads().await
@@ -126,12 +128,13 @@ impl Flusher {
 
     /// Aborts the recorded multipart uploads that no flush of this process is using.
     async fn sweep_uploads(&self) -> FsResult<()> {
-        let mut left = self.voter.peek(|_, r| r.uploads(SWEPT_MAX)).map_err(fs_error)??;
-        left.retain(|upload| !self.flushes.uploads.all().contains(upload));
+        let mut left =
+            self.voter.peek(|_, r| r.uploads(UPLOADS_PER_SWEEP_MAX)).map_err(fs_error)??;
+        left.retain(|upload| !self.flushes.uploads.lock_set().contains(upload));
         let end = |upload| async move {
-            self.clean_up(&upload, false).await;
+            self.clean_up_upload(&upload, false).await;
         };
-        futures::stream::iter(left).for_each_concurrent(CONCURRENCY, end).await;
+        futures::stream::iter(left).for_each_concurrent(ABORTS_IN_FLIGHT_MAX, end).await;
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Each metadata shard has an object for each hour: `.ebb/usage/HOUR-INCARNATION.SHARD`, in JSON.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::nodes::cores;
 use crate::service::Service;
 use ebb_bucket::ListRequest;
@@ -18,40 +18,40 @@ use futures::StreamExt;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-const PREFIX: &str = ".ebb/usage/";
+const BILLING_KEY_PREFIX: &str = ".ebb/usage/";
 /// Maximum number of bytes that are read of an S3 object with billing lines.
-const BYTES_MAX: u64 = 32 << 20;
+const BILLING_OBJECT_BYTES_MAX: u64 = 32 << 20;
 /// The timeout for one page of a core's usage scan.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const USAGE_SCAN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of cores that are scanned concurrently, and of billing objects that are read
 /// concurrently.
-const AT_ONCE: usize = 16;
+const CONCURRENT_READS_MAX: usize = 16;
 /// The time between two usage scans while a volume has more dirty data than its quota.
 const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the common prefix of the S3 keys with the billing lines of one hour. The keys sort in
 /// the order of the hours.
-fn key_of_hour(hour: u64) -> String {
-    format!("{PREFIX}{hour:07}")
+fn billing_prefix_of_hour(hour: u64) -> String {
+    format!("{BILLING_KEY_PREFIX}{hour:07}")
 }
 
 /// Accumulates billing lines into one total for each pair of user and path.
 #[derive(Default)]
-struct Sums(BTreeMap<(String, String), Line>);
+struct BillingTotals(BTreeMap<(String, String), Line>);
 
-impl Sums {
+impl BillingTotals {
     fn add(&mut self, line: Line) {
         let key = (line.user.clone(), line.path.clone());
         let before = self.0.get(&key).map(|sum| sum.used).unwrap_or_default();
         self.0.insert(key, Line { used: line.used.plus(before), ..line });
         if self.0.len() > 2 * LINES_MAX {
-            self.shorten();
+            self.merge_smallest_jobs();
         }
     }
 
     /// Merges the billing lines of the smallest jobs into one line for each user, until all lines
     /// fit into a reply.
-    fn shorten(&mut self) {
+    fn merge_smallest_jobs(&mut self) {
         let is_job = |line: &&Line| line.path.starts_with(&format!("/{JOBS_PATH}/"));
         let mut jobs: Vec<Line> = self.0.values().filter(is_job).cloned().collect();
         jobs.sort_by_key(|job| job.used.stored);
@@ -66,7 +66,7 @@ impl Sums {
 impl Service {
     /// The leader's loop that scans the data nodes' usage, and writes the billing lines of past
     /// hours to the bucket.
-    pub(crate) async fn run_usage_scans(&self, stop: Stop) {
+    pub(crate) async fn run_usage_scans(&self, stop: StopSignal) {
         let every = Duration::from_millis(self.config.timings.usage_scan_ms);
         while !stop
             .sleep(if self.users.is_any_over_quota() {
@@ -76,7 +76,7 @@ impl Service {
             })
             .await
         {
-            if let Err(e) = self.scan_usage().await.and(self.store_past_hours().await) {
+            if let Err(e) = self.scan_usage().await.and(self.store_past_billing_hours().await) {
                 tracing::debug!(error = %e, "the usage scan failed");
             }
         }
@@ -92,8 +92,8 @@ impl Service {
         let cores = map.nodes.iter().flat_map(|node| {
             (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
         });
-        let asked: Vec<_> = cores.map(|core| self.scan_core(&map, core)).collect();
-        let mut answers = futures::stream::iter(asked).buffer_unordered(AT_ONCE);
+        let asked: Vec<_> = cores.map(|core| self.scan_core_usage(&map, core)).collect();
+        let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_READS_MAX);
         let mut volumes: BTreeMap<VolumeId, (Cached, u64)> = BTreeMap::new();
         while let Some((core, files)) = answers.next().await {
             let step = self.voter.step(|_, r| {
@@ -119,7 +119,7 @@ impl Service {
                     .filter(|inode| r.has_deleted(*inode) == Ok(true))
                     .collect()
             });
-            self.end_grants(read.map_err(fs_error)?).await?;
+            self.revoke_write_grants(read.map_err(fs_error)?).await?;
         }
         volumes.remove(&VolumeId::NONE);
         let copies = map.pgs.iter().map(|pg| pg.members.len() as u64).max().unwrap_or(0).max(1);
@@ -133,18 +133,23 @@ impl Service {
 
     /// Asks a core how many bytes it holds of each file. A core that doesn't answer adds nothing to
     /// the bill.
-    async fn scan_core(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
+    async fn scan_core_usage(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
         let mut next =
             Some(UsageScanCursor { from: InodeId(0), phase: ebb_voter::random() as u64 });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
-            match self.nodes.cores.call(map, core, &Control::UsageScan(at), TIMEOUT).await {
+            match self
+                .nodes
+                .cores
+                .call(map, core, &Control::UsageScan(at), USAGE_SCAN_CALL_TIMEOUT)
+                .await
+            {
                 Ok(ControlReply::UsageScan(page)) => {
                     files.extend(page.files);
                     next = page.next;
                 }
                 Ok(other) => {
-                    tracing::warn!(error = %cores::unexpected(core, &other), "no usage scan")
+                    tracing::warn!(error = %cores::unexpected_reply(core, &other), "no usage scan")
                 }
                 Err(error) => tracing::debug!(%error, "no usage scan"),
             }
@@ -152,9 +157,9 @@ impl Service {
         (core, files)
     }
 
-    fn key_of_lines(&self, hour: u64, shard: u8) -> FsResult<String> {
+    fn billing_object_key(&self, hour: u64, shard: u8) -> FsResult<String> {
         let incarnation = self.voter.peek(|_, r| r.map()).map_err(fs_error)??.incarnation;
-        Ok(format!("{}-{incarnation}.{shard}", key_of_hour(hour)))
+        Ok(format!("{}-{incarnation}.{shard}", billing_prefix_of_hour(hour)))
     }
 
     /// Returns this metadata shard's billing lines up to now, grouped by hour.
@@ -164,7 +169,7 @@ impl Service {
 
     /// Writes this metadata shard's billing lines to the bucket: those of the hour `only`, or with
     /// `None` those of all hours, as a shutdown needs.
-    pub(crate) async fn store_hours(&self, only: Option<u64>) -> FsResult<()> {
+    pub(crate) async fn store_billing_hours(&self, only: Option<u64>) -> FsResult<()> {
         if self.config.bucket.read_only || self.user_table()?.version == 0 {
             return Ok(());
         }
@@ -175,20 +180,20 @@ impl Service {
             if only.is_none_or(|only| only == hour) {
                 let body = serde_json::to_vec(&lines).map_err(|e| FsError::Io(e.to_string()))?;
                 self.objects
-                    .replace_cluster_object(&self.key_of_lines(hour, self.shard.own)?, body)
+                    .replace_cluster_object(&self.billing_object_key(hour, self.shard.own)?, body)
                     .await?;
             }
         }
         Ok(())
     }
 
-    async fn store_past_hours(&self) -> FsResult<()> {
+    async fn store_past_billing_hours(&self) -> FsResult<()> {
         // A read-only cluster can't write to the bucket, so its billing lines stay in the state
         // machine.
         while !self.config.bucket.read_only
             && let Some(hour) = self.voter.peek(|_, r| r.past_hour()).map_err(fs_error)??
         {
-            self.store_hours(Some(hour)).await?;
+            self.store_billing_hours(Some(hour)).await?;
             self.submit_internal(Command::ForgetHour(hour)).await?;
         }
         Ok(())
@@ -196,8 +201,13 @@ impl Service {
 
     /// Returns the billing lines summed from the hour that contains `since` until now: those of the
     /// user `of`, or with `None` those of all users.
-    pub(crate) async fn usage(&self, since: Time, of: Option<UserId>) -> FsResult<Vec<Line>> {
-        let (first, mut sums, mut known) = (hour_of(since), Sums::default(), HashSet::new());
+    pub(crate) async fn sum_billing_lines(
+        &self,
+        since: Time,
+        of: Option<UserId>,
+    ) -> FsResult<Vec<Line>> {
+        let (first, mut sums, mut known) =
+            (hour_of(since), BillingTotals::default(), HashSet::new());
         let mut add = |lines: Vec<Line>| {
             let is_asked = |line: &Line| of.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
@@ -214,32 +224,37 @@ impl Service {
                 },
             };
             for (hour, lines) in hours.into_iter().filter(|(hour, _)| *hour >= first) {
-                known.insert(self.key_of_lines(hour, shard)?);
+                known.insert(self.billing_object_key(hour, shard)?);
                 add(lines);
             }
         }
-        let start_after = Some(key_of_hour(first));
-        let mut request =
-            ListRequest { prefix: PREFIX.into(), start_after, ..ListRequest::default() };
+        let start_after = Some(billing_prefix_of_hour(first));
+        let mut request = ListRequest {
+            prefix: BILLING_KEY_PREFIX.into(),
+            start_after,
+            ..ListRequest::default()
+        };
         loop {
             let page = self.objects.bucket.list(&request).await;
             let page = page.map_err(|e| crate::bucket::fs_error(&e))?;
             let keys = page.objects.into_iter().map(|object| object.key);
-            let reads: Vec<_> =
-                keys.filter(|key| !known.contains(key)).map(|key| self.read_lines(key)).collect();
-            let mut reads = futures::stream::iter(reads).buffer_unordered(AT_ONCE);
+            let reads: Vec<_> = keys
+                .filter(|key| !known.contains(key))
+                .map(|key| self.read_billing_lines(key))
+                .collect();
+            let mut reads = futures::stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX);
             while let Some(lines) = reads.next().await {
                 add(lines?);
             }
             let Some(next) = page.next else { break };
             request.continuation = Some(next);
         }
-        sums.shorten();
+        sums.merge_smallest_jobs();
         Ok(sums.0.into_values().collect())
     }
 
-    async fn read_lines(&self, key: String) -> FsResult<Vec<Line>> {
-        let found = self.objects.read_cluster_object(&key, BYTES_MAX).await;
+    async fn read_billing_lines(&self, key: String) -> FsResult<Vec<Line>> {
+        let found = self.objects.read_cluster_object(&key, BILLING_OBJECT_BYTES_MAX).await;
         let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
             return Ok(Vec::new());
         };

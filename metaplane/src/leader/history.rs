@@ -1,7 +1,7 @@
 //! Records the cluster's history of the last hour: samples of the status, and decisions about the
 //! number of data nodes.
 
-use crate::base::Stop;
+use crate::base::StopSignal;
 use crate::service::Service;
 use ebb_dataplane_protocol::{NodeInfo, NodeState};
 use ebb_metaplane_protocol::FsResult;
@@ -19,13 +19,13 @@ impl Service {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn history_now(&self) -> History {
+    pub(crate) fn current_history(&self) -> History {
         History { now_ms: now_ms(), ..self.history().clone() }
     }
 
     /// The leader's loop that adds a sample of the cluster status to the history at fixed
     /// intervals.
-    pub(crate) async fn run_history(&self, stop: Stop) {
+    pub(crate) async fn run_status_sampling(&self, stop: StopSignal) {
         loop {
             if let Ok(status) = Box::pin(self.status()).await {
                 let serves = |node: &&NodeInfo| {
@@ -64,7 +64,7 @@ impl Service {
     ) -> FsResult<&'static str> {
         Ok(match (before.desired_nodes, before.wake_nodes) {
             (0, 0) => "the cluster is new",
-            (0, last) if last == nodes && self.nodes.is_wake_wanted(&self.map()?) => {
+            (0, last) if last == nodes && self.nodes.should_start_nodes(&self.map()?) => {
                 "a client needs a node"
             }
             _ => "an operator has set this number",

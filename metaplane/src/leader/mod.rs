@@ -28,7 +28,7 @@ pub(crate) mod shutdown;
 pub(crate) mod users;
 pub(crate) mod walks;
 
-use crate::base::Stop;
+use crate::base::StopSignal;
 use crate::service::Service;
 use ebb_metaplane_protocol::lease::LEASE;
 use futures::StreamExt;
@@ -41,30 +41,30 @@ use tokio_util::sync::CancellationToken;
 /// This voter's leadership in one Raft term.
 struct Leadership {
     term: u64,
-    since: Instant,
+    elected_at: Instant,
     stop: CancellationToken,
     /// Whether this leader is active: a majority has confirmed it, its loops run, and it serves
     /// clients.
-    serves: bool,
+    is_serving: bool,
 }
 
 /// Maximum pause between two checks whether this voter leads and reaches a majority.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// If a voter is elected within this time after its process started, the election counts as part of
 /// the cluster's start, not as a failover.
-const STARTING: Duration = Duration::from_secs(30);
+const CLUSTER_STARTUP_PERIOD: Duration = Duration::from_secs(30);
 
 /// The timeout of the linearizable read with which a new leader confirms that it reaches a
 /// majority.
-const CONFIRM_MAX: Duration = Duration::from_secs(1);
+const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the leader's background loops whenever this voter is elected, until `shutdown`. Each Raft
 /// term is a separate leadership, even if this task saw no gap between two terms. A leader that
 /// reaches no majority stops serving at once, since another voter may lead by now. If no other
 /// voter is elected, this leader resumes when it reaches a majority again.
 pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
-    let mut changes = service.voter.changes();
+    let mut changes = service.voter.raft_state_changes();
     let mut lead: Option<Leadership> = None;
     let began = Instant::now();
     // A cluster that was shut down resumes when its servers start again. `starting` is cleared only
@@ -75,7 +75,7 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
     loop {
         let term = service.voter.leading_term();
         if let Some(over) = lead.take_if(|l| Some(l.term) != term) {
-            service.end_lead(&over);
+            service.end_leadership(&over);
         }
         if let (None, Some(term)) = (&lead, term) {
             let stop = CancellationToken::new();
@@ -84,39 +84,40 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
             // may still be applied, such as the replacement of a lost node, which must then get no
             // lease (R23).
             service.nodes.liveness.clear();
-            service.nodes.tally.clear();
+            service.nodes.cluster_counters.clear();
             service.voter.leases().lead(service.shard.own, term);
-            service.flusher.flushes.begin_lead();
+            service.flusher.flushes.reset_for_new_leadership();
             if let Ok(Ok(stamped)) = service.voter.peek(|_, r| r.clock()) {
-                ebb_voter::raft::clock::begin_at(stamped);
+                ebb_voter::raft::clock::advance_to_at_least(stamped);
             }
-            lead = Some(Leadership { term, since: Instant::now(), stop, serves: false });
+            lead = Some(Leadership { term, elected_at: Instant::now(), stop, is_serving: false });
         }
         if let Some(lead) = &mut lead {
-            let heard = service.voter.has_recent_quorum(lead.since);
-            if lead.serves && !heard {
+            let heard = service.voter.has_recent_quorum(lead.elected_at);
+            if lead.is_serving && !heard {
                 tracing::warn!(term = lead.term, "no majority of voters in reach; serving stops");
-                service.end_lead(lead);
-                lead.serves = false;
-            } else if !lead.serves
+                service.end_leadership(lead);
+                lead.is_serving = false;
+            } else if !lead.is_serving
                 && heard
                 && service.can_serve().await
-                && service.leases_have_ended(lead.since)
+                && service.leases_have_ended(lead.elected_at)
             {
                 lead.stop = shutdown.child_token();
-                lead.serves = true;
-                if !was_down && began.elapsed() >= STARTING {
+                lead.is_serving = true;
+                if !was_down && began.elapsed() >= CLUSTER_STARTUP_PERIOD {
                     starting.store(false, Ordering::Relaxed);
                 }
-                start(&service, Stop(lead.stop.clone()), Arc::clone(&starting));
-                service.voter.serve_term(lead.term);
+                spawn_leader_loops(&service, StopSignal(lead.stop.clone()), Arc::clone(&starting));
+                service.voter.start_serving(lead.term);
                 tracing::info!(term = lead.term, "this voter is the leader");
             }
         }
         // The sleep ends exactly when the previous leader's client leases expire, because clients
         // can't be served before that.
-        let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.since.elapsed()));
-        let pause = left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL));
+        let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.elected_at.elapsed()));
+        let pause =
+            left.map_or(LEADERSHIP_POLL_INTERVAL, |left| left.min(LEADERSHIP_POLL_INTERVAL));
         tokio::select! {
             () = shutdown.cancelled() => break,
             changed = changes.next() => {
@@ -128,60 +129,60 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
         }
     }
     if let Some(lead) = lead {
-        service.end_lead(&lead);
+        service.end_leadership(&lead);
     }
 }
 
 /// Spawns the leader's background loops. They all end at `stop`.
-fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
+fn spawn_leader_loops(service: &Arc<Service>, stop: StopSignal, starting: Arc<AtomicBool>) {
     macro_rules! task {
         ($($name:ident).+) => {{
             let (service, stop) = (Arc::clone(service), stop.clone());
             tokio::spawn(async move { service.$($name).+(stop).await });
         }};
     }
-    task!(run_membership);
-    task!(nodes.run_notices);
-    task!(run_open_leases);
-    task!(run_moves);
+    task!(record_own_address);
+    task!(nodes.run_notice_delivery);
+    task!(run_unlinked_file_removal);
+    task!(run_tree_traversals);
     task!(run_loop_waker);
-    task!(run_volumes);
-    task!(run_users);
+    task!(run_volume_listing);
+    task!(run_user_limits);
     task!(run_usage_scans);
     task!(run_transfers);
     if service.shard.is_first() {
         // These loops run once in the whole cluster, so only the first metadata shard starts them.
-        task!(run_balance);
-        task!(run_sessions);
-        task!(run_history);
+        task!(run_leader_balancing);
+        task!(run_session_expiry);
+        task!(run_status_sampling);
         task!(run_user_table_store);
-        task!(run_lost_rights);
+        task!(run_revoked_session_cleanup);
         task!(run_shutdown_lease);
-        task!(objects.run_owner);
-        task!(run_groups);
-        task!(run_releases);
+        task!(objects.run_ownership_renewal);
+        task!(run_pg_membership);
+        task!(run_pg_releases);
         task!(flusher.run_spills);
-        task!(nodes.run_job_losses);
+        task!(nodes.run_lost_job_file_cleanup);
         let (planning, stop) = (Arc::clone(service), stop.clone());
-        tokio::spawn(async move { planning.run_planner(stop, &starting).await });
+        tokio::spawn(async move { planning.run_node_planner(stop, &starting).await });
     } else {
-        task!(run_follow);
+        task!(run_first_shard_sync);
         task!(run_session_sync);
     }
     let (objects, stop_scans) = (Arc::clone(&service.objects), stop.clone());
     service.background.spawn(async move { objects.run_bucket_scans(stop_scans).await });
     let stores = Arc::clone(service);
-    service.background.spawn(async move { stores.run_stores(stop).await });
+    service.background.spawn(async move { stores.run_bucket_writers(stop).await });
 }
 
 /// How long `run_loop_waker` lets Raft commands accumulate before it checks which background loops
 /// have new work. A task that waits for a loop's result wakes that loop directly, without this
 /// delay.
-const WAKE_DELAY: Duration = Duration::from_millis(10);
+const LOOP_WAKE_DELAY: Duration = Duration::from_millis(10);
 
 impl Service {
-    fn end_lead(&self, lead: &Leadership) {
-        if lead.serves {
+    fn end_leadership(&self, lead: &Leadership) {
+        if lead.is_serving {
             tracing::info!(term = lead.term, "this voter is no longer the leader");
         }
         lead.stop.cancel();
@@ -195,7 +196,7 @@ impl Service {
         // This is a linearizable read, so everything that earlier leaders committed is applied
         // first.
         let formatted = self.voter.read(|_, r| r.is_formatted());
-        match tokio::time::timeout(CONFIRM_MAX, formatted).await {
+        match tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, formatted).await {
             Ok(Ok(Ok(true))) => return true,
             Ok(Ok(Ok(false))) => {}
             // The read failed or timed out: this voter doesn't lead after all, or reaches no
@@ -203,12 +204,12 @@ impl Service {
             _ => return false,
         }
         let formatted = match self.shard.is_first() {
-            true => self.objects.attach(true).await.map_err(|e| e.to_string()),
+            true => self.objects.take_bucket_and_format(true).await.map_err(|e| e.to_string()),
             false => self.format_shard().await.map_err(|e| e.to_string()),
         };
         if let Err(error) = formatted {
             tracing::warn!(error, "the new leader can't format the state; retrying");
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(LEADERSHIP_POLL_INTERVAL).await;
         }
         false
     }
@@ -222,20 +223,20 @@ impl Service {
 
     /// Wakes each background loop for which applied commands have left work. One check covers many
     /// commands, because each woken loop scans a table, which delays the clients' commands.
-    async fn run_loop_waker(self: &Arc<Self>, stop: Stop) {
+    async fn run_loop_waker(self: &Arc<Self>, stop: StopSignal) {
         let tick = self.config.timings.tick();
-        while !stop.wait(&self.wakes.applied, tick).await {
-            if stop.sleep(WAKE_DELAY).await {
+        while !stop.wait(&self.wakes.command_applied, tick).await {
+            if stop.sleep(LOOP_WAKE_DELAY).await {
                 return;
             }
             let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
             let wakes = &self.wakes;
             for (left, wake) in [
-                (left.notices, &wakes.notices),
-                (left.pending_keys, &wakes.keys),
-                (left.moves, &wakes.moves),
+                (left.notices, &wakes.notices_pending),
+                (left.pending_keys, &wakes.s3_key_work),
+                (left.moves, &wakes.tree_traversals),
                 (left.lingering, &wakes.open_leases),
-                (left.messages, &wakes.transfers),
+                (left.messages, &wakes.shard_messages),
             ] {
                 if left > 0 {
                     wake.notify_one();
@@ -246,7 +247,7 @@ impl Service {
 
     /// Records this leader's present address in the Raft membership, and retries until that
     /// succeeds.
-    async fn run_membership(self: &Arc<Self>, stop: Stop) {
+    async fn record_own_address(self: &Arc<Self>, stop: StopSignal) {
         while let Err(e) = self.voter.update_own_address().await {
             tracing::debug!(error = %e, "noting the leader's address");
             if stop.sleep(Duration::from_millis(500)).await {
@@ -257,9 +258,9 @@ impl Service {
 
     /// Records the last leader's unanswered S3 requests in the Raft log, and then runs the loops
     /// that change the bucket: flushes, deletes, and aborts of abandoned uploads.
-    async fn run_stores(self: &Arc<Self>, stop: Stop) {
+    async fn run_bucket_writers(self: &Arc<Self>, stop: StopSignal) {
         let doubts = loop {
-            match self.flusher.recover().await {
+            match self.flusher.recover_from_previous_leader().await {
                 Ok(doubts) => break doubts,
                 Err(e) => tracing::debug!(error = %e, "taking over from the last leader"),
             }
@@ -267,9 +268,11 @@ impl Service {
                 return;
             }
         };
-        self.objects.recovered_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
+        self.objects
+            .s3_requests_recovered_in_term
+            .store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
         futures::future::join3(
-            self.flusher.run_keys(stop.clone(), doubts),
+            self.flusher.run_deletes_and_lookups(stop.clone(), doubts),
             self.flusher.run_upload_sweeps(stop.clone()),
             self.flusher.run_flusher(stop.clone()),
         )

@@ -1,8 +1,8 @@
-//! Open leases (docs/change/PROTOCOL.md, R59): a client may have a file open for reading under a lease,
-//! without a handle in the log. When such a file loses its last name, the leader recalls the open
-//! leases, and then removes the file.
+//! Open leases (docs/change/PROTOCOL.md, R59): a client may have a file open for reading under a
+//! lease, without a handle in the log. When such a file loses its last name, the leader recalls the
+//! open leases, and then removes the file.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -14,24 +14,30 @@ use tokio::time::Instant;
 
 /// Maximum number of unlinked files that are read from the state machine at once, and removed by
 /// one Raft command.
-const FILES: usize = 1_000;
+const UNLINKED_FILES_PER_PAGE: usize = 1_000;
 /// Maximum number of unlinked files whose S3 objects one flush moves to temporary keys.
-const MOVED_AT_ONCE: usize = 200;
+const OBJECTS_MOVED_PER_FLUSH_MAX: usize = 200;
 /// How often the leader checks whether sessions that held open leases have ended.
-const SESSIONS_EVERY: Duration = Duration::from_secs(1);
+const ENDED_SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Service {
     /// Counts the unlinked files that a session may still have open under a lease. The count is
-    /// capped at [`FILES`].
-    pub(crate) fn lingering(&self) -> FsResult<u64> {
-        Ok(self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)??.len() as u64)
+    /// capped at [`UNLINKED_FILES_PER_PAGE`].
+    pub(crate) fn count_unlinked_leased_files(&self) -> FsResult<u64> {
+        Ok(self
+            .voter
+            .peek(|_, r| r.lingering(None, UNLINKED_FILES_PER_PAGE))
+            .map_err(fs_error)??
+            .len() as u64)
     }
 
     /// Waits until the files that were just unlinked are removed, or have handles. After twice the
     /// lease time, the remaining files count as open.
-    async fn wait_for_lingering(&self) -> FsResult<()> {
+    async fn wait_for_unlinked_leased_files(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * LEASE;
-        let read = || self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)?;
+        let read = || {
+            self.voter.peek(|_, r| r.lingering(None, UNLINKED_FILES_PER_PAGE)).map_err(fs_error)?
+        };
         let first: HashSet<InodeId> = read()?.into_iter().collect();
         while Instant::now() < end && read()?.iter().any(|file| first.contains(file)) {
             self.wakes.open_leases.notify_one();
@@ -43,7 +49,7 @@ impl Service {
     /// Frees the S3 keys of unlinked files that are still open, with a handle or under the lease of
     /// a silent client, by moving their objects to temporary keys. `which` chooses the keys.
     /// Returns the keys that are still occupied after `timeout` without progress.
-    pub(crate) async fn free_old_keys(
+    pub(crate) async fn free_keys_of_unlinked_files(
         &self,
         term: Option<u64>,
         timeout: Duration,
@@ -52,7 +58,7 @@ impl Service {
         // Moving objects is delayed by one lease time. Most of these unlinked files were closed a
         // moment ago, and are removed within that time without a copy in S3.
         let closed_by = Instant::now() + LEASE;
-        self.wait_for_lingering().await?;
+        self.wait_for_unlinked_leased_files().await?;
         let found = self.voter.step(|_, r| r.unlinked_at_old_keys()).await;
         let mut left = found.map_err(fs_error)??;
         left.retain(|_, key| which(key));
@@ -60,7 +66,8 @@ impl Service {
         while !left.is_empty() && progressed.elapsed() < timeout {
             self.check_still_leader(term)?;
             if Instant::now() >= move_at {
-                let files: Vec<InodeId> = left.keys().copied().take(MOVED_AT_ONCE).collect();
+                let files: Vec<InodeId> =
+                    left.keys().copied().take(OBJECTS_MOVED_PER_FLUSH_MAX).collect();
                 self.flusher.flush_batch(files, true).await;
                 move_at = Instant::now() + LEASE;
             }
@@ -80,8 +87,9 @@ impl Service {
     /// With `with_open_leases`, also returns the sessions that have an unlinked file open under a
     /// lease.
     pub(crate) fn readers_of_unlinked(&self, with_open_leases: bool) -> FsResult<Vec<SessionId>> {
-        let read =
-            self.voter.peek(|_, r| Ok((r.holders_of_unlinked()?, r.lingering(None, FILES)?)));
+        let read = self.voter.peek(|_, r| {
+            Ok((r.holders_of_unlinked()?, r.lingering(None, UNLINKED_FILES_PER_PAGE)?))
+        });
         let read: FsResult<_> = read.map_err(fs_error)?;
         let (holders, lingering) = read?;
         let mut readers: HashSet<SessionId> = holders.into_iter().collect();
@@ -92,17 +100,17 @@ impl Service {
     }
 
     /// The leader's loop that removes unlinked files once their open leases are returned.
-    pub(crate) async fn run_open_leases(&self, stop: Stop) {
+    pub(crate) async fn run_unlinked_file_removal(&self, stop: StopSignal) {
         let mut checked = None;
         while !stop.wait(&self.wakes.open_leases, self.config.timings.tick()).await {
-            if checked.is_none_or(|at: Instant| at.elapsed() >= SESSIONS_EVERY) {
+            if checked.is_none_or(|at: Instant| at.elapsed() >= ENDED_SESSION_CHECK_INTERVAL) {
                 if let Err(e) = self.sync_open_lease_holders().await {
                     tracing::debug!(error = %e, "finding the sessions with open leases failed");
                     continue;
                 }
                 checked = Some(Instant::now());
             }
-            if let Err(e) = self.reap(&stop).await {
+            if let Err(e) = self.remove_unlinked_files(&stop).await {
                 tracing::debug!(error = %e, "removing unlinked files failed");
             }
         }
@@ -132,10 +140,13 @@ impl Service {
         Ok(())
     }
 
-    async fn reap(&self, stop: &Stop) -> FsResult<()> {
+    async fn remove_unlinked_files(&self, stop: &StopSignal) -> FsResult<()> {
         let mut after = None;
         while !stop.is_set() {
-            let page = self.voter.peek(|_, r| r.lingering(after, FILES)).map_err(fs_error)??;
+            let page = self
+                .voter
+                .peek(|_, r| r.lingering(after, UNLINKED_FILES_PER_PAGE))
+                .map_err(fs_error)??;
             let Some(last) = page.last() else { break };
             after = Some(*last);
             let go = self

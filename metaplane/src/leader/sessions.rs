@@ -4,7 +4,7 @@
 //! A new leader has no renewals in memory, so it first gives every session a full lease. The
 //! leader's own stalls don't count against a session (R101).
 
-use crate::base::{Stop, count, fs_error};
+use crate::base::{StopSignal, count, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -15,61 +15,61 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-const TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
+const SESSION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 /// How often to check for expired sessions.
-const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
+const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// Maximum number of token sessions that are ended concurrently.
-const ENDS_AT_ONCE: usize = 256;
+const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
 /// A session with more open handles than this counts as large. Only one command that ends a large
-/// session runs at a time (the second lock of [`SessionClock`]).
-const FEW_HANDLES: u32 = 128;
+/// session runs at a time (the second lock of [`SessionRenewals`]).
+const SMALL_SESSION_HANDLES_MAX: u32 = 128;
 
 /// The time of each session's last lease renewal. The second field is a lock that lets only one
 /// session with many open handles be ended at a time.
 #[derive(Debug, Default)]
-pub(crate) struct SessionClock(Mutex<HashMap<SessionId, Instant>>, tokio::sync::Mutex<()>);
+pub(crate) struct SessionRenewals(Mutex<HashMap<SessionId, Instant>>, tokio::sync::Mutex<()>);
 
-impl SessionClock {
-    fn all(&self) -> MutexGuard<'_, HashMap<SessionId, Instant>> {
+impl SessionRenewals {
+    fn lock_renewals(&self) -> MutexGuard<'_, HashMap<SessionId, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a session has renewed its lease now.
     pub(crate) fn renew(&self, session: SessionId) {
-        self.all().insert(session, Instant::now());
+        self.lock_renewals().insert(session, Instant::now());
     }
 
     /// Returns the sessions whose leases have expired. `sessions` must be all sessions of the state
     /// machine. A session that this table sees for the first time gets a lease from `now`, and
     /// sessions that aren't in the list are forgotten.
-    fn expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
-        let mut all = self.all();
+    fn find_expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
+        let mut all = self.lock_renewals();
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
-        sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + TTL <= now));
+        sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + SESSION_TTL <= now));
         sessions
     }
 }
 
 impl Service {
     /// The leader's loop that ends expired sessions.
-    pub(crate) async fn run_sessions(&self, stop: Stop) {
+    pub(crate) async fn run_session_expiry(&self, stop: StopSignal) {
         // Renewals from an earlier leadership are outdated: since then clients have renewed at
         // another leader, or have reached none.
-        self.sessions.all().clear();
-        while !stop.sleep(POLL_INTERVAL).await {
-            if let Err(e) = self.expire().await {
+        self.sessions.lock_renewals().clear();
+        while !stop.sleep(SESSION_EXPIRY_POLL_INTERVAL).await {
+            if let Err(e) = self.end_expired_sessions().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
         }
     }
 
-    async fn expire(&self) -> FsResult<()> {
+    async fn end_expired_sessions(&self) -> FsResult<()> {
         // The time is taken before the read. A slow read delays renewals, too, so its duration must
         // not count against the sessions.
         let now = Instant::now();
         let all = self.voter.read(|_, r| r.sessions()).await.map_err(fs_error)??;
-        let gone = self.sessions.expired(all.into_iter().map(|(id, _)| id).collect(), now);
+        let gone = self.sessions.find_expired(all.into_iter().map(|(id, _)| id).collect(), now);
         if gone.is_empty() {
             return Ok(());
         }
@@ -80,18 +80,18 @@ impl Service {
         self.end_sessions(gone).await
     }
 
-    async fn end_in_steps(&self, session: SessionId) -> FsResult<()> {
+    async fn end_session_in_steps(&self, session: SessionId) -> FsResult<()> {
         let handles = || self.voter.peek(|_, r| r.handle_count(session)).map_err(fs_error)?;
         loop {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
-            if before > Some(FEW_HANDLES) {
+            if before > Some(SMALL_SESSION_HANDLES_MAX) {
                 // Only one command that closes many handles runs at a time, so that other commands
                 // get in between. The command doesn't wait for the recall of leases: a user could
                 // delay that, and all other sessions would wait for this lock.
                 let _alone = self.sessions.1.lock().await;
                 self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
-                self.wakes.applied.notify_one();
+                self.wakes.command_applied.notify_one();
             } else {
                 self.submit(step).await?;
             }
@@ -110,9 +110,12 @@ impl Service {
         // one command. The commands for tokens run concurrently, because each may wait for leases
         // to be recalled.
         let (tokens, keys): (Vec<_>, Vec<_>) = ended.iter().partition(|id| id.is_of_token());
-        let ends = tokens.into_iter().map(|session| self.end_in_steps(session));
-        let (mut ends, mut result) =
-            (futures::stream::iter(Vec::from_iter(ends)).buffer_unordered(ENDS_AT_ONCE), Ok(()));
+        let ends = tokens.into_iter().map(|session| self.end_session_in_steps(session));
+        let (mut ends, mut result) = (
+            futures::stream::iter(Vec::from_iter(ends))
+                .buffer_unordered(CONCURRENT_SESSION_ENDS_MAX),
+            Ok(()),
+        );
         if !keys.is_empty() {
             self.submit(Command::EndSessions(keys)).await?;
         }
@@ -134,15 +137,15 @@ mod tests {
 
     #[test]
     fn a_session_expires_a_lease_after_its_renewal_or_after_it_was_first_seen() {
-        let (clock, renewed, unknown) = (SessionClock::default(), SessionId(1), SessionId(2));
+        let (clock, renewed, unknown) = (SessionRenewals::default(), SessionId(1), SessionId(2));
         clock.renew(renewed);
-        let start = clock.all()[&renewed];
-        let expired = |after| clock.expired(vec![renewed, unknown], start + after);
-        assert_eq!(expired(TTL - POLL_INTERVAL), []);
-        assert_eq!(expired(TTL), [renewed]);
-        assert_eq!(expired(2 * (TTL - POLL_INTERVAL)), [renewed]);
-        assert_eq!(expired(2 * TTL), [renewed, unknown]);
-        assert_eq!(clock.expired(Vec::new(), start), []);
-        assert!(clock.all().is_empty(), "ended sessions are forgotten");
+        let start = clock.lock_renewals()[&renewed];
+        let expired = |after| clock.find_expired(vec![renewed, unknown], start + after);
+        assert_eq!(expired(SESSION_TTL - SESSION_EXPIRY_POLL_INTERVAL), []);
+        assert_eq!(expired(SESSION_TTL), [renewed]);
+        assert_eq!(expired(2 * (SESSION_TTL - SESSION_EXPIRY_POLL_INTERVAL)), [renewed]);
+        assert_eq!(expired(2 * SESSION_TTL), [renewed, unknown]);
+        assert_eq!(clock.find_expired(Vec::new(), start), []);
+        assert!(clock.lock_renewals().is_empty(), "ended sessions are forgotten");
     }
 }

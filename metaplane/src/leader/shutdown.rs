@@ -1,7 +1,7 @@
 //! A shutdown has a lease, which each call of `ebb down` renews until the shutdown is final
 //! (PROTOCOL R102). If that command is killed, the lease ends and the cluster works again.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_metaplane_protocol::admin::SHUTDOWN_LEASE;
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
 
 /// Pause between two checks whether `ebb down` has stopped renewing the lease of its shutdown.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const SHUTDOWN_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The time when `ebb down` last called this leader. Each call that begins, continues or cancels a
 /// shutdown holds this mutex.
@@ -26,9 +26,9 @@ impl Default for ShutdownLease {
 
 /// A guard that is held during one call of `ebb down`. Dropping the guard renews the shutdown's
 /// lease.
-pub(crate) struct Step<'a>(MutexGuard<'a, Instant>);
+pub(crate) struct ShutdownCallGuard<'a>(MutexGuard<'a, Instant>);
 
-impl Drop for Step<'_> {
+impl Drop for ShutdownCallGuard<'_> {
     fn drop(&mut self) {
         *self.0 = Instant::now();
     }
@@ -36,18 +36,18 @@ impl Drop for Step<'_> {
 
 impl ShutdownLease {
     /// Waits until no other call works on the shutdown, and returns the guard for this call.
-    pub(crate) async fn step(&self) -> Step<'_> {
-        Step(self.0.lock().await)
+    pub(crate) async fn begin_call(&self) -> ShutdownCallGuard<'_> {
+        ShutdownCallGuard(self.0.lock().await)
     }
 }
 
 impl Service {
     /// The leader's loop that cancels an unfinished shutdown when `ebb down` stops renewing its
     /// lease.
-    pub(crate) async fn run_shutdown_lease(&self, stop: Stop) {
+    pub(crate) async fn run_shutdown_lease(&self, stop: StopSignal) {
         // A new leader gives the shutdown a whole new lease.
-        drop(self.shutdown.step().await);
-        while !stop.sleep(POLL_INTERVAL).await {
+        drop(self.shutdown_lease.begin_call().await);
+        while !stop.sleep(SHUTDOWN_LEASE_POLL_INTERVAL).await {
             if let Err(error) = self.undo_abandoned_shutdown().await {
                 tracing::debug!(%error, "undoing a shutdown failed; retrying");
             }
@@ -55,24 +55,24 @@ impl Service {
     }
 
     async fn undo_abandoned_shutdown(&self) -> FsResult<()> {
-        let asked = self.shutdown.0.lock().await;
+        let asked = self.shutdown_lease.0.lock().await;
         let counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
         if counts.shutting_down && !counts.is_down && asked.elapsed() >= SHUTDOWN_LEASE {
-            self.resume().await?;
+            self.cancel_shutdown().await?;
             tracing::warn!("`ebb down` has ended before its shutdown: the cluster works again");
         }
         Ok(())
     }
 
     /// Cancels a shutdown, so that the cluster accepts changes again.
-    pub(crate) async fn resume(&self) -> FsResult<()> {
-        self.flusher.flushes.all.store(false, Ordering::Release);
+    pub(crate) async fn cancel_shutdown(&self) -> FsResult<()> {
+        self.flusher.flushes.is_flushing_everything.store(false, Ordering::Release);
         // If the bucket isn't marked as asleep yet, resuming needs no request to S3, which may be
         // unavailable.
         if !self.objects.owns_bucket() && !self.config.bucket.read_only {
-            self.objects.mark_awake().await?;
+            self.objects.mark_bucket_running().await?;
         }
-        self.shut_others_down(false).await?;
+        self.set_shutdown_in_other_shards(false).await?;
         self.submit_internal(Command::SetShutdown(false)).await.map(drop)
     }
 }

@@ -4,7 +4,7 @@
 //! Tables that change with each request are counted once a second, not at each change. So a user
 //! can exceed such a limit by what it gets in one second.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
@@ -19,13 +19,13 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// Maximum number of permits for one user's requests in progress. Most requests take one permit.
-/// This is a quarter of `COMMANDS_MAX`.
-const WORKING_MAX: usize = 1_024;
+/// This is a quarter of `CLIENT_COMMANDS_IN_FLIGHT_MAX`.
+const REQUEST_PERMITS_PER_USER: usize = 1_024;
 /// Maximum number of one user's requests that wait for a file lock. Each request holds its permit
 /// for up to a second.
-const WAITING_MAX: usize = 256;
+const LOCK_WAITS_PER_USER_MAX: usize = 256;
 /// Maximum number of long admin calls (flushes, evictions, bills) that one user may run at a time.
-const LONG_CALLS_MAX: usize = 8;
+const LONG_CALLS_PER_USER_MAX: usize = 8;
 /// Maximum number of open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
 /// Maximum number of locked byte ranges of all sessions of a user. At the limit, the only lock
@@ -39,26 +39,26 @@ const REPLIES_PER_USER_MAX: u64 = 65_536;
 const REPLIES_PER_SESSION_MIN: u64 = 16;
 /// Maximum time for which a session that was opened with a token may keep a recalled delegation.
 /// After that, the session is ended.
-const RECALLED_MAX: Duration = Duration::from_secs(30);
+const DELEGATION_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of open handles that one read of the state machine scans, and of files whose grants one
 /// command revokes.
-const STEP: usize = 1_000;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FILES_PER_STEP: usize = 1_000;
+const USER_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The semaphores that limit one user's concurrent requests.
 pub(crate) struct UserPermits {
-    pub(crate) working: Arc<Semaphore>,
-    pub(crate) waiting: Arc<Semaphore>,
+    pub(crate) active_requests: Arc<Semaphore>,
+    pub(crate) lock_waits: Arc<Semaphore>,
     long_calls: Arc<Semaphore>,
     /// Held while a session of this user is being opened, so that concurrent opens can't exceed the
     /// limit of sessions.
-    pub(crate) opening: tokio::sync::Mutex<()>,
+    pub(crate) session_open_lock: tokio::sync::Mutex<()>,
 }
 
 impl UserPermits {
     /// Takes the permit for one long admin call. Fails if the user runs too many.
     pub(crate) fn long_call_permit(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
-        let why = format!("{LONG_CALLS_MAX} such commands of this user run already");
+        let why = format!("{LONG_CALLS_PER_USER_MAX} such commands of this user run already");
         Arc::clone(&self.long_calls).try_acquire_owned().map_err(|_| crate::base::again(&why))
     }
 }
@@ -69,50 +69,50 @@ struct UsersState {
     permits: HashMap<UserId, Arc<UserPermits>>,
     /// For each user, the numbers of handles, locks and remembered replies of all that user's
     /// sessions.
-    records: HashMap<UserId, SessionRecords>,
+    record_counts_by_user: HashMap<UserId, SessionRecords>,
     /// The volumes, and the users' job accounts, that have more dirty data than their quota. The
     /// value is `true` if the excess is so large that write grants are revoked.
-    over_quota: HashMap<VolumeId, bool>,
+    volumes_over_quota: HashMap<VolumeId, bool>,
     /// The recalled delegations of token sessions, by session and directory. The value is the stamp
     /// that identifies the delegation, and the time of its first recall.
-    recalled: HashMap<(SessionId, InodeId), (u64, Instant)>,
+    recalled_delegations: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
 /// Tracks how much of the leader's resources each user holds.
 #[derive(Default)]
-pub(crate) struct Users(Mutex<UsersState>);
+pub(crate) struct UserResources(Mutex<UsersState>);
 
-impl Users {
+impl UserResources {
     fn state(&self) -> MutexGuard<'_, UsersState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn permits_of(&self, user: UserId) -> Arc<UserPermits> {
         let new = || UserPermits {
-            working: Arc::new(Semaphore::new(WORKING_MAX)),
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            long_calls: Arc::new(Semaphore::new(LONG_CALLS_MAX)),
-            opening: tokio::sync::Mutex::default(),
+            active_requests: Arc::new(Semaphore::new(REQUEST_PERMITS_PER_USER)),
+            lock_waits: Arc::new(Semaphore::new(LOCK_WAITS_PER_USER_MAX)),
+            long_calls: Arc::new(Semaphore::new(LONG_CALLS_PER_USER_MAX)),
+            session_open_lock: tokio::sync::Mutex::default(),
         };
         Arc::clone(self.state().permits.entry(user).or_insert_with(|| Arc::new(new())))
     }
 
-    fn records(&self, user: UserId) -> SessionRecords {
-        self.state().records.get(&user).copied().unwrap_or_default()
+    fn record_counts(&self, user: UserId) -> SessionRecords {
+        self.state().record_counts_by_user.get(&user).copied().unwrap_or_default()
     }
 
     /// Refuses an operation that may add a handle or a lock, if its user has reached that limit.
-    pub(crate) fn check_records(&self, user: UserId, op: &Op) -> FsResult<()> {
+    pub(crate) fn check_handle_and_lock_limits(&self, user: UserId, op: &Op) -> FsResult<()> {
         match op {
             // An unlock may add a record, too: in the middle of a range, it splits the range.
             Op::Lock { lock, .. }
                 if (lock.mode, lock.start, lock.end) != (LockMode::Unlock, 0, u64::MAX)
                     && lock.owner != END_OWNER
-                    && self.records(user).locks >= LOCKS_PER_USER_MAX =>
+                    && self.record_counts(user).locks >= LOCKS_PER_USER_MAX =>
             {
                 Err(FsError::NoLocks)
             }
-            _ if op.opens() && self.records(user).handles >= HANDLES_PER_USER_MAX => {
+            _ if op.opens() && self.record_counts(user).handles >= HANDLES_PER_USER_MAX => {
                 Err(FsError::NotPermitted("this user has too many open files".into()))
             }
             _ => Ok(()),
@@ -122,9 +122,9 @@ impl Users {
     /// Fails with `Again` if a user has too many remembered replies. `distance` is how far the
     /// request's sequence number is ahead of the session's oldest unanswered request. Below
     /// [`REPLIES_PER_SESSION_MIN`] a request always passes, so every session makes progress.
-    pub(crate) fn check_replies(&self, user: UserId, distance: u64) -> FsResult<()> {
+    pub(crate) fn check_reply_limit(&self, user: UserId, distance: u64) -> FsResult<()> {
         match distance >= REPLIES_PER_SESSION_MIN
-            && self.records(user).replies >= REPLIES_PER_USER_MAX
+            && self.record_counts(user).replies >= REPLIES_PER_USER_MAX
         {
             true => Err(ebb_namespace::again(ebb_namespace::why::REPLIES)),
             false => Ok(()),
@@ -132,13 +132,13 @@ impl Users {
     }
 
     pub(crate) fn is_any_over_quota(&self) -> bool {
-        !self.state().over_quota.is_empty()
+        !self.state().volumes_over_quota.is_empty()
     }
 
     /// Refuses a write grant in a volume whose dirty data exceeds its quota. Clients that write
     /// without a commit don't change the files' sizes, so the usual quota check misses them.
-    pub(crate) fn check_dirty(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().over_quota.contains_key(&quota_account(volume)) {
+    pub(crate) fn check_dirty_data_quota(&self, volume: VolumeId) -> FsResult<()> {
+        match self.state().volumes_over_quota.contains_key(&quota_account(volume)) {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
         }
@@ -163,14 +163,14 @@ impl Service {
             over.collect::<HashMap<_, _>>()
         });
         let mut over = read.map_err(fs_error)?;
-        let before = std::mem::replace(&mut self.users.state().over_quota, over.clone());
+        let before = std::mem::replace(&mut self.users.state().volumes_over_quota, over.clone());
         over.retain(|id, is_far| *is_far && before.get(id) != Some(&true));
         let mut from = None;
         while !over.is_empty() {
-            let step = self.voter.step(|_, r| r.written_files(&mut from, STEP)).await;
+            let step = self.voter.step(|_, r| r.written_files(&mut from, FILES_PER_STEP)).await;
             let files = step.map_err(fs_error)??.into_iter();
             let files = files.filter(|(_, volume)| over.contains_key(&quota_account(*volume)));
-            self.end_grants(files.map(|(file, _)| file).collect()).await?;
+            self.revoke_write_grants(files.map(|(file, _)| file).collect()).await?;
             if from.is_none() {
                 break;
             }
@@ -178,17 +178,17 @@ impl Service {
         Ok(())
     }
 
-    pub(super) async fn end_grants(&self, files: Vec<InodeId>) -> FsResult<()> {
-        for files in files.chunks(STEP) {
+    pub(super) async fn revoke_write_grants(&self, files: Vec<InodeId>) -> FsResult<()> {
+        for files in files.chunks(FILES_PER_STEP) {
             self.submit_internal(Command::EndGrants(files.to_vec())).await?;
-            self.wakes.notices.notify_one();
+            self.wakes.notices_pending.notify_one();
         }
         Ok(())
     }
 
     /// Fails if the user already has too many sessions to open another. The caller must hold
-    /// [`UserPermits::opening`].
-    pub(crate) fn check_sessions(&self, user: UserId) -> FsResult<()> {
+    /// [`UserPermits::session_open_lock`].
+    pub(crate) fn check_session_limit(&self, user: UserId) -> FsResult<()> {
         let read = self.voter.peek(|_, r| -> FsResult<bool> {
             let (size, used) = (SESSIONS_MAX as usize, r.session_count()? as usize);
             let own = || r.holders().map(|all| all.iter().filter(|s| s.1.user == user).count());
@@ -223,7 +223,7 @@ impl Service {
         if holder.is_of_token()
             && let Ok(Ok(Some(stamp))) = self.voter.peek(|_, r| r.stamp_of(holder, dir))
         {
-            let recalled = &mut self.users.state().recalled;
+            let recalled = &mut self.users.state().recalled_delegations;
             if recalled.get(&(holder, dir)).is_none_or(|(known, _)| *known != stamp) {
                 recalled.insert((holder, dir), (stamp, Instant::now()));
             }
@@ -232,8 +232,8 @@ impl Service {
 
     /// The leader's loop that counts each user's handles, locks and replies, and ends sessions that
     /// ignore the recall of a delegation.
-    pub(crate) async fn run_users(&self, stop: Stop) {
-        while !stop.sleep(POLL_INTERVAL).await {
+    pub(crate) async fn run_user_limits(&self, stop: StopSignal) {
+        while !stop.sleep(USER_LIMIT_POLL_INTERVAL).await {
             if let Err(e) = self.check_users().await {
                 tracing::debug!(error = %e, "counting what users hold failed");
             }
@@ -253,7 +253,7 @@ impl Service {
             sum.locks += own.locks;
             sum.replies += own.replies;
         }
-        self.users.state().records = records;
+        self.users.state().record_counts_by_user = records;
         let users: Vec<_> = sessions.iter().map(|(id, holder, _)| (*id, holder.user)).collect();
         self.voter.leases().enforce_user_shares(&users);
         for session in self.overdue_delegation_holders()? {
@@ -261,7 +261,7 @@ impl Service {
             let close = Request::Session(SessionCall::Close(session));
             match self.shard.is_first() {
                 true => self.end_sessions(vec![session]).await?,
-                false => drop(self.request_shard(0, &close, POLL_INTERVAL).await?),
+                false => drop(self.request_shard(0, &close, USER_LIMIT_POLL_INTERVAL).await?),
             }
         }
         Ok(())
@@ -271,7 +271,7 @@ impl Service {
     /// long.
     fn overdue_delegation_holders(&self) -> FsResult<HashSet<SessionId>> {
         let read = self.voter.peek(|_, r| {
-            let recalled = &mut self.users.state().recalled;
+            let recalled = &mut self.users.state().recalled_delegations;
             recalled
                 .retain(|(holder, dir), (stamp, _)| r.stamp_of(*holder, *dir) == Ok(Some(*stamp)));
             // Repeats each recall, because the reply that carried the first recall may have been
@@ -279,7 +279,9 @@ impl Service {
             recalled
                 .keys()
                 .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));
-            let late = recalled.iter().filter(|(_, (_, since))| since.elapsed() >= RECALLED_MAX);
+            let late = recalled
+                .iter()
+                .filter(|(_, (_, since))| since.elapsed() >= DELEGATION_RETURN_TIMEOUT);
             late.map(|((holder, _), _)| *holder).collect()
         });
         read.map_err(fs_error)
@@ -294,9 +296,9 @@ mod tests {
 
     #[test]
     fn one_user_gets_three_quarters_of_the_leases_and_open_leases() {
-        const STEP: usize = 50_000;
+        const FILES_PER_STEP: usize = 50_000;
         let (leases, files) =
-            (SharedLeases::default(), Vec::from_iter((2..).map(InodeId).take(STEP)));
+            (SharedLeases::default(), Vec::from_iter((2..).map(InodeId).take(FILES_PER_STEP)));
         leases.lead(0, 1);
         let user_of = |n| if n == 1 { UserId(1) } else { UserId(2) };
         let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
@@ -304,9 +306,9 @@ mod tests {
         let take = |session: SessionId| {
             leases.enforce_user_shares(&sessions);
             leases.watch(session, &watch);
-            leases.grant_open(session, &files, STEP).map_or(0, |(_, leased)| leased)
+            leases.grant_open(session, &files, FILES_PER_STEP).map_or(0, |(_, leased)| leased)
         };
         assert_eq!((2..=41).map(SessionId).map(take).sum::<usize>(), 1_500_000);
-        assert_eq!(take(SessionId(1)), STEP);
+        assert_eq!(take(SessionId(1)), FILES_PER_STEP);
     }
 }

@@ -2,42 +2,45 @@
 //! the files of a renamed directory (PROTOCOL §9), updating all inodes after a change of volumes,
 //! and removing the files of jobs that have ended.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake;
 use ebb_voter::raft::clock::now;
 
 /// Maximum number of entries that one Raft command of a long-running tree traversal handles.
-const STEP: u32 = 500;
+const ENTRIES_PER_TRAVERSAL_STEP: u32 = 500;
 
 impl Service {
     /// The leader's loop that advances the long-running traversals: of renamed directories, of all
     /// inodes after a change of volumes, and of ended jobs.
-    pub(crate) async fn run_moves(&self, stop: Stop) {
+    pub(crate) async fn run_tree_traversals(&self, stop: StopSignal) {
         let tick = self.config.timings.tick() * 4;
-        *self.stall_time_added.lock().await = awake::stalled();
-        while !stop.wait(&self.wakes.moves, tick).await {
-            if let Err(e) = self.step_moves(&stop).await {
+        *self.stall_time_added_to_job_holds.lock().await = awake::stalled();
+        while !stop.wait(&self.wakes.tree_traversals, tick).await {
+            if let Err(e) = self.advance_tree_traversals(&stop).await {
                 tracing::debug!(error = %e, "a walk over many files failed; retrying");
             }
         }
     }
 
-    async fn step_moves(&self, stop: &Stop) -> FsResult<()> {
+    async fn advance_tree_traversals(&self, stop: &StopSignal) -> FsResult<()> {
         while !stop.is_set() && self.voter.peek(|_, r| r.pending_moves()).map_err(fs_error)?? > 0 {
-            self.voter.submit(Command::MoveStep(STEP)).await.map_err(fs_error)?;
+            self.voter
+                .submit(Command::MoveStep(ENTRIES_PER_TRAVERSAL_STEP))
+                .await
+                .map_err(fs_error)?;
         }
         while !stop.is_set() && self.voter.peek(|_, r| r.is_stamping()).map_err(fs_error)?? {
-            self.submit_internal(Command::Stamp(STEP)).await?;
+            self.submit_internal(Command::Stamp(ENTRIES_PER_TRAVERSAL_STEP)).await?;
         }
         while !stop.is_set() {
             let at = now();
-            self.extend_holds().await?;
+            self.extend_job_holds_by_stall_time().await?;
             if !self.voter.peek(|_, r| r.has_job_steps(at)).map_err(fs_error)?? {
                 break;
             }
-            self.submit_internal(Command::JobStep(STEP)).await?;
+            self.submit_internal(Command::JobStep(ENTRIES_PER_TRAVERSAL_STEP)).await?;
         }
         Ok(())
     }
@@ -45,8 +48,8 @@ impl Service {
     /// Extends the leases that keep jobs alive (their holds) by the time for which this process has
     /// stalled since the last call (R101). A hold expires by the Raft log's clock, which runs on
     /// during a stall, when no client can renew it.
-    pub(crate) async fn extend_holds(&self) -> FsResult<()> {
-        let mut added = self.stall_time_added.lock().await;
+    pub(crate) async fn extend_job_holds_by_stall_time(&self) -> FsResult<()> {
+        let mut added = self.stall_time_added_to_job_holds.lock().await;
         let stalled = awake::stalled();
         let ms = stalled.saturating_sub(*added).as_millis() as u64;
         if ms > 0 && self.voter.peek(|_, r| r.counts()).map_err(fs_error)??.jobs.jobs > 0 {

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 /// The timeout for connecting to a data node's core and authenticating.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// While a core uploads to S3, the leader pings that core at this interval, with the timeout below.
-const PING_EVERY: Duration = Duration::from_secs(10);
+const UPLOAD_PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(50);
 /// The timeout of a call that makes a core upload to S3. This is only a last resort: the data node
 /// itself ends each upload much sooner.
@@ -20,7 +20,7 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// Maximum number of concurrent calls to one core that upload parts. The same limit applies
 /// separately to large PUTs. A connection has at most 256 calls in flight, and seals and small PUTs
 /// need some of those (R146).
-const LARGE_CALLS_MAX: usize = 32;
+const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
 
 /// The error of a call from the leader to a data node's core.
 #[derive(Debug, thiserror::Error)]
@@ -50,30 +50,34 @@ pub(crate) enum CoreError {
 /// connection.
 struct CoreConnection {
     connection: tokio::sync::Mutex<Option<(String, Connection)>>,
-    parts: Semaphore,
-    large_puts: Semaphore,
+    part_upload_permits: Semaphore,
+    large_put_permits: Semaphore,
 }
 
 impl Default for CoreConnection {
     fn default() -> Self {
-        let [parts, large_puts] = [LARGE_CALLS_MAX; 2].map(Semaphore::new);
-        Self { connection: Default::default(), parts, large_puts }
+        let [parts, large_puts] = [LARGE_UPLOAD_CALLS_PER_CORE_MAX; 2].map(Semaphore::new);
+        Self {
+            connection: Default::default(),
+            part_upload_permits: parts,
+            large_put_permits: large_puts,
+        }
     }
 }
 
 /// The leader's connections to the cores of all data nodes.
-pub(crate) struct Cores {
+pub(crate) struct CoreConnections {
     identity: Identity,
-    slots: Mutex<HashMap<CoreRef, Arc<CoreConnection>>>,
+    connections: Mutex<HashMap<CoreRef, Arc<CoreConnection>>>,
 }
 
-impl Cores {
+impl CoreConnections {
     pub(crate) fn new(identity: Identity) -> Self {
-        Self { identity, slots: Mutex::new(HashMap::new()) }
+        Self { identity, connections: Mutex::new(HashMap::new()) }
     }
 
-    fn slot(&self, map: &ClusterMap, core: CoreRef) -> Arc<CoreConnection> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+    fn connection_entry(&self, map: &ClusterMap, core: CoreRef) -> Arc<CoreConnection> {
+        let mut slots = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         // Drops the entries of nodes that have left the cluster map, unless an entry is in use. A
         // long upload passes an old map, which lacks the nodes that have joined since.
         slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
@@ -83,7 +87,7 @@ impl Cores {
     async fn connection(&self, map: &ClusterMap, core: CoreRef) -> Result<Connection, CoreError> {
         let (host, port) = map.address(core).ok_or(CoreError::Unknown(core))?;
         let address = format!("{host}:{port}");
-        let slot = self.slot(map, core);
+        let slot = self.connection_entry(map, core);
         let mut slot = slot.connection.lock().await;
         if let Some((at, connection)) = slot.as_ref()
             && *at == address
@@ -120,23 +124,23 @@ impl Cores {
 
     /// Sends a request that makes a core upload to S3. Only the node knows how slow its link to S3
     /// is, so the call waits as long as the core answers pings.
-    pub(crate) async fn upload(
+    pub(crate) async fn call_for_upload(
         &self,
         map: &ClusterMap,
         core: CoreRef,
         request: &Control,
     ) -> Result<ControlReply, CoreError> {
-        let slot = self.slot(map, core);
+        let slot = self.connection_entry(map, core);
         let _permit = match request {
-            Control::UploadPart(_) => slot.parts.acquire().await.ok(),
+            Control::UploadPart(_) => slot.part_upload_permits.acquire().await.ok(),
             Control::PutObjects(items) if items.iter().any(|i| i.size > SMALL_PUT_BYTES_MAX) => {
-                slot.large_puts.acquire().await.ok()
+                slot.large_put_permits.acquire().await.ok()
             }
             _ => None,
         };
         let pings = async {
             loop {
-                tokio::time::sleep(PING_EVERY).await;
+                tokio::time::sleep(UPLOAD_PING_INTERVAL).await;
                 // The ping's result isn't needed: a timeout closes the connection, which makes the
                 // upload call fail.
                 let _ = self.call(map, core, &Control::Stats, PING_TIMEOUT).await;
@@ -149,7 +153,7 @@ impl Cores {
     }
 
     /// Sends a request to a core, and fails unless the reply is `Done`.
-    pub(crate) async fn order(
+    pub(crate) async fn call_expecting_done(
         &self,
         map: &ClusterMap,
         core: CoreRef,
@@ -158,19 +162,19 @@ impl Cores {
     ) -> Result<(), CoreError> {
         match self.call(map, core, request, timeout).await? {
             ControlReply::Done => Ok(()),
-            other => Err(unexpected(core, &other)),
+            other => Err(unexpected_reply(core, &other)),
         }
     }
 }
 
 /// Builds the error for a core's reply whose kind doesn't fit the request.
-pub(crate) fn unexpected(core: CoreRef, reply: &ControlReply) -> CoreError {
+pub(crate) fn unexpected_reply(core: CoreRef, reply: &ControlReply) -> CoreError {
     CoreError::Refused { core, why: format!("unexpected reply: {reply:?}") }
 }
 
 /// Returns the primaries of all stripes of a file below the byte offset `limit`. A placement group
 /// without members contributes no primary.
-pub(crate) fn primaries(
+pub(crate) fn primaries_of_file(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,
     limit: u64,

@@ -22,17 +22,17 @@ use std::time::Duration;
 
 /// When dirty data fills this many thousandths of a core's capacity, dirty files are flushed
 /// earlier than usual.
-const PRESSURE_PERMILLE: u16 = 500;
+const EARLY_FLUSH_PRESSURE_PERMILLE: u16 = 500;
 /// A data node's report of how full it is gets ignored once it is older than this.
-const PRESSURE_AGE_MAX: Duration = Duration::from_secs(5);
+const PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// What a data node reported in its last heartbeat, and when.
 #[derive(Clone, Debug)]
 pub(crate) struct LastHeartbeat {
-    pub(crate) at: Instant,
+    pub(crate) recorded_at: Instant,
     /// When the last heartbeat arrived. A slow leader may not have answered that one yet.
-    pub(crate) arrived: Instant,
-    pub(crate) boot: u128,
+    pub(crate) latest_arrival_at: Instant,
+    pub(crate) boot_id: u128,
     /// The data node stores its data in memory, not on a device. A flush frees no space on such a
     /// node.
     pub(crate) is_in_memory: bool,
@@ -50,28 +50,28 @@ pub(crate) struct LastHeartbeat {
 
 /// The leader's record of a data node's lease.
 #[derive(Clone, Debug)]
-struct Lease {
+struct NodeLease {
     /// When the lease was last renewed. The lease has certainly ended once the lease time and the
     /// margin for clock drift have passed since.
-    from: Instant,
+    renewed_at: Instant,
     /// The state machine's sequence number, read after the lease had ended. The node can't have
     /// used a grant from a later command.
     sequence_at_expiry: Option<u64>,
     /// The sequence number of each other metadata shard's state machine, by shard, read after the
     /// lease had ended.
-    sequence_elsewhere: BTreeMap<u8, u64>,
-    /// The number of [`LeaseBar`] guards for this node. While the number is above zero, the node
-    /// gets no lease.
-    barred: u32,
+    sequence_at_expiry_by_shard: BTreeMap<u8, u64>,
+    /// The number of [`LeaseRenewalBlock`] guards for this node. While the number is above zero,
+    /// the node gets no lease.
+    renewal_blocks: u32,
 }
 
 #[derive(Debug)]
 struct LivenessTable {
     /// When this leadership began. `term` counts the leaderships of this process.
-    since: Instant,
-    term: u64,
+    leadership_started_at: Instant,
+    leadership_number: u64,
     heartbeats: HashMap<NodeId, LastHeartbeat>,
-    leases: HashMap<NodeId, Lease>,
+    leases: HashMap<NodeId, NodeLease>,
     /// The leader of the first metadata shard has reported that a data node is filling up with
     /// dirty data.
     is_under_pressure: bool,
@@ -89,8 +89,8 @@ impl Default for Liveness {
         let (heartbeats, leases) = (HashMap::new(), HashMap::new());
         let (since, is_under_pressure, is_memory_short) = (Instant::now(), false, false);
         Self(Mutex::new(LivenessTable {
-            since,
-            term: 0,
+            leadership_started_at: since,
+            leadership_number: 0,
             heartbeats,
             leases,
             is_under_pressure,
@@ -100,52 +100,52 @@ impl Default for Liveness {
 }
 
 impl LivenessTable {
-    fn lease(&mut self, node: NodeId) -> &mut Lease {
-        let from = self.since;
-        let lease = || Lease {
-            from,
+    fn lease(&mut self, node: NodeId) -> &mut NodeLease {
+        let from = self.leadership_started_at;
+        let lease = || NodeLease {
+            renewed_at: from,
             sequence_at_expiry: None,
-            sequence_elsewhere: BTreeMap::new(),
-            barred: 0,
+            sequence_at_expiry_by_shard: BTreeMap::new(),
+            renewal_blocks: 0,
         };
         self.leases.entry(node).or_insert_with(lease)
     }
     fn renew(&mut self, node: NodeId) {
         let lease = self.lease(node);
-        (lease.from, lease.sequence_at_expiry) = (Instant::now(), None);
-        lease.sequence_elsewhere.clear();
+        (lease.renewed_at, lease.sequence_at_expiry) = (Instant::now(), None);
+        lease.sequence_at_expiry_by_shard.clear();
     }
-    fn silent_for(&self, node: NodeId) -> Duration {
-        self.leases.get(&node).map_or(self.since, |l| l.from).elapsed()
+    fn time_since_renewal(&self, node: NodeId) -> Duration {
+        self.leases.get(&node).map_or(self.leadership_started_at, |l| l.renewed_at).elapsed()
     }
 }
 
 /// A guard that keeps a data node from getting a new lease for as long as the guard exists.
 #[derive(Debug)]
-pub(crate) struct LeaseBar<'a> {
+pub(crate) struct LeaseRenewalBlock<'a> {
     liveness: &'a Liveness,
     node: NodeId,
-    term: u64,
+    leadership_number: u64,
 }
 
-impl LeaseBar<'_> {
+impl LeaseRenewalBlock<'_> {
     /// Whether this guard is still in force: the leadership in which it was made still lasts.
-    pub(crate) fn holds(&self) -> bool {
-        self.liveness.table().term == self.term
+    pub(crate) fn is_in_force(&self) -> bool {
+        self.liveness.table().leadership_number == self.leadership_number
     }
     /// Keeps the node from getting a lease for the rest of this leadership. Used when a command
     /// that takes the node's placement group away has an unknown outcome, and may still be applied.
-    pub(crate) fn keep(self) {
+    pub(crate) fn keep_for_this_leadership(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for LeaseBar<'_> {
+impl Drop for LeaseRenewalBlock<'_> {
     fn drop(&mut self) {
         let mut table = self.liveness.table();
-        if table.term == self.term {
+        if table.leadership_number == self.leadership_number {
             let lease = table.lease(self.node);
-            lease.barred = lease.barred.saturating_sub(1);
+            lease.renewal_blocks = lease.renewal_blocks.saturating_sub(1);
         }
     }
 }
@@ -158,8 +158,8 @@ impl Liveness {
     /// Forgets all heartbeats and leases of data nodes. Called when a new leadership begins.
     pub(crate) fn clear(&self) {
         let mut table = self.table();
-        table.since = Instant::now();
-        table.term += 1;
+        table.leadership_started_at = Instant::now();
+        table.leadership_number += 1;
         table.heartbeats.clear();
         table.leases.clear();
     }
@@ -168,7 +168,7 @@ impl Liveness {
     /// for the reply is read. Returns `false` if the node is barred from leases.
     pub(crate) fn begin_lease(&self, node: NodeId) -> bool {
         let mut table = self.table();
-        if table.lease(node).barred > 0 {
+        if table.lease(node).renewal_blocks > 0 {
             return false;
         }
         table.renew(node);
@@ -177,15 +177,16 @@ impl Liveness {
 
     /// How long this leader has led.
     pub(crate) fn leadership_age(&self) -> Duration {
-        self.table().since.elapsed()
+        self.table().leadership_started_at.elapsed()
     }
 
     /// Records that a data node's heartbeat has arrived. Called before the heartbeat is answered,
     /// so that a slow leader doesn't take the node for dead (R101).
-    pub(crate) fn arrived(&self, node: NodeId, boot: u128) {
-        if let Some(heartbeats) = self.table().heartbeats.get_mut(&node).filter(|h| h.boot == boot)
+    pub(crate) fn record_heartbeat_arrival(&self, node: NodeId, boot: u128) {
+        if let Some(heartbeats) =
+            self.table().heartbeats.get_mut(&node).filter(|h| h.boot_id == boot)
         {
-            heartbeats.arrived = Instant::now();
+            heartbeats.latest_arrival_at = Instant::now();
         }
     }
 
@@ -210,7 +211,7 @@ impl Liveness {
 
     /// Returns the cores that report no member still syncing in any of their placement groups, each
     /// with the cluster map version of that report.
-    pub(crate) fn fully_replicated(&self) -> BTreeMap<CoreRef, MapVersion> {
+    pub(crate) fn fully_replicated_cores(&self) -> BTreeMap<CoreRef, MapVersion> {
         let mut fully_replicated = BTreeMap::new();
         for (node, h) in &self.table().heartbeats {
             for (core, _) in h.stats.iter().enumerate().filter(|(_, s)| s.members_syncing == 0) {
@@ -223,45 +224,54 @@ impl Liveness {
 
     /// Records that a data node has registered. Forgets the heartbeat of the node's previous
     /// process, and renews the lease, for which the node will soon ask.
-    pub(crate) fn registered(&self, node: NodeId, boot: u128) {
+    pub(crate) fn record_registration(&self, node: NodeId, boot: u128) {
         let mut table = self.table();
-        if table.heartbeats.get(&node).is_some_and(|h| h.boot != boot) {
+        if table.heartbeats.get(&node).is_some_and(|h| h.boot_id != boot) {
             table.heartbeats.remove(&node);
         }
-        if table.lease(node).barred == 0 {
+        if table.lease(node).renewal_blocks == 0 {
             table.renew(node);
         }
     }
 
     /// Returns how long ago a data node's lease ended, and the sequence number that
-    /// [`Liveness::record_expiry`] has recorded, if any. Returns `None` if the node may still have
-    /// a lease. `wait` is the lease time plus the margin for clock drift.
-    pub(crate) fn cut_off(&self, node: NodeId, wait: Duration) -> Option<(Duration, Option<u64>)> {
+    /// [`Liveness::record_sequence_at_expiry`] has recorded, if any. Returns `None` if the node may
+    /// still have a lease. `wait` is the lease time plus the margin for clock drift.
+    pub(crate) fn time_since_lease_expiry(
+        &self,
+        node: NodeId,
+        wait: Duration,
+    ) -> Option<(Duration, Option<u64>)> {
         let table = self.table();
-        let since = table.silent_for(node).checked_sub(wait)?;
+        let since = table.time_since_renewal(node).checked_sub(wait)?;
         Some((since, table.leases.get(&node).and_then(|l| l.sequence_at_expiry)))
     }
 
     /// Records the state machine's sequence number, which the caller has read after the node's
     /// lease ended. Only the first call records its number, and all calls return that first number.
     /// Returns `None` if the node has a lease again.
-    pub(crate) fn record_expiry(&self, node: NodeId, wait: Duration, sequence: u64) -> Option<u64> {
+    pub(crate) fn record_sequence_at_expiry(
+        &self,
+        node: NodeId,
+        wait: Duration,
+        sequence: u64,
+    ) -> Option<u64> {
         let mut table = self.table();
-        if table.silent_for(node) < wait {
+        if table.time_since_renewal(node) < wait {
             return None;
         }
         Some(*table.lease(node).sequence_at_expiry.get_or_insert(sequence))
     }
 
     /// Returns the sequence number that another metadata shard had after the node's lease ended, if
-    /// [`Liveness::record_expiry_elsewhere`] has recorded it.
-    pub(crate) fn sequence_elsewhere(&self, node: NodeId, shard: u8) -> Option<u64> {
-        self.table().leases.get(&node)?.sequence_elsewhere.get(&shard).copied()
+    /// [`Liveness::record_shard_sequence_at_expiry`] has recorded it.
+    pub(crate) fn shard_sequence_at_expiry(&self, node: NodeId, shard: u8) -> Option<u64> {
+        self.table().leases.get(&node)?.sequence_at_expiry_by_shard.get(&shard).copied()
     }
 
-    /// Like [`Liveness::record_expiry`], but records the sequence number of another metadata
-    /// shard's state machine.
-    pub(crate) fn record_expiry_elsewhere(
+    /// Like [`Liveness::record_sequence_at_expiry`], but records the sequence number of another
+    /// metadata shard's state machine.
+    pub(crate) fn record_shard_sequence_at_expiry(
         &self,
         node: NodeId,
         wait: Duration,
@@ -269,10 +279,10 @@ impl Liveness {
         sequence: u64,
     ) -> Option<u64> {
         let mut table = self.table();
-        if table.silent_for(node) < wait {
+        if table.time_since_renewal(node) < wait {
             return None;
         }
-        Some(*table.lease(node).sequence_elsewhere.entry(shard).or_insert(sequence))
+        Some(*table.lease(node).sequence_at_expiry_by_shard.entry(shard).or_insert(sequence))
     }
 
     /// Records whether data nodes are filling up, as the first metadata shard reports it. Only that
@@ -289,18 +299,22 @@ impl Liveness {
 
     /// Returns a guard that keeps a data node from getting a new lease. Returns `None` if the node
     /// may still have a lease.
-    pub(crate) fn bar(&self, node: NodeId, wait: Duration) -> Option<LeaseBar<'_>> {
+    pub(crate) fn block_lease_renewal(
+        &self,
+        node: NodeId,
+        wait: Duration,
+    ) -> Option<LeaseRenewalBlock<'_>> {
         let mut table = self.table();
-        if table.silent_for(node) < wait {
+        if table.time_since_renewal(node) < wait {
             return None;
         }
-        table.lease(node).barred += 1;
-        Some(LeaseBar { liveness: self, node, term: table.term })
+        table.lease(node).renewal_blocks += 1;
+        Some(LeaseRenewalBlock { liveness: self, node, leadership_number: table.leadership_number })
     }
 
     /// Whether a node sent a heartbeat within `limit`.
     pub(crate) fn is_alive(&self, node: NodeId, limit: Duration) -> bool {
-        self.table().heartbeats.get(&node).is_some_and(|h| h.arrived.elapsed() <= limit)
+        self.table().heartbeats.get(&node).is_some_and(|h| h.latest_arrival_at.elapsed() <= limit)
     }
 
     /// Whether a data node has reported that it has no dirty data and no pins, while it knew the
@@ -316,7 +330,7 @@ impl Liveness {
     /// Returns each pair of a data node and a placement group in which the node reports dirty data,
     /// although it is no member of that group. Such data is left from before the group was given to
     /// other nodes.
-    pub(crate) fn stale_groups(&self, map: &ClusterMap) -> Vec<(NodeId, PgId)> {
+    pub(crate) fn pgs_with_stale_data(&self, map: &ClusterMap) -> Vec<(NodeId, PgId)> {
         let table = self.table();
         let current = table.heartbeats.iter().filter(|(_, h)| h.map_version >= map.version);
         let dirty = current.flat_map(|(node, h)| h.dirty_groups.iter().map(|pg| (*node, *pg)));
@@ -335,21 +349,24 @@ impl Liveness {
         if table.is_under_pressure {
             return true;
         }
-        let lately = table.heartbeats.values().filter(|h| h.at.elapsed() <= PRESSURE_AGE_MAX);
+        let lately = table
+            .heartbeats
+            .values()
+            .filter(|h| h.recorded_at.elapsed() <= PRESSURE_REPORT_AGE_MAX);
         let mut stats = lately.filter(|h| !h.is_in_memory).flat_map(|h| &h.stats);
-        stats.any(|c| c.pressure_permille >= PRESSURE_PERMILLE)
+        stats.any(|c| c.pressure_permille >= EARLY_FLUSH_PRESSURE_PERMILLE)
     }
 
     /// Returns the cores whose dirty data fills at least `permille` thousandths of their capacity.
     /// Only recent heartbeats that arrived after `since` count.
-    pub(crate) fn cores_above(
+    pub(crate) fn cores_with_pressure_at_least(
         &self,
         permille: u16,
         since: Option<Instant>,
     ) -> Vec<(CoreRef, CoreStats)> {
         let mut full = Vec::new();
         for (node, h) in &self.table().heartbeats {
-            if h.at.elapsed() <= PRESSURE_AGE_MAX && Some(h.at) > since {
+            if h.recorded_at.elapsed() <= PRESSURE_REPORT_AGE_MAX && Some(h.recorded_at) > since {
                 let cores = (0..).map(|i| CoreRef { node: *node, core: CoreId(i) });
                 full.extend(cores.zip(h.stats.iter().copied()));
             }
@@ -372,11 +389,11 @@ impl Liveness {
     pub(crate) fn status(&self, node: NodeId, name: String) -> NodeStatus {
         match self.table().heartbeats.get(&node) {
             Some(h) => {
-                let age = h.at.elapsed().as_millis() as u64;
+                let age = h.recorded_at.elapsed().as_millis() as u64;
                 NodeStatus {
                     node,
                     name,
-                    heartbeat_age_ms: Some(h.arrived.elapsed().as_millis() as u64),
+                    heartbeat_age_ms: Some(h.latest_arrival_at.elapsed().as_millis() as u64),
                     clock_ahead_ms: h.clock_ahead_ms,
                     acked_map: h.map_version.0,
                     cores: h.stats.clone(),
@@ -407,35 +424,50 @@ mod tests {
         let wait = Duration::from_millis(60);
         let l = Liveness::default();
         l.clear();
-        assert!(l.cut_off(NODE, wait).is_none() && l.bar(NODE, wait).is_none(), "a new leader");
+        assert!(
+            l.time_since_lease_expiry(NODE, wait).is_none()
+                && l.block_lease_renewal(NODE, wait).is_none(),
+            "a new leader"
+        );
         std::thread::sleep(wait);
-        assert!(l.cut_off(NODE, wait).is_some());
+        assert!(l.time_since_lease_expiry(NODE, wait).is_some());
         assert!(l.begin_lease(NODE));
-        assert!(l.cut_off(NODE, wait).is_none() && l.bar(NODE, wait).is_none(), "a lease");
+        assert!(
+            l.time_since_lease_expiry(NODE, wait).is_none()
+                && l.block_lease_renewal(NODE, wait).is_none(),
+            "a lease"
+        );
         std::thread::sleep(wait);
-        assert!(l.cut_off(NODE, wait).is_some());
+        assert!(l.time_since_lease_expiry(NODE, wait).is_some());
         l.clear();
-        assert!(l.cut_off(NODE, wait).is_none(), "the next leader knows nothing");
+        assert!(l.time_since_lease_expiry(NODE, wait).is_none(), "the next leader knows nothing");
     }
 
     #[test]
     fn no_lease_is_given_while_a_replacement_is_under_way() {
         let l = Liveness::default();
         let wait = Duration::ZERO;
-        assert_eq!(l.record_expiry(NODE, wait, 7), Some(7));
-        assert_eq!(l.record_expiry(NODE, wait, 9), Some(7), "the first one stays");
-        let (a, b) = (l.bar(NODE, wait).expect("cut off"), l.bar(NODE, wait).expect("twice"));
+        assert_eq!(l.record_sequence_at_expiry(NODE, wait, 7), Some(7));
+        assert_eq!(l.record_sequence_at_expiry(NODE, wait, 9), Some(7), "the first one stays");
+        let (a, b) = (
+            l.block_lease_renewal(NODE, wait).expect("cut off"),
+            l.block_lease_renewal(NODE, wait).expect("twice"),
+        );
         drop(a);
-        l.registered(NODE, 1);
-        assert!(!l.begin_lease(NODE) && b.holds());
+        l.record_registration(NODE, 1);
+        assert!(!l.begin_lease(NODE) && b.is_in_force());
         drop(b);
         assert!(l.begin_lease(NODE));
-        assert_eq!(l.cut_off(NODE, wait).and_then(|c| c.1), None, "what was read then is old");
-        l.bar(NODE, wait).expect("cut off").keep();
+        assert_eq!(
+            l.time_since_lease_expiry(NODE, wait).and_then(|c| c.1),
+            None,
+            "what was read then is old"
+        );
+        l.block_lease_renewal(NODE, wait).expect("cut off").keep_for_this_leadership();
         assert!(!l.begin_lease(NODE), "its outcome is not known");
-        let late = l.bar(NODE, wait).expect("cut off");
+        let late = l.block_lease_renewal(NODE, wait).expect("cut off");
         l.clear();
-        assert!(l.begin_lease(NODE) && !late.holds(), "the next leader's map says");
+        assert!(l.begin_lease(NODE) && !late.is_in_force(), "the next leader's map says");
         drop(late);
         assert!(l.begin_lease(NODE));
     }

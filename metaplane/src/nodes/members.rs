@@ -10,7 +10,7 @@
 //! flushed.
 //!
 //! A group with one copy moves in the same steps; if it is clean, its copy is empty. Only where no
-//! copy can be made is the primary replaced: see [`Step::Replace`].
+//! copy can be made is the primary replaced: see [`MembershipStep::Replace`].
 
 use ebb_dataplane_protocol::replica::{MembershipRequest, MembershipRequests};
 use ebb_dataplane_protocol::{
@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of new placement group members that receive their copy at the same time, in the
 /// whole cluster.
-pub(crate) const COPIES_MAX: usize = 16;
+pub(crate) const SYNCING_MEMBERS_MAX: usize = 16;
 /// Maximum number of placement groups that may be frozen (refuse writes) at once, for a planned
 /// change of their primary.
-pub(crate) const FROZEN_MAX: usize = 16;
+pub(crate) const FROZEN_PGS_MAX: usize = 16;
 
 /// The members that each placement group should have, the primary first.
-pub(crate) type Targets = BTreeMap<PgId, Vec<CoreRef>>;
+pub(crate) type TargetMembers = BTreeMap<PgId, Vec<CoreRef>>;
 
 /// The state of the cluster from which changes to the placement groups' members are planned.
 #[derive(Debug)]
@@ -35,28 +35,28 @@ pub(crate) struct PlanInput<'a> {
     pub(crate) map: &'a ClusterMap,
     /// The default number of members of a placement group, used if the group's pool doesn't set a
     /// number.
-    pub(crate) replicas: u8,
+    pub(crate) default_replicas: u8,
     /// The data nodes that have sent a heartbeat within the last lease time.
-    pub(crate) alive: &'a BTreeSet<NodeId>,
+    pub(crate) alive_nodes: &'a BTreeSet<NodeId>,
     /// Nodes whose leases have ended (R23).
-    pub(crate) cut_off: &'a BTreeSet<NodeId>,
+    pub(crate) lease_expired_nodes: &'a BTreeSet<NodeId>,
     /// The membership changes that primaries have requested.
     pub(crate) membership_requests: &'a [(NodeId, MembershipRequests)],
     /// The placement groups that must wait for a node whose lease has ended, because that node may
     /// have the only copy of some data (R24).
-    pub(crate) waiting: &'a BTreeSet<PgId>,
+    pub(crate) pgs_waiting_for_node: &'a BTreeSet<PgId>,
     /// The members that an operator has asked for, by placement group. They override the computed
     /// placement.
-    pub(crate) manual_targets: &'a Targets,
+    pub(crate) manual_targets: &'a TargetMembers,
     /// The placement groups whose last step is still running, or has just failed. For these groups
     /// only steps that handle a node's failure are planned.
-    pub(crate) busy: &'a BTreeSet<PgId>,
+    pub(crate) busy_pgs: &'a BTreeSet<PgId>,
     /// The primaries whose placement groups have complete copies at all members, each with the
     /// cluster map version of that report. Only these primaries hand a replicated group over: at
     /// others, writers would be blocked until the copying ends.
-    pub(crate) fully_replicated: &'a BTreeMap<CoreRef, MapVersion>,
+    pub(crate) fully_replicated_primaries: &'a BTreeMap<CoreRef, MapVersion>,
     /// The number of placement groups with a step that is still running.
-    pub(crate) running: usize,
+    pub(crate) running_step_count: usize,
     /// Whether the desired number of data nodes is above zero. If it isn't, placement groups leave
     /// their nodes and get no new members.
     pub(crate) wants_nodes: bool,
@@ -67,7 +67,7 @@ pub(crate) struct PlanInput<'a> {
 
 /// The next change to the members of a placement group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum MembershipStep {
     /// The primary's lease has ended, so this backup becomes the primary.
     TakeOver(CoreRef),
     /// A planned change: the primary stops accepting writes, this backup becomes the primary, and
@@ -93,9 +93,9 @@ pub(crate) enum Step {
 
 /// Returns the next step for each placement group that needs one. Steps for node failures have
 /// priority. New members go first to the groups with the fewest copies.
-pub(crate) fn plan(known: &PlanInput<'_>, targets: &Targets) -> Vec<(PgId, Step)> {
+pub(crate) fn plan(known: &PlanInput<'_>, targets: &TargetMembers) -> Vec<(PgId, MembershipStep)> {
     let (mut steps, mut missing) = (Vec::new(), Vec::new());
-    let mut running = known.running;
+    let mut running = known.running_step_count;
     for (pg, entry) in known.map.groups() {
         let failure =
             entry.primary().and_then(|primary| known.step_for_failure(pg, entry, primary));
@@ -103,56 +103,63 @@ pub(crate) fn plan(known: &PlanInput<'_>, targets: &Targets) -> Vec<(PgId, Step)
             steps.push((pg, step));
             continue;
         }
-        if known.busy.contains(&pg) && !known.is_lost(entry) {
+        if known.busy_pgs.contains(&pg) && !known.has_no_live_member(entry) {
             continue;
         }
         match targets.get(&pg).and_then(|want| known.step_towards_target(pg, entry, want)) {
             // A placement group without a live member has nothing to freeze, so the limit
-            // `FROZEN_MAX` doesn't apply.
-            Some(step) if known.is_lost(entry) => steps.push((pg, step)),
-            Some(step @ (Step::HandOver(_) | Step::Replace(_))) if running < FROZEN_MAX => {
+            // `FROZEN_PGS_MAX` doesn't apply.
+            Some(step) if known.has_no_live_member(entry) => steps.push((pg, step)),
+            Some(step @ (MembershipStep::HandOver(_) | MembershipStep::Replace(_)))
+                if running < FROZEN_PGS_MAX =>
+            {
                 running += 1;
                 steps.push((pg, step));
             }
-            _ if entry.moving && !known.busy.contains(&pg) => steps.push((pg, Step::Stay)),
-            Some(Step::Add(who)) => missing.push((entry.members.len(), pg, who)),
-            Some(Step::HandOver(_) | Step::Replace(_)) | None => {}
+            _ if entry.moving && !known.busy_pgs.contains(&pg) => {
+                steps.push((pg, MembershipStep::Stay))
+            }
+            Some(MembershipStep::Add(who)) => missing.push((entry.members.len(), pg, who)),
+            Some(MembershipStep::HandOver(_) | MembershipStep::Replace(_)) | None => {}
             Some(step) => steps.push((pg, step)),
         }
     }
     missing.sort_unstable();
     let copies: usize = known.map.pgs.iter().map(|e| e.syncing.len()).sum();
-    let copies_free = COPIES_MAX.saturating_sub(copies);
-    steps.extend(missing.into_iter().take(copies_free).map(|(_, pg, who)| (pg, Step::Add(who))));
+    let copies_free = SYNCING_MEMBERS_MAX.saturating_sub(copies);
+    steps.extend(
+        missing.into_iter().take(copies_free).map(|(_, pg, who)| (pg, MembershipStep::Add(who))),
+    );
     steps
 }
 
 impl PlanInput<'_> {
     fn replicas(&self, pg: PgId) -> u8 {
-        self.map.replicas(pg, self.replicas)
+        self.map.replicas(pg, self.default_replicas)
     }
 
-    fn in_contact(&self, node: NodeId) -> bool {
-        self.alive.contains(&node) && !self.cut_off.contains(&node)
+    fn is_in_contact(&self, node: NodeId) -> bool {
+        self.alive_nodes.contains(&node) && !self.lease_expired_nodes.contains(&node)
     }
 
     /// Whether the placement group has no live member: it has no members, or all their leases have
     /// ended.
-    fn is_lost(&self, entry: &PgEntry) -> bool {
-        entry.members.iter().all(|m| self.cut_off.contains(&m.node))
+    fn has_no_live_member(&self, entry: &PgEntry) -> bool {
+        entry.members.iter().all(|m| self.lease_expired_nodes.contains(&m.node))
     }
 
     /// Returns the target members of each placement group whose present members differ from them.
-    pub(crate) fn targets(&self) -> Targets {
-        let is_eligible =
-            |n: &&NodeInfo| n.state == NodeState::Active && !self.cut_off.contains(&n.id);
+    pub(crate) fn targets(&self) -> TargetMembers {
+        let is_eligible = |n: &&NodeInfo| {
+            n.state == NodeState::Active && !self.lease_expired_nodes.contains(&n.id)
+        };
         let eligible = Vec::from_iter(self.map.nodes.iter().filter(is_eligible));
         let spread = spread(self.map, &eligible);
         let target = |pg: PgId, entry: &PgEntry| {
             if let Some(manual_targets) = self.manual_targets.get(&pg) {
                 return Some(manual_targets.clone());
             }
-            if self.is_shutting_down || self.waiting.contains(&pg) {
+            if self.is_shutting_down || self.pgs_waiting_for_node.contains(&pg) {
                 return None;
             }
             let want = match self.replicas(pg) {
@@ -163,7 +170,8 @@ impl PlanInput<'_> {
             // node is being drained. A node that is merely silent keeps its groups, because its
             // process will be restarted.
             let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
-            let leaves = leaves.is_some_and(|n| n.state.drains()) && !self.is_lost(entry);
+            let leaves =
+                leaves.is_some_and(|n| n.state.drains()) && !self.has_no_live_member(entry);
             if want.is_empty() { leaves } else { self.wants_nodes }.then_some(want)
         };
         let differs = |(pg, entry): (PgId, &PgEntry)| {
@@ -177,19 +185,26 @@ impl PlanInput<'_> {
 
     /// Returns the step that handles a failed member of the placement group, or a membership change
     /// that the group's primary has requested.
-    fn step_for_failure(&self, pg: PgId, entry: &PgEntry, primary: CoreRef) -> Option<Step> {
-        if self.cut_off.contains(&primary.node) {
+    fn step_for_failure(
+        &self,
+        pg: PgId,
+        entry: &PgEntry,
+        primary: CoreRef,
+    ) -> Option<MembershipStep> {
+        if self.lease_expired_nodes.contains(&primary.node) {
             // The first in-sync backup that is in contact becomes the primary (R44). Without such a
             // backup, the placement group waits for its nodes or is given to other nodes.
-            let next_primary = entry.members[1..].iter().find(|m| self.in_contact(m.node))?;
-            return Some(Step::TakeOver(*next_primary));
+            let next_primary = entry.members[1..].iter().find(|m| self.is_in_contact(m.node))?;
+            return Some(MembershipStep::TakeOver(*next_primary));
         }
-        if !self.in_contact(primary.node) {
+        if !self.is_in_contact(primary.node) {
             return None;
         }
-        let gone = |m: &CoreRef| self.map.address(*m).is_none() || self.cut_off.contains(&m.node);
+        let gone = |m: &CoreRef| {
+            self.map.address(*m).is_none() || self.lease_expired_nodes.contains(&m.node)
+        };
         if let Some(lost) = entry.members[1..].iter().chain(&entry.syncing).find(|m| gone(m)) {
-            return Some(Step::Lost(*lost));
+            return Some(MembershipStep::Lost(*lost));
         }
         let (_, membership_requests) =
             self.membership_requests.iter().find(|(node, _)| *node == primary.node)?;
@@ -197,21 +212,27 @@ impl PlanInput<'_> {
             |w: &&MembershipRequest| w.pg == pg && w.epoch == entry.epoch && w.member != primary;
         let holds = |w: &&MembershipRequest| entry.holders().any(|m| m == w.member);
         if let Some(w) = membership_requests.unreachable.iter().find(|w| about(w) && holds(w)) {
-            return Some(Step::Lost(w.member));
+            return Some(MembershipStep::Lost(w.member));
         }
         let synced = |w: &&MembershipRequest| about(w) && entry.syncing.contains(&w.member);
-        membership_requests.in_sync.iter().find(synced).map(|w| Step::InSync(w.member))
+        membership_requests.in_sync.iter().find(synced).map(|w| MembershipStep::InSync(w.member))
     }
 
     /// Returns the next step that brings a placement group closer to the members `want`, if a step
     /// is possible now.
-    fn step_towards_target(&self, pg: PgId, entry: &PgEntry, want: &[CoreRef]) -> Option<Step> {
-        let Some(&first) = want.first() else { return Some(Step::Replace(None)) };
-        let replace = self.in_contact(first.node).then_some(Step::Replace(Some(first)));
-        let Some(primary) = entry.primary().filter(|_| !self.is_lost(entry)) else {
+    fn step_towards_target(
+        &self,
+        pg: PgId,
+        entry: &PgEntry,
+        want: &[CoreRef],
+    ) -> Option<MembershipStep> {
+        let Some(&first) = want.first() else { return Some(MembershipStep::Replace(None)) };
+        let replace =
+            self.is_in_contact(first.node).then_some(MembershipStep::Replace(Some(first)));
+        let Some(primary) = entry.primary().filter(|_| !self.has_no_live_member(entry)) else {
             return replace;
         };
-        if !self.in_contact(primary.node) {
+        if !self.is_in_contact(primary.node) {
             return None;
         }
         if want.len() == 1
@@ -222,7 +243,7 @@ impl PlanInput<'_> {
             return replace;
         }
         if let Some(late) = entry.syncing.iter().find(|m| !want.contains(m)) {
-            return Some(Step::Surplus(*late));
+            return Some(MembershipStep::Surplus(*late));
         }
         if !entry.syncing.is_empty() {
             return None;
@@ -231,24 +252,26 @@ impl PlanInput<'_> {
             // A placement group has at most one member on each node. So a backup on another core of
             // the new member's node must leave first.
             if let Some(other) = entry.members[1..].iter().find(|m| m.node == new.node) {
-                return Some(Step::Surplus(*other));
+                return Some(MembershipStep::Surplus(*other));
             }
-            let free = new.node != primary.node && self.in_contact(new.node);
-            return free.then_some(Step::Add(*new));
+            let free = new.node != primary.node && self.is_in_contact(new.node);
+            return free.then_some(MembershipStep::Add(*new));
         }
         if first != primary {
             // A hand-over normally waits until all of the primary's placement groups are fully
             // copied. A group that is to have one copy needn't wait, because its backup has only
             // just received the copy.
-            let fully_replicated =
-                self.fully_replicated.get(&primary).is_some_and(|v| *v >= entry.since_map_version)
-                    || self.replicas(pg) <= 1;
-            return (fully_replicated && self.in_contact(first.node))
-                .then_some(Step::HandOver(first));
+            let fully_replicated = self
+                .fully_replicated_primaries
+                .get(&primary)
+                .is_some_and(|v| *v >= entry.since_map_version)
+                || self.replicas(pg) <= 1;
+            return (fully_replicated && self.is_in_contact(first.node))
+                .then_some(MembershipStep::HandOver(first));
         }
         let surplus = entry.members[1..].iter().rev().find(|m| !want.contains(m));
         let needed = usize::from(entry.min_in_sync.max(1));
-        surplus.filter(|_| entry.members.len() > needed).map(|m| Step::Surplus(*m))
+        surplus.filter(|_| entry.members.len() > needed).map(|m| MembershipStep::Surplus(*m))
     }
 }
 

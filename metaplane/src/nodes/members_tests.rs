@@ -61,18 +61,18 @@ impl ModelCluster {
         self.cut_off.insert(NodeId(n));
     }
 
-    fn plan(&self) -> Vec<(PgId, Step)> {
+    fn plan(&self) -> Vec<(PgId, MembershipStep)> {
         let known = PlanInput {
             map: &self.map,
-            replicas: self.replicas,
-            alive: &self.alive,
-            cut_off: &self.cut_off,
+            default_replicas: self.replicas,
+            alive_nodes: &self.alive,
+            lease_expired_nodes: &self.cut_off,
             membership_requests: &self.membership_requests,
-            busy: &self.busy,
-            fully_replicated: &self.fully_replicated,
-            waiting: &self.waiting,
-            manual_targets: &Targets::new(),
-            running: 0,
+            busy_pgs: &self.busy,
+            fully_replicated_primaries: &self.fully_replicated,
+            pgs_waiting_for_node: &self.waiting,
+            manual_targets: &TargetMembers::new(),
+            running_step_count: 0,
             wants_nodes: true,
             is_shutting_down: false,
         };
@@ -86,33 +86,33 @@ impl ModelCluster {
             let e = &mut self.map.pgs[usize::from(pg.0)];
             e.epoch = PgEpoch(e.epoch.0 + 1);
             match *step {
-                Step::TakeOver(to) => {
+                MembershipStep::TakeOver(to) => {
                     assert!(e.members[1..].contains(&to), "R44");
                     e.members.remove(0);
                     e.members.retain(|m| *m != to);
                     e.members.insert(0, to);
                 }
-                Step::HandOver(to) => {
+                MembershipStep::HandOver(to) => {
                     assert!(e.members[1..].contains(&to), "R44");
                     e.members.retain(|m| *m != to);
                     e.members.insert(0, to);
                 }
-                Step::Add(who) => {
+                MembershipStep::Add(who) => {
                     assert!(e.holders().all(|m| m.node != who.node), "one copy on a node");
                     e.syncing.push(who);
                 }
-                Step::InSync(who) => {
+                MembershipStep::InSync(who) => {
                     e.syncing.retain(|m| *m != who);
                     e.members.push(who);
                 }
-                Step::Replace(to) => {
+                MembershipStep::Replace(to) => {
                     let can_copy = |p: CoreRef| self.alive.contains(&p.node) && to.is_some();
                     assert!(!e.primary().is_some_and(can_copy), "it needs S3, and a copy doesn't");
                     assert!(!self.waiting.contains(pg), "R24");
                     (e.members, e.syncing) = (Vec::from_iter(to), Vec::new());
                 }
-                Step::Stay => e.moving = false,
-                Step::Lost(who) | Step::Surplus(who) => {
+                MembershipStep::Stay => e.moving = false,
+                MembershipStep::Lost(who) | MembershipStep::Surplus(who) => {
                     assert_ne!(e.primary(), Some(who), "R43");
                     e.members.retain(|m| *m != who);
                     e.syncing.retain(|m| *m != who);
@@ -170,7 +170,7 @@ fn groups_get_their_members_a_few_at_a_time_and_their_best_primary() {
     let mut cluster = ModelCluster::new(3, 2);
     cluster.settle();
     assert!(cluster.fully_replicated());
-    assert_eq!((cluster.copies_seen, cluster.least), (COPIES_MAX, 1));
+    assert_eq!((cluster.copies_seen, cluster.least), (SYNCING_MEMBERS_MAX, 1));
     let of = |n: u32| cluster.map.pgs.iter().filter(|e| e.primary() == Some(on(n))).count();
     assert!((1..=3).all(|n| of(n) >= 10), "primaries are spread: {:?}", [of(1), of(2), of(3)]);
     // A fourth node gets its share. Each group keeps at least two copies meanwhile.
@@ -210,7 +210,12 @@ fn a_takeover_needs_an_expired_lease_and_a_member_in_contact() {
     cluster.alive.remove(&NodeId(2));
     let before = cluster.map.clone();
     // Node 2 is silent, but not cut off.
-    assert!(cluster.plan().iter().all(|(_, s)| !matches!(s, Step::TakeOver(_) | Step::Lost(_))));
+    assert!(
+        cluster
+            .plan()
+            .iter()
+            .all(|(_, s)| !matches!(s, MembershipStep::TakeOver(_) | MembershipStep::Lost(_)))
+    );
     // Groups whose primary and backup are both lost wait, and keep their members.
     cluster.lose(2);
     cluster.lose(3);
@@ -236,7 +241,10 @@ fn no_member_is_dropped_while_the_primary_is_silent() {
     cluster.alive.remove(&NodeId(1));
     cluster.lose(2);
     let steps = cluster.plan();
-    assert!(steps.iter().any(|(_, s)| *s == Step::Lost(on(2))), "its primary is in contact");
+    assert!(
+        steps.iter().any(|(_, s)| *s == MembershipStep::Lost(on(2))),
+        "its primary is in contact"
+    );
     for (pg, step) in steps {
         let primary = cluster.map.pgs[usize::from(pg.0)].primary();
         assert_ne!(primary, Some(on(1)), "{pg} {step:?}");
@@ -255,7 +263,7 @@ fn a_syncing_member_never_takes_over_and_goes_when_it_is_lost() {
     cluster.cut_off.clear();
     cluster.alive.insert(NodeId(1));
     cluster.lose(2);
-    assert!(cluster.plan().contains(&(PgId(pg as u16), Step::Lost(on(2)))));
+    assert!(cluster.plan().contains(&(PgId(pg as u16), MembershipStep::Lost(on(2)))));
 }
 
 #[test]
@@ -280,7 +288,7 @@ fn only_the_primarys_requests_of_this_epoch_count() {
         assert!(cluster.plan().is_empty(), "{node} {:?}", cluster.membership_requests);
     }
     cluster.membership_requests = vec![(primary.node, request(e.epoch, member))];
-    assert_eq!(cluster.plan(), [(PgId(5), Step::Lost(member))]);
+    assert_eq!(cluster.plan(), [(PgId(5), MembershipStep::Lost(member))]);
 }
 
 #[test]
@@ -311,7 +319,7 @@ fn groups_with_one_copy_move_by_copies_unless_there_is_no_node() {
 fn a_frozen_group_without_a_step_takes_writes_again() {
     let mut cluster = ModelCluster::new(1, 1);
     cluster.map.pgs[3].moving = true;
-    assert_eq!(cluster.plan(), [(PgId(3), Step::Stay)]);
+    assert_eq!(cluster.plan(), [(PgId(3), MembershipStep::Stay)]);
     cluster.busy.insert(PgId(3));
     assert_eq!(cluster.plan(), []);
 }

@@ -27,7 +27,7 @@ pub(crate) mod tally;
 pub(crate) mod windows;
 
 use crate::base::{Base, again};
-use cores::Cores;
+use cores::CoreConnections;
 use ebb_dataplane_protocol::control::{Control, ControlReply, PgHolding};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId};
 use ebb_metaplane_protocol::FsResult;
@@ -38,19 +38,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The timeout of a control call from the leader to a data node's core.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The leader's access to the data nodes: their liveness and counters, and the connections to their
 /// cores.
 pub(crate) struct Nodes {
     base: Arc<Base>,
-    pub(crate) cores: Cores,
+    pub(crate) cores: CoreConnections,
     pub(crate) liveness: Liveness,
-    pub(crate) tally: tally::Tally,
+    pub(crate) cluster_counters: tally::ClusterCounters,
     /// Set when a client or a flush needs a placement group that has no data node. The controller
     /// then starts nodes.
-    pub(crate) wake_wanted: AtomicBool,
-    pub(crate) group_moves: move_queue::MoveQueue,
+    pub(crate) is_node_start_requested: AtomicBool,
+    pub(crate) group_moves: move_queue::PgMoveTracker,
 }
 
 impl std::ops::Deref for Nodes {
@@ -64,39 +64,49 @@ impl std::ops::Deref for Nodes {
 impl Nodes {
     pub(crate) fn new(base: Arc<Base>, identity: Identity) -> Self {
         let (liveness, tally, wake_wanted, group_moves) = Default::default();
-        let cores = Cores::new(identity);
-        Self { base, cores, liveness, tally, wake_wanted, group_moves }
+        let cores = CoreConnections::new(identity);
+        Self {
+            base,
+            cores,
+            liveness,
+            cluster_counters: tally,
+            is_node_start_requested: wake_wanted,
+            group_moves,
+        }
     }
 
     /// Whether data nodes must be started because a client needs one. The request is cleared once
     /// every placement group has a member.
-    pub(crate) fn is_wake_wanted(&self, map: &ClusterMap) -> bool {
+    pub(crate) fn should_start_nodes(&self, map: &ClusterMap) -> bool {
         let unheld = map.groups().any(|(_, g)| g.members.is_empty());
-        self.wake_wanted.fetch_and(unheld, Ordering::AcqRel) && unheld
+        self.is_node_start_requested.fetch_and(unheld, Ordering::AcqRel) && unheld
     }
 
     /// Sends a control request to a core, and waits until the core has carried it out. Any failure
     /// becomes `FsError::Again`.
-    pub(crate) async fn order(
+    pub(crate) async fn send_control(
         &self,
         map: &ClusterMap,
         core: CoreRef,
         request: &Control,
     ) -> FsResult<()> {
-        self.cores.order(map, core, request, TIMEOUT).await.map_err(|e| again(&e.to_string()))
+        self.cores
+            .call_expecting_done(map, core, request, CORE_CALL_TIMEOUT)
+            .await
+            .map_err(|e| again(&e.to_string()))
     }
 
     /// Asks a core for the dirty data and the pins that it holds for a placement group.
-    pub(crate) async fn holding(
+    pub(crate) async fn query_pg_holding(
         &self,
         map: &ClusterMap,
         core: CoreRef,
         pg: PgId,
     ) -> FsResult<PgHolding> {
-        let reply = self.cores.call(map, core, &Control::PgStatus(pg), TIMEOUT).await;
+        let reply = self.cores.call(map, core, &Control::PgStatus(pg), CORE_CALL_TIMEOUT).await;
         match reply.map_err(|e| again(&e.to_string()))? {
             ControlReply::Pg(holding) => Ok(holding),
-            other => Err(again(&cores::unexpected(core, &other).to_string())),
+            other => Err(again(&cores::unexpected_reply(core, &other).to_string())),
         }
     }
 }

@@ -1,32 +1,32 @@
 //! Tracks the membership changes of placement groups that are in progress. This state is only in
 //! the leader's memory, not in the cluster map, so a new leader begins without it.
 
-use super::members::Targets;
+use super::members::TargetMembers;
 use ebb_dataplane_protocol::{CoreRef, PgId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 #[derive(Debug, Default)]
-pub(crate) struct MoveState {
+pub(crate) struct PgMoveState {
     /// The members that an operator has asked for, by placement group. An entry stays until the
     /// group has those members, or can't get them.
-    pub(crate) manual_targets: Targets,
+    pub(crate) manual_targets: TargetMembers,
     /// The target members of the placement groups, as of the last planning round.
-    pub(crate) targets: Targets,
+    pub(crate) targets: TargetMembers,
     /// The placement groups whose membership change is running in the background.
-    pub(crate) running: BTreeSet<PgId>,
+    pub(crate) running_pgs: BTreeSet<PgId>,
     /// The placement groups whose last membership change has failed, with the time of their next
     /// attempt.
-    pub(crate) paused: BTreeMap<PgId, Instant>,
+    pub(crate) retry_at_by_pg: BTreeMap<PgId, Instant>,
     /// The former members that must still be told to drop a placement group's data, and how to drop
     /// it.
-    pub(crate) releases: Vec<(PgId, CoreRef, Leave)>,
+    pub(crate) pending_releases: Vec<(PgId, CoreRef, ReleaseMode)>,
 }
 
 /// How a former member of a placement group drops the group's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Leave {
+pub(crate) enum ReleaseMode {
     /// The former member has only clean data of the placement group, so nothing is discarded that
     /// S3 lacks.
     Release,
@@ -36,10 +36,10 @@ pub(crate) enum Leave {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct MoveQueue(Mutex<MoveState>);
+pub(crate) struct PgMoveTracker(Mutex<PgMoveState>);
 
-impl MoveQueue {
-    pub(crate) fn state(&self) -> MutexGuard<'_, MoveState> {
+impl PgMoveTracker {
+    pub(crate) fn state(&self) -> MutexGuard<'_, PgMoveState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -9,8 +9,8 @@
 use super::Nodes;
 use super::cores;
 use super::seal;
-use super::seal::ToSeal;
-use crate::base::{Stop, fs_error};
+use super::seal::FileToSeal;
+use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::{BATCH_MAX, Control, FlushDone};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InlineData, InodeId, MapVersion, SignedGrant};
 use ebb_metaplane_protocol::flush::{Notice, SealedInode};
@@ -22,35 +22,35 @@ use std::time::Duration;
 
 /// Number of notices (queued instructions to primaries) that are read from the state machine and
 /// delivered at once.
-const PAGE: usize = 1_000;
+const NOTICES_PER_PAGE: usize = 1_000;
 /// Maximum number of pages of notices in one delivery round. The next round starts again at the
 /// oldest undelivered notice.
-const PAGES_MAX: usize = 64;
+const NOTICE_PAGES_PER_ROUND_MAX: usize = 64;
 /// The timeout of a call that delivers notices (queued instructions) to a core.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const NOTICE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One message to a core, with the ids of the notices (queued instructions) that it carries.
-struct Message {
-    ids: Vec<u64>,
-    payload: Payload,
+struct CoreMessage {
+    notice_ids: Vec<u64>,
+    payload: NoticePayload,
 }
 
 /// Maximum number of file layouts in one message to a core. A layout with inline data counts once
 /// for each 2 KiB.
-const LAYOUTS_MAX: usize = 48;
+const LAYOUTS_PER_MESSAGE_MAX: usize = 48;
 const _: () = assert!(
-    (LAYOUTS_MAX + 1) * 2048 + InlineData::BYTES_MAX
+    (LAYOUTS_PER_MESSAGE_MAX + 1) * 2048 + InlineData::BYTES_MAX
         < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize
 );
 
-enum Payload {
+enum NoticePayload {
     Done(Vec<FlushDone>),
     Aborted(Vec<(InodeId, ebb_dataplane_protocol::Generation)>),
     Layouts(Vec<SignedGrant>),
     Drop(Vec<InodeId>),
 }
 
-impl Payload {
+impl NoticePayload {
     fn len(&self) -> usize {
         match self {
             Self::Done(v) => v.len(),
@@ -73,14 +73,14 @@ impl Payload {
     /// KiB (a key, an etag, eight pending truncates), and a core accepts messages of 256 KiB.
     fn items_max(&self) -> usize {
         match self {
-            Self::Layouts(_) => LAYOUTS_MAX,
+            Self::Layouts(_) => LAYOUTS_PER_MESSAGE_MAX,
             _ => BATCH_MAX / 4,
         }
     }
 
     /// Adds items to the last message if that has the same kind and isn't full. Otherwise begins a
     /// new message.
-    fn append(messages: &mut Vec<Message>, id: u64, payload: Self) {
+    fn append(messages: &mut Vec<CoreMessage>, id: u64, payload: Self) {
         if let Some(last) = messages.last_mut().filter(|m| m.payload.len() < m.payload.items_max())
         {
             match (&mut last.payload, payload) {
@@ -88,16 +88,18 @@ impl Payload {
                 (Self::Aborted(a), Self::Aborted(b)) => a.extend(b),
                 (Self::Layouts(a), Self::Layouts(b)) => a.extend(b),
                 (Self::Drop(a), Self::Drop(b)) => a.extend(b),
-                (_, payload) => return messages.push(Message { ids: vec![id], payload }),
+                (_, payload) => {
+                    return messages.push(CoreMessage { notice_ids: vec![id], payload });
+                }
             }
-            last.ids.push(id);
+            last.notice_ids.push(id);
         } else {
-            messages.push(Message { ids: vec![id], payload });
+            messages.push(CoreMessage { notice_ids: vec![id], payload });
         }
     }
 }
 
-fn inode_and_limit(notice: &Notice) -> (InodeId, u64) {
+fn inode_and_alloc_limit(notice: &Notice) -> (InodeId, u64) {
     match notice {
         Notice::FlushDone { inode, alloc_limit, .. }
         | Notice::FlushAborted { inode, alloc_limit, .. }
@@ -110,10 +112,10 @@ fn inode_and_limit(notice: &Notice) -> (InodeId, u64) {
 impl Nodes {
     /// The leader's loop that delivers notices to primaries: the state machine's queued
     /// instructions about flushed, truncated and deleted files.
-    pub(crate) async fn run_notices(&self, stop: Stop) {
+    pub(crate) async fn run_notice_delivery(&self, stop: StopSignal) {
         let tick = self.config.timings.tick();
         loop {
-            match self.deliver_round(&stop).await {
+            match self.deliver_pending_notices(&stop).await {
                 // Some primaries didn't acknowledge. The loop sleeps for a whole tick and ignores
                 // wake-ups, so that it doesn't spin on an unreachable core.
                 Ok(true) => {
@@ -122,7 +124,7 @@ impl Nodes {
                     }
                 }
                 Ok(false) => {
-                    if stop.wait(&self.wakes.notices, tick).await {
+                    if stop.wait(&self.wakes.notices_pending, tick).await {
                         return;
                     }
                 }
@@ -138,27 +140,28 @@ impl Nodes {
 
     /// Delivers the pending notices (queued instructions) to their primaries. Returns `true` if
     /// some couldn't be delivered.
-    async fn deliver_round(&self, stop: &Stop) -> FsResult<bool> {
+    async fn deliver_pending_notices(&self, stop: &StopSignal) -> FsResult<bool> {
         let mut after = 0;
         let mut stuck = false;
         let mut silent = HashSet::new();
-        for _ in 0..PAGES_MAX {
+        for _ in 0..NOTICE_PAGES_PER_ROUND_MAX {
             if stop.is_set() {
                 return Ok(false);
             }
-            let page = self.voter.peek(|_, r| r.notices(after, PAGE)).map_err(fs_error)??;
+            let page =
+                self.voter.peek(|_, r| r.notices(after, NOTICES_PER_PAGE)).map_err(fs_error)??;
             let Some((last, _)) = page.last() else { break };
             after = *last;
             let n = page.len();
-            let acked = self.deliver(page, &mut silent).await?;
+            let acked = self.deliver_notice_page(page, &mut silent).await?;
             stuck |= acked.len() < n;
-            self.counts.notices.fetch_add(acked.len() as u64, Ordering::Relaxed);
+            self.counts.notices_delivered.fetch_add(acked.len() as u64, Ordering::Relaxed);
             if !acked.is_empty() {
                 self.voter.submit(Command::NoticesDone(acked)).await.map_err(fs_error)?;
                 // Pending truncates were acknowledged: the calls that wait for that can return, and
                 // flushes may begin.
-                self.wakes.acked.notify_waiters();
-                self.wakes.flush.notify_one();
+                self.wakes.notices_acked.notify_waiters();
+                self.wakes.flush_due.notify_one();
             }
         }
         Ok(stuck)
@@ -166,26 +169,26 @@ impl Nodes {
 
     /// Sends a page of notices (queued instructions) to the primaries of their files. Returns the
     /// ids of the notices that all those primaries acknowledged.
-    async fn deliver(
+    async fn deliver_notice_page(
         &self,
         page: Vec<(u64, Notice)>,
         silent: &mut HashSet<CoreRef>,
     ) -> FsResult<Vec<u64>> {
         let map = self.map()?;
-        let mut by_core: BTreeMap<CoreRef, Vec<Message>> = BTreeMap::new();
+        let mut by_core: BTreeMap<CoreRef, Vec<CoreMessage>> = BTreeMap::new();
         let mut pending: BTreeSet<u64> = BTreeSet::new();
         let mut fences = Vec::new();
         let mut ids = Vec::with_capacity(page.len());
         for (id, notice) in page {
             ids.push(id);
             if let Notice::Fence { inode, generation, alloc_limit } = notice {
-                fences.push((id, ToSeal { inode, generation, alloc_limit }));
+                fences.push((id, FileToSeal { inode, generation, alloc_limit }));
                 continue;
             }
-            let (inode, limit) = inode_and_limit(&notice);
-            for core in cores::primaries(&map, inode, limit) {
-                let Some(payload) = self.message(&notice)? else { break };
-                Payload::append(by_core.entry(core).or_default(), id, payload);
+            let (inode, limit) = inode_and_alloc_limit(&notice);
+            for core in cores::primaries_of_file(&map, inode, limit) {
+                let Some(payload) = self.payload_of_notice(&notice)? else { break };
+                NoticePayload::append(by_core.entry(core).or_default(), id, payload);
                 pending.insert(id);
             }
         }
@@ -197,14 +200,18 @@ impl Nodes {
             let mut failed = refused_ref.contains(&core);
             for m in messages {
                 if failed {
-                    missed.extend(m.ids);
+                    missed.extend(m.notice_ids);
                     continue;
                 }
                 let request = m.payload.into_control(map_ref.version);
-                if let Err(e) = self.cores.order(map_ref, core, &request, TIMEOUT).await {
+                if let Err(e) = self
+                    .cores
+                    .call_expecting_done(map_ref, core, &request, NOTICE_CALL_TIMEOUT)
+                    .await
+                {
                     tracing::debug!(error = %e, "a notice was not delivered");
                     failed = true;
-                    missed.extend(m.ids);
+                    missed.extend(m.notice_ids);
                 }
             }
             (core, missed)
@@ -216,11 +223,11 @@ impl Nodes {
                 missed.extend(ids);
             }
         }
-        missed.extend(self.fence(&fences).await?);
+        missed.extend(self.fence_ended_writers(&fences).await?);
         Ok(ids.into_iter().filter(|id| !missed.contains(id)).collect())
     }
 
-    fn message(&self, notice: &Notice) -> FsResult<Option<Payload>> {
+    fn payload_of_notice(&self, notice: &Notice) -> FsResult<Option<NoticePayload>> {
         Ok(Some(match notice {
             Notice::FlushDone {
                 inode,
@@ -230,7 +237,7 @@ impl Nodes {
                 valid_bytes,
                 old_valid_bytes,
                 ..
-            } => Payload::Done(vec![FlushDone {
+            } => NoticePayload::Done(vec![FlushDone {
                 inode: *inode,
                 generation: *generation,
                 content: *content,
@@ -239,25 +246,25 @@ impl Nodes {
                 old_valid_bytes: *old_valid_bytes,
             }]),
             Notice::FlushAborted { inode, generation, .. } => {
-                Payload::Aborted(vec![(*inode, *generation)])
+                NoticePayload::Aborted(vec![(*inode, *generation)])
             }
             Notice::ApplyLayout { inode, .. } => {
                 match self.voter.peek(|_, r| r.control_grant(*inode)).map_err(fs_error)? {
-                    Ok(grant) => Payload::Layouts(vec![SignedGrant::sign(&grant, &self.key)]),
+                    Ok(grant) => NoticePayload::Layouts(vec![SignedGrant::sign(&grant, &self.key)]),
                     // The inode was deleted, so its layout needn't be sent. A later `Drop` notice
                     // tells the primaries to drop its data.
                     Err(FsError::Stale) => return Ok(None),
                     Err(e) => return Err(e),
                 }
             }
-            Notice::Drop { inode, .. } => Payload::Drop(vec![*inode]),
+            Notice::Drop { inode, .. } => NoticePayload::Drop(vec![*inode]),
             Notice::Fence { .. } => return Ok(None),
         }))
     }
 
     /// Fences the writers of ended sessions: seals the files that those sessions were writing, and
     /// commits the files' sizes. Returns the ids of the fence notices whose seal failed.
-    async fn fence(&self, fences: &[(u64, ToSeal)]) -> FsResult<Vec<u64>> {
+    async fn fence_ended_writers(&self, fences: &[(u64, FileToSeal)]) -> FsResult<Vec<u64>> {
         if fences.is_empty() {
             return Ok(Vec::new());
         }
@@ -265,14 +272,14 @@ impl Nodes {
         let mut reports = Vec::new();
         // Each round seals an inode at most once, because the replies to a seal are matched by
         // inode. A second fence of the same inode waits for the next round.
-        let mut rest: Vec<&(u64, ToSeal)> = fences.iter().collect();
+        let mut rest: Vec<&(u64, FileToSeal)> = fences.iter().collect();
         while !rest.is_empty() {
             let mut seen = HashSet::new();
             let (round, later): (Vec<_>, Vec<_>) =
                 rest.into_iter().partition(|(_, s)| seen.insert(s.inode));
             rest = later;
-            let items: Vec<ToSeal> = round.iter().map(|(_, s)| *s).collect();
-            let mut sealed: HashMap<InodeId, Result<seal::Sealed, String>> =
+            let items: Vec<FileToSeal> = round.iter().map(|(_, s)| *s).collect();
+            let mut sealed: HashMap<InodeId, Result<seal::SealResult, String>> =
                 self.seal(&items).await?;
             for (id, item) in round {
                 match sealed.remove(&item.inode) {
@@ -280,7 +287,7 @@ impl Nodes {
                         expires_s: None,
                         inode: item.inode,
                         generation: item.generation,
-                        has_data: !found.extents.is_empty(),
+                        has_data: !found.dirty_ranges.is_empty(),
                         high_water: found.high_water,
                         nonce: random(),
                     }),

@@ -12,7 +12,7 @@
 //! happen with one voter.
 
 use super::Nodes;
-use super::liveness::LeaseBar;
+use super::liveness::LeaseRenewalBlock;
 use crate::base::{again, count, fs_error};
 use ebb_dataplane_protocol::control::Control;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
@@ -24,43 +24,50 @@ use std::time::Duration;
 
 /// The safety margin that the leader adds when it waits for a data node's lease to end, because
 /// clocks run at different rates.
-const DRIFT: Duration = Duration::from_millis(500);
+const CLOCK_DRIFT_MARGIN: Duration = Duration::from_millis(500);
 
 impl Nodes {
     /// Returns how long after its last renewal a data node's lease has certainly ended (R23).
-    pub(crate) fn lease_wait(&self) -> Duration {
-        Duration::from_millis(self.config.timings.lease_ms) + DRIFT
+    pub(crate) fn lease_time_with_margin(&self) -> Duration {
+        Duration::from_millis(self.config.timings.lease_ms) + CLOCK_DRIFT_MARGIN
     }
 
-    pub(crate) fn is_cut_off(&self, node: NodeId) -> bool {
-        self.liveness.cut_off(node, self.lease_wait()).is_some()
+    pub(crate) fn has_lease_expired(&self, node: NodeId) -> bool {
+        self.liveness.time_since_lease_expiry(node, self.lease_time_with_margin()).is_some()
     }
 
     /// Returns how long ago a data node's lease ended, and a sequence number of the state machine
     /// that was read after that end. The node can't have used grants from later commands. Returns
     /// `None` if the node may still have a lease.
-    pub(crate) async fn cut_off(&self, node: NodeId) -> FsResult<Option<(Duration, u64)>> {
-        let wait = self.lease_wait();
-        let Some((since, over)) = self.liveness.cut_off(node, wait) else { return Ok(None) };
+    pub(crate) async fn lease_expiry_of(&self, node: NodeId) -> FsResult<Option<(Duration, u64)>> {
+        let wait = self.lease_time_with_margin();
+        let Some((since, over)) = self.liveness.time_since_lease_expiry(node, wait) else {
+            return Ok(None);
+        };
         if let Some(over) = over {
             return Ok(Some((since, over)));
         }
         // This read is linearizable: every grant that a client has received is applied before it.
         let now = self.voter.read(|_, r| r.sequence()).await.map_err(fs_error)??;
-        Ok(self.liveness.record_expiry(node, wait, now).map(|over| (since, over)))
+        Ok(self.liveness.record_sequence_at_expiry(node, wait, now).map(|over| (since, over)))
     }
 
     /// Returns, for each other metadata shard, a sequence number of its state machine that was read
     /// after the data node's lease ended.
-    pub(crate) async fn cut_off_elsewhere(&self, node: NodeId) -> FsResult<Vec<(u8, u64)>> {
+    pub(crate) async fn shard_sequences_at_expiry(&self, node: NodeId) -> FsResult<Vec<(u8, u64)>> {
         let mut found = Vec::new();
         for shard in self.shard.others() {
-            let over = match self.liveness.sequence_elsewhere(node, shard) {
+            let over = match self.liveness.shard_sequence_at_expiry(node, shard) {
                 Some(over) => over,
                 None => match self.ask_shard(shard, ShardCall::Sequence).await? {
                     ShardReply::Number(now) => self
                         .liveness
-                        .record_expiry_elsewhere(node, self.lease_wait(), shard, now)
+                        .record_shard_sequence_at_expiry(
+                            node,
+                            self.lease_time_with_margin(),
+                            shard,
+                            now,
+                        )
                         .ok_or_else(|| again("the node is back"))?,
                     other => return unexpected(&other),
                 },
@@ -72,12 +79,12 @@ impl Nodes {
 
     /// Asks the other metadata shards which of these placement groups may have data that S3 lacks.
     /// The leases of all members of these groups must have ended.
-    async fn dirty_in_other_shards(&self, groups: &[(PgId, &PgEntry)]) -> FsResult<Vec<PgId>> {
+    async fn pgs_dirty_in_other_shards(&self, groups: &[(PgId, &PgEntry)]) -> FsResult<Vec<PgId>> {
         let mut by_shard: BTreeMap<u8, Vec<(PgId, u64)>> = BTreeMap::new();
         for (pg, group) in groups {
             let mut over: BTreeMap<u8, u64> = BTreeMap::new();
             for m in &group.members {
-                for (shard, at) in self.cut_off_elsewhere(m.node).await? {
+                for (shard, at) in self.shard_sequences_at_expiry(m.node).await? {
                     let latest = over.entry(shard).or_default();
                     *latest = at.max(*latest);
                 }
@@ -106,17 +113,17 @@ impl Nodes {
         to: &[CoreRef],
     ) -> FsResult<()> {
         let Some(donor) = group.primary() else { return Err(again("the group has no primary")) };
-        if to.iter().any(|core| self.is_cut_off(core.node)) {
+        if to.iter().any(|core| self.has_lease_expired(core.node)) {
             return Err(FsError::Invalid("the target node is cut off, too".into()));
         }
-        self.clear_new_members(map, pg, group, to).await?;
+        self.discard_stale_data_on_new_members(map, pg, group, to).await?;
         let next = PgEpoch(group.epoch.0 + 1);
         for core in to {
             // Sends an empty record of applied writes (session windows), only to tell the core the
             // new epoch. A delayed release from an older epoch then can't make the core drop this
             // epoch's record.
             let take = Control::TakeWindows(pg, next, Vec::new());
-            self.order(map, *core, &take).await?;
+            self.send_control(map, *core, &take).await?;
         }
         let back = || again("the group's old node is back");
         // The leases of all in-sync members must have ended, and none may get a new lease. A member
@@ -124,16 +131,20 @@ impl Nodes {
         let mut bars = Vec::with_capacity(group.members.len());
         let mut cut_off = 0;
         for m in &group.members {
-            bars.push(self.liveness.bar(m.node, self.lease_wait()).ok_or_else(back)?);
-            cut_off = cut_off.max(self.cut_off(m.node).await?.ok_or_else(back)?.1);
+            bars.push(
+                self.liveness
+                    .block_lease_renewal(m.node, self.lease_time_with_margin())
+                    .ok_or_else(back)?,
+            );
+            cut_off = cut_off.max(self.lease_expiry_of(m.node).await?.ok_or_else(back)?.1);
         }
         // The result of this check can't become outdated: another metadata shard's later grants
         // need a newer cluster map than the one in which the new members take the placement group
         // (R26).
-        if !self.dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
+        if !self.pgs_dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }
-        if !bars.iter().all(LeaseBar::holds) {
+        if !bars.iter().all(LeaseRenewalBlock::is_in_force) {
             return Err(again("the leader is changing"));
         }
         let members = to.to_vec();
@@ -141,12 +152,12 @@ impl Nodes {
         match self.submit(command).await {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
-                count(&self.counts.replacements);
+                count(&self.counts.pg_replacements);
                 tracing::warn!(%pg, lost = %donor.node, holder = ?to.first(), "the group has a replacement");
                 Ok(())
             }
             Err(e) => {
-                bars.into_iter().for_each(LeaseBar::keep);
+                bars.into_iter().for_each(LeaseRenewalBlock::keep_for_this_leadership);
                 Err(e)
             }
         }
@@ -154,7 +165,7 @@ impl Nodes {
 
     /// Tells a placement group's new members to drop any stale data of that group. A core has stale
     /// data if it was a member before, and lost the group while it had no lease.
-    pub(crate) async fn clear_new_members(
+    pub(crate) async fn discard_stale_data_on_new_members(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -165,22 +176,22 @@ impl Nodes {
             return Ok(());
         }
         for core in to.iter().filter(|core| group.holders().all(|m| m != **core)) {
-            self.order(map, *core, &Control::DiscardPg(pg, group.epoch, false)).await?;
+            self.send_control(map, *core, &Control::DiscardPg(pg, group.epoch, false)).await?;
         }
         Ok(())
     }
 
     /// Tells data nodes that have returned to drop their dirty data and pins of placement groups
     /// that went to other nodes meanwhile. All of that data is in S3 or was given up.
-    pub(crate) async fn discard_stale_groups(&self, map: &ClusterMap) {
-        for (node, pg) in self.liveness.stale_groups(map) {
+    pub(crate) async fn discard_stale_pg_data(&self, map: &ClusterMap) {
+        for (node, pg) in self.liveness.pgs_with_stale_data(map) {
             let (Some(info), Some(group)) = (map.node(node), map.pgs.get(usize::from(pg.0))) else {
                 continue;
             };
             for core in 0..info.ports.len() {
                 let core = CoreRef { node, core: CoreId(core as u16) };
                 if let Err(e) =
-                    self.order(map, core, &Control::DiscardPg(pg, group.epoch, false)).await
+                    self.send_control(map, core, &Control::DiscardPg(pg, group.epoch, false)).await
                 {
                     tracing::debug!(%pg, %node, error = %e, "dropping old data of a group failed");
                 }
@@ -190,11 +201,11 @@ impl Nodes {
 
     /// Returns the data nodes whose leases have ended, each with the placement groups that must
     /// wait for the node because it may have their only copy.
-    pub(crate) async fn cut_offs(&self, map: &ClusterMap) -> FsResult<Vec<CutOff>> {
+    pub(crate) async fn nodes_with_expired_lease(&self, map: &ClusterMap) -> FsResult<Vec<CutOff>> {
         let mut found = Vec::new();
         let mut cut_off_nodes = BTreeMap::new();
         for node in map.nodes.iter().map(|n| n.id) {
-            cut_off_nodes.extend(self.cut_off(node).await?.map(|c| (node, c)));
+            cut_off_nodes.extend(self.lease_expiry_of(node).await?.map(|c| (node, c)));
         }
         for (node, (since, _)) in &cut_off_nodes {
             let (node, since) = (*node, *since);
@@ -219,7 +230,7 @@ impl Nodes {
             let (mut waiting, others) = waiting.map_err(fs_error)??;
             // If another metadata shard doesn't answer, its placement groups are reported as not
             // waiting. That is safe, because `replace_lost_members` asks again before it acts.
-            waiting.extend(self.dirty_in_other_shards(&others).await.unwrap_or_default());
+            waiting.extend(self.pgs_dirty_in_other_shards(&others).await.unwrap_or_default());
             waiting.sort_unstable();
             found.push(CutOff { node, since_ms: since.as_millis() as u64, waiting });
         }

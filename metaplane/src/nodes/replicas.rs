@@ -15,11 +15,19 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 impl Nodes {
     /// Promotes the in-sync backup `to` to primary of a placement group, after the old primary's
     /// lease has ended.
-    pub(crate) async fn take_over(&self, pg: PgId, group: &PgEntry, to: CoreRef) -> FsResult<()> {
+    pub(crate) async fn promote_backup(
+        &self,
+        pg: PgId,
+        group: &PgEntry,
+        to: CoreRef,
+    ) -> FsResult<()> {
         let Some(lost) = group.primary() else { return Err(again("the group has no primary")) };
         let back = || again("its primary is back");
-        let bar = self.liveness.bar(lost.node, self.lease_wait()).ok_or_else(back)?;
-        if !bar.holds() {
+        let bar = self
+            .liveness
+            .block_lease_renewal(lost.node, self.lease_time_with_margin())
+            .ok_or_else(back)?;
+        if !bar.is_in_force() {
             return Err(again("the leader is changing"));
         }
         let command = Command::TakeOver { pg, from: group.epoch, to, keep_old: false };
@@ -33,14 +41,14 @@ impl Nodes {
             Err(e) => {
                 // The command's outcome is unknown, and the new epoch may still be committed. So
                 // the old primary must get no lease for the rest of this leadership.
-                bar.keep();
+                bar.keep_for_this_leadership();
                 Err(e)
             }
         }
     }
 
     /// Whether the placement group's epoch is no longer `from`.
-    fn has_moved_on(&self, pg: PgId, from: PgEpoch) -> bool {
+    fn has_epoch_changed(&self, pg: PgId, from: PgEpoch) -> bool {
         let group = self.map().ok().and_then(|map| map.pgs.get(usize::from(pg.0)).cloned());
         group.is_some_and(|group| group.epoch != from)
     }
@@ -48,7 +56,7 @@ impl Nodes {
     /// Makes the in-sync backup `to` the primary of a placement group, as a planned change. The old
     /// primary stays a member. It first journals a freeze, and then refuses writes until the new
     /// epoch, even after a restart. If the hand-over fails, the freeze is lifted.
-    pub(crate) async fn hand_over(
+    pub(crate) async fn hand_over_primary(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -62,7 +70,7 @@ impl Nodes {
         self.submit_internal(Command::PgMoving(pg)).await?;
         let frozen = async {
             for request in [Control::Freeze(pg, from), Control::Yield(pg, from)] {
-                self.order(map, old, &request).await?;
+                self.send_control(map, old, &request).await?;
             }
             Ok::<_, FsError>(())
         };
@@ -76,7 +84,7 @@ impl Nodes {
             }
         };
         if let Err(e) = done {
-            if self.has_moved_on(pg, from) {
+            if self.has_epoch_changed(pg, from) {
                 // The placement group's members have changed meanwhile, so the error doesn't
                 // matter. The next planning round starts from the new members.
                 tracing::debug!(%pg, error = %e, "a hand-over ended: the group's members changed");

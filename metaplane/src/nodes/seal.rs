@@ -16,14 +16,14 @@ use std::time::Duration;
 
 /// The timeout of a call that seals files at one primary. The calls to all primaries run
 /// concurrently.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const SEAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of sealing one file: the replies of all its primaries, merged.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sealed {
+pub(crate) struct SealResult {
     /// The file's dirty byte ranges, from the sealed generation of writes and from older
     /// generations.
-    pub(crate) extents: Vec<ByteRange>,
+    pub(crate) dirty_ranges: Vec<ByteRange>,
     /// The highest end offset of any write to the file, in bytes.
     pub(crate) high_water: u64,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Sealed {
 /// A file to seal, with the generation of writes that ends, and the offset below which the file may
 /// have data.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ToSeal {
+pub(crate) struct FileToSeal {
     pub(crate) inode: InodeId,
     pub(crate) generation: Generation,
     pub(crate) alloc_limit: u64,
@@ -42,14 +42,14 @@ impl Nodes {
     /// Returns each file's dirty ranges, or an error if one of its primaries didn't reply in time.
     pub(crate) async fn seal(
         &self,
-        items: &[ToSeal],
-    ) -> FsResult<HashMap<InodeId, Result<Sealed, String>>> {
+        items: &[FileToSeal],
+    ) -> FsResult<HashMap<InodeId, Result<SealResult, String>>> {
         let map = self.voter.peek(|_, r| r.map()).map_err(fs_error)??;
         let mut by_core: BTreeMap<CoreRef, Vec<SealItem>> = BTreeMap::new();
-        let mut found: HashMap<InodeId, Result<Sealed, String>> = HashMap::new();
+        let mut found: HashMap<InodeId, Result<SealResult, String>> = HashMap::new();
         for item in items {
-            found.insert(item.inode, Ok(Sealed::default()));
-            for core in cores::primaries(&map, item.inode, item.alloc_limit) {
+            found.insert(item.inode, Ok(SealResult::default()));
+            for core in cores::primaries_of_file(&map, item.inode, item.alloc_limit) {
                 let seal = SealItem {
                     inode: item.inode,
                     generation: item.generation,
@@ -58,7 +58,7 @@ impl Nodes {
                 by_core.entry(core).or_default().push(seal);
             }
         }
-        let timeout = TIMEOUT;
+        let timeout = SEAL_TIMEOUT;
         let map = &map;
         let calls = by_core.into_iter().flat_map(|(core, items)| {
             items
@@ -69,7 +69,7 @@ impl Nodes {
                     let reply = self.cores.call(map, core, &request, timeout).await;
                     let sealed = reply.and_then(|reply| match reply {
                         ControlReply::Sealed(items) => Ok(items),
-                        other => Err(cores::unexpected(core, &other)),
+                        other => Err(cores::unexpected_reply(core, &other)),
                     });
                     (batch, sealed)
                 })
@@ -82,10 +82,10 @@ impl Nodes {
                         items.into_iter().map(|i| (i.inode, i)).collect();
                     for seal in asked {
                         let entry =
-                            found.entry(seal.inode).or_insert_with(|| Ok(Sealed::default()));
+                            found.entry(seal.inode).or_insert_with(|| Ok(SealResult::default()));
                         match (items.get(&seal.inode), entry) {
                             (Some(i), Ok(sealed)) if i.generation == seal.generation => {
-                                sealed.extents.extend_from_slice(&i.extents);
+                                sealed.dirty_ranges.extend_from_slice(&i.extents);
                                 sealed.high_water = sealed.high_water.max(i.high_water);
                             }
                             (_, entry @ Ok(_)) => {
@@ -95,14 +95,18 @@ impl Nodes {
                         }
                     }
                 }
-                Err(e) => fail(&mut found, &asked, &e),
+                Err(e) => record_seal_failure(&mut found, &asked, &e),
             }
         }
         Ok(found)
     }
 }
 
-fn fail(found: &mut HashMap<InodeId, Result<Sealed, String>>, asked: &[SealItem], e: &CoreError) {
+fn record_seal_failure(
+    found: &mut HashMap<InodeId, Result<SealResult, String>>,
+    asked: &[SealItem],
+    e: &CoreError,
+) {
     for seal in asked {
         found.insert(seal.inode, Err(format!("sealing failed: {e}")));
     }

@@ -10,11 +10,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A process's last counter values are forgotten after it has reported nothing for this time.
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const SILENT_PROCESS_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// A process that reports counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Source {
+pub(crate) enum ReportingProcess {
     /// A data node, identified by its boot id.
     Node(u128),
     /// Another metadata server, identified by its voter id and its process id.
@@ -22,25 +22,25 @@ pub(crate) enum Source {
 }
 
 #[derive(Debug, Default)]
-struct TallyState {
+struct ClusterCountersState {
     sum: Totals,
     /// The values that this process's own counters had when they were last added to the sum.
-    own: Totals,
-    counted: HashMap<Source, (Totals, Instant)>,
+    own_last_counted: Totals,
+    last_counted_by_process: HashMap<ReportingProcess, (Totals, Instant)>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Tally(Mutex<TallyState>);
+pub(crate) struct ClusterCounters(Mutex<ClusterCountersState>);
 
 /// Adds to `sum` how much a process's counters have grown from `counted` to `now`, and updates
 /// `counted`. An outdated report adds nothing.
-fn add(sum: &mut Totals, counted: &mut Totals, now: Totals) {
+fn add_growth(sum: &mut Totals, counted: &mut Totals, now: Totals) {
     *sum = sum.zip(now.zip(*counted, u64::saturating_sub), u64::saturating_add);
     *counted = counted.zip(now, u64::max);
 }
 
-impl Tally {
-    fn state(&self) -> MutexGuard<'_, TallyState> {
+impl ClusterCounters {
+    fn state(&self) -> MutexGuard<'_, ClusterCountersState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -48,26 +48,26 @@ impl Tally {
     pub(crate) fn clear(&self) {
         let mut state = self.state();
         state.sum = Totals::default();
-        state.counted.clear();
+        state.last_counted_by_process.clear();
     }
 
     /// Adds the growth of a process's counters to the cluster-wide sum. The first report of a
     /// process only sets its baseline, so a process that has just started should report zeros.
-    pub(crate) fn report(&self, source: Source, now: Totals) {
-        let TallyState { sum, counted, .. } = &mut *self.state();
+    pub(crate) fn report(&self, source: ReportingProcess, now: Totals) {
+        let ClusterCountersState { sum, last_counted_by_process: counted, .. } = &mut *self.state();
         if !counted.contains_key(&source) {
-            counted.retain(|_, (_, at)| at.elapsed() < KEPT_FOR);
+            counted.retain(|_, (_, at)| at.elapsed() < SILENT_PROCESS_RETENTION);
         }
         let (counted, at) = counted.entry(source).or_insert((now, Instant::now()));
         *at = Instant::now();
-        add(sum, counted, now);
+        add_growth(sum, counted, now);
     }
 
     /// Returns the cluster-wide sum of counters, after adding the growth of this process's own
     /// counters.
     pub(crate) fn sum(&self, own_now: Totals) -> Totals {
-        let TallyState { sum, own, .. } = &mut *self.state();
-        add(sum, own, own_now);
+        let ClusterCountersState { sum, own_last_counted: own, .. } = &mut *self.state();
+        add_growth(sum, own, own_now);
         *sum
     }
 }
@@ -78,10 +78,10 @@ mod tests {
 
     #[test]
     fn each_request_counts_once_through_restarts_late_reports_and_a_new_leadership() {
-        let tally = Tally::default();
+        let tally = ClusterCounters::default();
         let hits = |hits| Totals { hits, ..Totals::default() };
         let after = |boot, reports: &[u64], own| {
-            reports.iter().for_each(|n| tally.report(Source::Node(boot), hits(*n)));
+            reports.iter().for_each(|n| tally.report(ReportingProcess::Node(boot), hits(*n)));
             tally.sum(hits(own)).hits
         };
         assert_eq!(after(1, &[0, 7], 100), 107);

@@ -18,13 +18,13 @@ use std::time::Duration;
 
 /// The timeout of a call that fetches or stores a page of session windows (a primary's record of
 /// applied writes).
-const TIMEOUT: Duration = Duration::from_secs(5);
+const WINDOW_TRANSFER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Nodes {
     /// Transfers a placement group's session windows (its record of applied writes) to the cores
     /// `to`, or into the state machine if `to` is empty. `group` is the group's entry in the
     /// cluster map. Its primary, if there is one, must be frozen and have no dirty data.
-    pub(crate) async fn transfer_windows(
+    pub(crate) async fn transfer_session_windows(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -34,7 +34,7 @@ impl Nodes {
         let mut after: Option<(SessionId, Sequence)> = None;
         loop {
             let page = match group.primary() {
-                Some(donor) => self.fetch_windows(map, donor, pg, group, after).await?,
+                Some(donor) => self.fetch_session_windows(map, donor, pg, group, after).await?,
                 None => self
                     .voter
                     .peek(|_, r| r.kept_windows(pg, after, WINDOW_PAGE))
@@ -54,7 +54,7 @@ impl Nodes {
                 let next = PgEpoch(group.epoch.0 + 1);
                 let take = Control::TakeWindows(pg, next, page.clone());
                 self.cores
-                    .order(map, *core, &take, TIMEOUT)
+                    .call_expecting_done(map, *core, &take, WINDOW_TRANSFER_CALL_TIMEOUT)
                     .await
                     .map_err(|e| again(&e.to_string()))?;
             }
@@ -64,7 +64,7 @@ impl Nodes {
         }
     }
 
-    async fn fetch_windows(
+    async fn fetch_session_windows(
         &self,
         map: &ClusterMap,
         donor: CoreRef,
@@ -73,10 +73,10 @@ impl Nodes {
         after: Option<(SessionId, Sequence)>,
     ) -> FsResult<Vec<WindowEntry>> {
         let ask = Control::Windows(pg, group.epoch, after);
-        let reply = self.cores.call(map, donor, &ask, TIMEOUT).await;
+        let reply = self.cores.call(map, donor, &ask, WINDOW_TRANSFER_CALL_TIMEOUT).await;
         match reply.map_err(|e| again(&e.to_string()))? {
             ControlReply::Windows(entries) => Ok(entries),
-            other => Err(again(&cores::unexpected(donor, &other).to_string())),
+            other => Err(again(&cores::unexpected_reply(donor, &other).to_string())),
         }
     }
 }

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum number of tokens whose rights are cached. At the limit, the cache is cleared.
-const RIGHTS_KEPT_MAX: usize = 4_096;
+const CACHED_TOKEN_RIGHTS_MAX: usize = 4_096;
 /// Maximum age of a metadata shard's copy of the user table, which comes from the first shard. With
 /// an older copy the shard serves no tokens. So a revoked token stops working even if the shards
 /// can't reach each other.
@@ -43,21 +43,21 @@ struct RightsCache {
     /// When this metadata shard sent the last request for the user table that the first shard
     /// answered. The table may be used for [`USER_TABLE_AGE_MAX`] from then. This is the system's
     /// monotonic clock, so stalls of this process count.
-    followed: Option<Instant>,
+    user_table_fetched_at: Option<Instant>,
 }
 
 /// The leader's cache of the user table.
 #[derive(Default)]
-pub(crate) struct Access(Mutex<RightsCache>);
+pub(crate) struct AccessCache(Mutex<RightsCache>);
 
-impl Access {
-    fn known(&self) -> MutexGuard<'_, RightsCache> {
+impl AccessCache {
+    fn rights_cache(&self) -> MutexGuard<'_, RightsCache> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that this shard's user table is as new as the first shard's was at `at`.
-    pub(crate) fn followed(&self, at: Instant) {
-        self.known().followed = Some(at);
+    pub(crate) fn record_user_table_fetch(&self, at: Instant) {
+        self.rights_cache().user_table_fetched_at = Some(at);
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct Caller {
     pub(crate) rights: Arc<Rights>,
     user_table: Arc<UserTable>,
     /// Whether the token has a caveat that limits it to some volumes.
-    is_restricted: bool,
+    is_restricted_to_volumes: bool,
     /// Whether the request is a query that has already passed the checks of its session and its
     /// access rights.
     pub(super) is_query_checked: bool,
@@ -77,7 +77,7 @@ impl Caller {
     /// Whether this caller may use a session that the token `opener` opened. Both must have the
     /// same identity, and the opener must not have lost a right. A token that expires before the
     /// opener's is refused: it may be a restricted copy made for another person.
-    fn owns(&self, opener: &Holder) -> bool {
+    fn may_use_session_of(&self, opener: &Holder) -> bool {
         let is_same_token =
             opener.principal == self.holder.principal && opener.until <= self.holder.until;
         is_same_token && !self.user_table.has_lost(opener)
@@ -121,7 +121,7 @@ fn session_of(request: &Request) -> Option<SessionId> {
 }
 
 /// Wraps an error in the kind of response that the request expects.
-pub(super) fn failure(request: &Request, error: FsError) -> Response {
+pub(super) fn error_response(request: &Request, error: FsError) -> Response {
     match request {
         Request::Mutate { .. } => Response::Op(Err(error)),
         Request::Query { .. } => Response::Query(Err(error)),
@@ -139,7 +139,7 @@ impl Service {
     }
 
     fn user_table_in(&self, r: Reader<'_>) -> FsResult<Arc<UserTable>> {
-        let mut known = self.access.known();
+        let mut known = self.access.rights_cache();
         if known.user_table.version != r.user_table_version()? {
             known.user_table = Arc::new(r.user_table()?);
             known.rights.clear();
@@ -150,17 +150,17 @@ impl Service {
     /// Validates a token and returns its present rights. Fails with `Denied` if the token was
     /// revoked or has expired. If `request` is a query, also checks the query's rights in the same
     /// read of the state, because each read costs a tenth of a query's time.
-    pub(super) fn caller(
+    pub(super) fn authenticate_token(
         &self,
         claims: &Claims,
         principal: u128,
         request: Option<&Request>,
     ) -> FsResult<Caller> {
         let read = self.voter.peek(|_, r| {
-            let mut caller = self.caller_in(r, claims, principal)?;
+            let mut caller = self.authenticate_token_in(r, claims, principal)?;
             if let Some(Request::Query { session, query }) = request {
                 let is_own = |opener: Holder| {
-                    caller.owns(&opener)
+                    caller.may_use_session_of(&opener)
                         && opener.user_table_version <= caller.holder.user_table_version
                 };
                 caller.is_query_checked = r.holder_of(*session)?.is_some_and(is_own)
@@ -174,15 +174,20 @@ impl Service {
         read.map_err(fs_error)?
     }
 
-    fn caller_in(&self, r: Reader<'_>, claims: &Claims, principal: u128) -> FsResult<Caller> {
+    fn authenticate_token_in(
+        &self,
+        r: Reader<'_>,
+        claims: &Claims,
+        principal: u128,
+    ) -> FsResult<Caller> {
         let until = claims.until();
-        if until <= (clock::day().0 / 1_000_000_000).unsigned_abs() {
+        if until <= (clock::wall_clock().0 / 1_000_000_000).unsigned_abs() {
             return Err(FsError::Denied("the token has ended: get a new one".into()));
         }
         let table = self.user_table_in(r)?;
-        let mut known = self.access.known();
+        let mut known = self.access.rights_cache();
         if !self.shard.is_first()
-            && known.followed.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
+            && known.user_table_fetched_at.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
         {
             return Err(crate::base::again("this metadata shard may have an old user table"));
         }
@@ -191,7 +196,7 @@ impl Service {
                 Some(rights) => Arc::clone(rights),
                 None => {
                     let rights = Arc::new(table.rights(claims)?);
-                    if known.rights.len() >= RIGHTS_KEPT_MAX {
+                    if known.rights.len() >= CACHED_TOKEN_RIGHTS_MAX {
                         known.rights.clear();
                     }
                     known.rights.insert(principal, Arc::clone(&rights));
@@ -200,7 +205,10 @@ impl Service {
             };
         Ok(Caller {
             is_query_checked: false,
-            is_restricted: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
+            is_restricted_to_volumes: claims
+                .caveats
+                .iter()
+                .any(|c| matches!(c, Caveat::Volumes(_))),
             holder: Holder {
                 user: rights.user,
                 principal,
@@ -216,10 +224,12 @@ impl Service {
     async fn is_callers_session(&self, caller: &Caller, session: SessionId) -> FsResult<bool> {
         let opener = || self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)?;
         let opener = match opener()? {
-            None if session != NO_SESSION && Box::pin(self.admit(session)).await? => opener()?,
+            None if session != NO_SESSION && Box::pin(self.import_session(session)).await? => {
+                opener()?
+            }
             known => known,
         };
-        match opener.filter(|opener| caller.owns(opener)) {
+        match opener.filter(|opener| caller.may_use_session_of(opener)) {
             // This metadata shard's user table is older than the one under which the session was
             // opened. The old table may allow more than the newer one, and no later change would
             // end this session. So the client must retry (R118).
@@ -230,7 +240,7 @@ impl Service {
         }
     }
 
-    fn check_all(
+    fn check_all_rights(
         &self,
         caller: &Caller,
         session: SessionId,
@@ -254,8 +264,8 @@ impl Service {
     /// for handles, locks and dirty data (R122, R123).
     fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
         let needs = op.needs();
-        self.check_all(caller, session, needs.iter().copied())?;
-        self.users.check_records(caller.rights.user, op)?;
+        self.check_all_rights(caller, session, needs.iter().copied())?;
+        self.users.check_handle_and_lock_limits(caller.rights.user, op)?;
         if !op.grants_write() || !self.users.is_any_over_quota() {
             return Ok(());
         }
@@ -264,7 +274,7 @@ impl Service {
             Some(Need::Handle(handle, _)) => r.volume_of_handle(session, *handle),
             _ => Ok(VolumeId::NONE),
         });
-        self.users.check_dirty(volume.map_err(fs_error)??)
+        self.users.check_dirty_data_quota(volume.map_err(fs_error)??)
     }
 
     /// Checks and answers a request that was sent with a token. If the operation isn't allowed,
@@ -283,14 +293,17 @@ impl Service {
                 // The session isn't the caller's, or has ended. A query is still answered, without
                 // a session, and so without leases.
                 (Ok(false), Request::Query { session, .. }) => *session = NO_SESSION,
-                (Ok(false), _) => return failure(&request, FsError::SessionExpired),
-                (Err(e), _) => return failure(&request, e),
+                (Ok(false), _) => return error_response(&request, FsError::SessionExpired),
+                (Err(e), _) => return error_response(&request, e),
             }
         }
         if let Request::Mutate { session, op: Op::Batch(batch), .. } = &mut request {
             let needs = |dir: &InodeId| [Need::Inode(*dir, Right::Write)];
             batch.wanted.dirs.truncate(WANTED_MAX);
-            batch.wanted.dirs.retain(|dir| self.check_all(caller, *session, needs(dir)).is_ok());
+            batch
+                .wanted
+                .dirs
+                .retain(|dir| self.check_all_rights(caller, *session, needs(dir)).is_ok());
             if batch.is_late_in(*session) {
                 // The batch was queued in an earlier session, and the user may have lost a right
                 // since (R118). A change in a directory that the user may no longer write gets the
@@ -299,7 +312,7 @@ impl Service {
                 {
                     let is_new = self.voter.peek(|_, r| r.attr(*dir) == Err(FsError::Stale));
                     if !is_new.unwrap_or(false)
-                        && self.check_all(caller, *session, needs(dir)).is_err()
+                        && self.check_all_rights(caller, *session, needs(dir)).is_err()
                     {
                         *dir = InodeId::ROOT;
                     }
@@ -308,13 +321,13 @@ impl Service {
         }
         match request {
             Request::Query { session, query } => {
-                Response::Query(self.query_of(caller, session, query).await)
+                Response::Query(self.query_as_caller(caller, session, query).await)
             }
             Request::Mutate { session, sequence, answered_below, ref op, .. } => {
                 // The limit of remembered replies is checked before the rights, because a refusal
                 // of the operation would add a remembered reply, too.
                 let distance = sequence.0.saturating_sub(answered_below.0);
-                if let Err(again) = self.users.check_replies(caller.rights.user, distance) {
+                if let Err(again) = self.users.check_reply_limit(caller.rights.user, distance) {
                     return Response::Op(Err(again));
                 }
                 let Err(e) = self.check_op(caller, session, op) else {
@@ -322,10 +335,10 @@ impl Service {
                 };
                 *refusal = Some(e.clone());
                 let call = Call { session, sequence, answered_below };
-                Response::Op(Box::pin(self.deny(call, e)).await)
+                Response::Op(Box::pin(self.deny_unauthorized(call, e)).await)
             }
             Request::Admin(call) => {
-                Response::Admin(Box::pin(self.admin_of(peer, caller, call)).await)
+                Response::Admin(Box::pin(self.admin_as_caller(peer, caller, call)).await)
             }
             // `respond` refuses `Node` and `Shard` requests from every client.
             Request::Session(_) | Request::Node(_) | Request::Shard(_) => {
@@ -334,26 +347,26 @@ impl Service {
         }
     }
 
-    pub(super) async fn query_of(
+    pub(super) async fn query_as_caller(
         self: &Arc<Self>,
         caller: &Caller,
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
         if !caller.is_query_checked {
-            self.check_all(caller, session, query.needs())?;
+            self.check_all_rights(caller, session, query.needs())?;
         }
         let rights = &caller.rights;
         let may_read = |volume: VolumeId| rights.right_in(volume).is_some();
         match query {
             Query::Rights(None) => Ok(QueryReply::Rights(Rights::clone(rights))),
             Query::Resolve { path } if rights.everywhere.is_none() => {
-                let top = self.volume_depth(rights, &path)?;
+                let top = self.volume_root_depth(rights, &path)?;
                 let mut attr = self.resolve(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
                 if path.len() > top {
                     attr = self.resolve(session, attr.inode, &path[top..]).await?;
                 }
-                self.check_all(caller, session, [Need::Inode(attr.inode, Right::Read)])
+                self.check_all_rights(caller, session, [Need::Inode(attr.inode, Right::Read)])
                     .map_err(|e| if e == FsError::Stale { FsError::NotFound } else { e })?;
                 Ok(QueryReply::Attr(attr))
             }
@@ -363,7 +376,11 @@ impl Service {
             }
             Query::Parent(_) => match self.counted_query(session, query).await? {
                 QueryReply::Attr(parent) => {
-                    self.check_all(caller, session, [Need::Inode(parent.inode, Right::Read)])?;
+                    self.check_all_rights(
+                        caller,
+                        session,
+                        [Need::Inode(parent.inode, Right::Read)],
+                    )?;
                     Ok(QueryReply::Attr(parent))
                 }
                 other => Ok(other),
@@ -380,7 +397,7 @@ impl Service {
 
     /// Returns how many leading components of `path` name the top directory of a volume or job that
     /// the token may access. Fails with `NotFound` if the path is in no such volume or job.
-    fn volume_depth(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
+    fn volume_root_depth(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
         // The path's text stops before the first component that isn't UTF-8 or contains a '/'. So
         // one component can't pose as several.
         let names = path.iter().map_while(|name| str::from_utf8(name).ok());
@@ -398,7 +415,7 @@ impl Service {
         }
     }
 
-    async fn admin_of(
+    async fn admin_as_caller(
         self: &Arc<Self>,
         peer: &Peer,
         caller: &Caller,
@@ -411,14 +428,16 @@ impl Service {
             // is restricted to some volumes. Such a token is meant to be passed on, and a right
             // that it granted would outlive the token.
             AdminCall::Change(change)
-                if !caller.is_restricted && caller.user_table.is_owners_to_make(rights, change) => {
-            }
+                if !caller.is_restricted_to_volumes
+                    && caller.user_table.is_owners_to_make(rights, change) => {}
             AdminCall::Change(Change::Share { .. }) => {
                 let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
                 return Err(FsError::Denied(why.into()));
             }
-            AdminCall::Volumes => return self.volumes(Some(rights)).await.map(AdminReply::Volumes),
-            _ => self.check_all(caller, NO_SESSION, call.needs())?,
+            AdminCall::Volumes => {
+                return self.volume_statuses(Some(rights)).await.map(AdminReply::Volumes);
+            }
+            _ => self.check_all_rights(caller, NO_SESSION, call.needs())?,
         }
         if let AdminCall::Store { .. } = call {
             // `Store` takes no permit for long admin calls, because each close in a write-through
@@ -448,11 +467,11 @@ impl Service {
                 if user.is_some() && user != own {
                     return Err(FsError::Denied("a user sees only their own bill".into()));
                 }
-                let mut lines = self.usage(since, Some(rights.user)).await?;
+                let mut lines = self.sum_billing_lines(since, Some(rights.user)).await?;
                 // A token that is restricted to some volumes sees only the billing lines of those
                 // volumes.
                 lines.retain(|line| match line.path.trim_start_matches('/') {
-                    _ if !caller.is_restricted => true,
+                    _ if !caller.is_restricted_to_volumes => true,
                     path if is_within(path, JOBS_PATH) => rights.jobs.is_some(),
                     path => rights.volume_at(path).is_some(),
                 });

@@ -1,8 +1,8 @@
 //! Requests of operators and the controller: scale, groups, flush, evict, warm, shutdown.
 
 use crate::base::fs_error;
-use crate::flush::failures::Cause;
-use crate::flush::flusher::{Flushed, is_ready};
+use crate::flush::failures::FailureCause;
+use crate::flush::flusher::{FlushResult, is_ready_to_flush};
 use crate::leader::group_moves::check_cores_exist;
 use crate::nodes::cores;
 use crate::service::Service;
@@ -26,37 +26,36 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 /// Number of inodes that a subtree traversal visits in one read of the state.
-const WALK_STEP: usize = 1_000;
+const INODES_PER_STEP: usize = 1_000;
 /// Maximum number of failures that a flush report lists by name.
-const FAILURES_NAMED_MAX: usize = 20;
+const LISTED_FAILURES_MAX: usize = 20;
 /// Number of failed attempts after which a requested flush gives an inode up.
-const FLUSH_ATTEMPTS: usize = 4;
-/// An inode is given up only after failing for this long: a busy node or a late notice may refuse
-/// now and accept a moment later.
-const FAILING_MIN: Duration = Duration::from_secs(3);
+const FLUSH_ATTEMPTS_MAX: usize = 4;
+/// Minimum time for which a flush retries an inode: a busy node may accept a moment later.
+const RETRY_TIME_MIN: Duration = Duration::from_secs(3);
 /// How long a requested flush waits for a file or key that is blocked by an occupied S3 key, an
 /// unanswered S3 request, or a data node. Time in which another flush uploads it doesn't count.
-pub(super) const BLOCKED_MAX: Duration = Duration::from_secs(60);
+pub(super) const BLOCKED_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long a shutdown that drops dirty data waits for its last writes to the bucket.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const BUCKET_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a requested flush waits for a new leader to take ownership of the bucket.
 const OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The first pause between two attempts of a requested flush. It doubles after each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(800);
 /// One shutdown call works for this long, then reports its progress. The caller calls again.
-const SHUTDOWN_SLICE: Duration = Duration::from_secs(1);
+const SHUTDOWN_CALL_DURATION: Duration = Duration::from_secs(1);
 /// How often a waiting shutdown checks which sessions have unlinked files open.
-const READERS_EVERY: Duration = Duration::from_millis(500);
+const UNLINKED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a call that tells a core to evict clean data.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const EVICT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent calls that load S3 data into a core's cache, and their timeout.
 const WARM_CONCURRENCY: usize = 16;
 const WARM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The failure record of a file that a requested flush couldn't upload yet.
 struct FailingFile {
-    since: Instant,
+    failing_since: Instant,
     /// The number of failed attempts. Waits aren't counted.
     attempts: usize,
     why: String,
@@ -65,19 +64,19 @@ struct FailingFile {
 /// The progress of a shutdown's last phase, in which only unlinked files are left.
 #[derive(Default)]
 pub(crate) struct ShutdownProgress {
-    since: Option<Instant>,
+    last_phase_started_at: Option<Instant>,
     /// When the shutdown last checked which sessions have unlinked files open.
-    readers_checked: Option<Instant>,
+    unlinked_readers_checked_at: Option<Instant>,
 }
 
 impl FailingFile {
     fn new() -> Self {
-        Self { since: Instant::now(), attempts: 0, why: String::new() }
+        Self { failing_since: Instant::now(), attempts: 0, why: String::new() }
     }
 
     fn should_give_up(&self) -> bool {
-        let long = self.since.elapsed();
-        self.attempts >= FLUSH_ATTEMPTS && long >= FAILING_MIN || long >= BLOCKED_MAX
+        let long = self.failing_since.elapsed();
+        self.attempts >= FLUSH_ATTEMPTS_MAX && long >= RETRY_TIME_MIN || long >= BLOCKED_WAIT_MAX
     }
 }
 
@@ -90,20 +89,20 @@ impl Service {
         // A call from another metadata server concerns only this shard: that server asks each shard
         // itself.
         if asker != Role::Meta
-            && let Some(reply) = Box::pin(self.admin_elsewhere(&call)).await?
+            && let Some(reply) = Box::pin(self.forward_admin_call(&call)).await?
         {
             return Ok(reply);
         }
         let done = |_| AdminReply::Done;
         match call {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
-            AdminCall::History => Ok(AdminReply::History(self.history_now())),
+            AdminCall::History => Ok(AdminReply::History(self.current_history())),
             AdminCall::Labels(start) => {
                 let labels = self.voter.read(|_, r| r.labels_with_key(&start)).await;
                 Ok(AdminReply::Labels(labels.map_err(fs_error)??))
             }
             AdminCall::SetDesired { nodes } => {
-                self.check_copies(nodes).await?;
+                self.check_enough_nodes(nodes).await?;
                 let before = self.counts_now()?;
                 let reason = self.manual_resize_reason(&before, nodes)?;
                 if before.sizing.is_some() {
@@ -121,7 +120,7 @@ impl Service {
                         sizing.min, sizing.max
                     )));
                 }
-                self.check_copies(sizing.max).await?;
+                self.check_enough_nodes(sizing.max).await?;
                 self.submit_internal(Command::SetSizing(Some(sizing))).await.map(done)
             }
             AdminCall::Resize { nodes, reason } => {
@@ -152,20 +151,22 @@ impl Service {
                 }
                 check_cores_exist(&map, &to)?;
                 self.nodes.group_moves.state().manual_targets.insert(pg, to);
-                self.wakes.members.notify_one();
+                self.wakes.pg_membership.notify_one();
                 Ok(AdminReply::Done)
             }
             AdminCall::Flush { inode, wait } => {
                 self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
                 if wait {
-                    return Ok(AdminReply::Flushed(self.flush_under(inode).await?));
+                    return Ok(AdminReply::Flushed(self.sync_subtree(inode).await?));
                 }
                 let service = Arc::clone(self);
-                tokio::spawn(async move { service.flush_under(inode).await });
+                tokio::spawn(async move { service.sync_subtree(inode).await });
                 let remaining = self.counts_now()?.dirty_inodes;
                 Ok(AdminReply::Flushed(FlushReport { remaining, ..FlushReport::default() }))
             }
-            AdminCall::Store { inode } => self.store_file(inode).await.map(|()| AdminReply::Done),
+            AdminCall::Store { inode } => {
+                self.flush_file_now(inode).await.map(|()| AdminReply::Done)
+            }
             AdminCall::Revert => Ok(AdminReply::Flushed(self.flusher.revert().await?)),
             AdminCall::Evict { inode } => self.evict(inode).await.map(|()| AdminReply::Done),
             AdminCall::Warm { inode } => {
@@ -179,19 +180,19 @@ impl Service {
                 Ok(AdminReply::Done)
             }
             AdminCall::Shutdown { abandon } => {
-                let _step = self.shutdown.step().await;
+                let _step = self.shutdown_lease.begin_call().await;
                 Ok(AdminReply::Flushed(self.shut_down(abandon).await?))
             }
             AdminCall::ConfirmShutdown => {
-                let _step = self.shutdown.step().await;
+                let _step = self.shutdown_lease.begin_call().await;
                 self.submit_internal(Command::ConfirmShutdown).await.map(done)
             }
             AdminCall::Resume => {
-                let _step = self.shutdown.step().await;
-                self.resume().await.map(|()| AdminReply::Done)
+                let _step = self.shutdown_lease.begin_call().await;
+                self.cancel_shutdown().await.map(|()| AdminReply::Done)
             }
             AdminCall::Abandon { node, yes } => {
-                Ok(AdminReply::Abandoned(self.nodes.abandon(node, yes).await?))
+                Ok(AdminReply::Abandoned(self.nodes.abandon_node(node, yes).await?))
             }
             AdminCall::StoreLost { node } => {
                 self.nodes.give_up_jobs_on(node).await.map(|()| AdminReply::Done)
@@ -199,7 +200,7 @@ impl Service {
             AdminCall::Forget { node } => {
                 self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Check(check) => Ok(AdminReply::Check(self.check(check).await?)),
+            AdminCall::Check(check) => Ok(AdminReply::Check(self.run_fsck(check).await?)),
             AdminCall::Repair(repairs) if repairs.len() > check::BATCH_MAX => {
                 Err(FsError::Invalid(format!("more than {} repairs in one call", check::BATCH_MAX)))
             }
@@ -214,7 +215,7 @@ impl Service {
                 self.submit_internal(Command::Load(step, records)).await.map(done)
             }
             AdminCall::Shards => {
-                let renames = self.renames().await?;
+                let renames = self.cross_shard_rename_count().await?;
                 Ok(AdminReply::Shards { count: self.shard.count, renames })
             }
             AdminCall::Change(change) => {
@@ -224,13 +225,14 @@ impl Service {
                 let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
                 Ok(AdminReply::Users(table.users))
             }
-            AdminCall::Usage { since, user } => {
-                self.usage(since, self.user_named(user.as_ref())?).await.map(AdminReply::Usage)
-            }
-            AdminCall::Clear { inode } => self.clear(inode).await.map(|()| AdminReply::Done),
-            AdminCall::Volumes => self.volumes(None).await.map(AdminReply::Volumes),
-            AdminCall::Token(user) => self.token_of(&user).await.map(AdminReply::Token),
-            AdminCall::Strays => Ok(AdminReply::Strays(self.strays().await?)),
+            AdminCall::Usage { since, user } => self
+                .sum_billing_lines(since, self.user_named(user.as_ref())?)
+                .await
+                .map(AdminReply::Usage),
+            AdminCall::Clear { inode } => self.clear_cache(inode).await.map(|()| AdminReply::Done),
+            AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
+            AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
+            AdminCall::Strays => Ok(AdminReply::Strays(self.find_stray_dirty_inodes().await?)),
             AdminCall::Voters => Ok(AdminReply::Voters(self.shard_voters().await?)),
             AdminCall::AddVoter { id, address } => {
                 self.voter.add_voter(id, address).await.map(|()| AdminReply::Done)
@@ -244,14 +246,14 @@ impl Service {
     /// Fails if this process no longer leads in the term in which a long call began. The caller
     /// then repeats the call at the new leader.
     pub(crate) fn check_still_leader(&self, term: Option<u64>) -> FsResult<()> {
-        match self.voter.serves() {
+        match self.voter.serving_term() {
             Ok(_) if self.voter.leading_term() == term => Ok(()),
             other => Err(FsError::NotLeader(other.err().flatten())),
         }
     }
 
     /// Fails if `nodes` data nodes (unless zero) are too few for the copies that writes need.
-    async fn check_copies(&self, nodes: u32) -> FsResult<()> {
+    async fn check_enough_nodes(&self, nodes: u32) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         // Includes the copies that single directories require with `user.ebb.replicas`.
         let asked = map.groups().map(|(_, g)| g.min_in_sync).max();
@@ -287,9 +289,9 @@ impl Service {
             }
         }
         self.submit_internal(Command::SetNodeState(node, state)).await?;
-        self.wakes.members.notify_one();
+        self.wakes.pg_membership.notify_one();
         if state.drains() {
-            self.wakes.flush.notify_one();
+            self.wakes.flush_due.notify_one();
         }
         Ok(())
     }
@@ -297,12 +299,12 @@ impl Service {
     /// Flushes everything in a subtree that is dirty now. Also waits until the old S3 objects of
     /// all earlier renames and removals, in any directory, are deleted: then the bucket matches the
     /// tree.
-    pub(crate) async fn flush_under(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
+    pub(crate) async fn sync_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
         self.wait_for_queued_changes(root).await?;
         self.flush_tree(term, root, &mut report).await?;
-        let open = self.free_old_keys(term, BLOCKED_MAX, |_| true).await?;
+        let open = self.free_keys_of_unlinked_files(term, BLOCKED_WAIT_MAX, |_| true).await?;
         self.report_undeleted(&mut report, open);
         self.finish_deletes(term, &mut report).await?;
         Ok(report)
@@ -320,18 +322,18 @@ impl Service {
         let last = self.voter.peek(|_, r| r.last_move()).map_err(fs_error)??;
         while !self.voter.peek(|_, r| r.is_moved(last)).map_err(fs_error)?? {
             self.check_still_leader(term)?;
-            self.wakes.moves.notify_one();
+            self.wakes.tree_traversals.notify_one();
             tokio::time::sleep(PAUSE_MIN).await;
         }
         let (mut walk, own) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
         let mut found: Vec<InodeId> = own.into_iter().map(|d| d.inode).collect();
         loop {
             if !walk.is_done() {
-                let dirty = self.voter.step(|_, r| r.dirty_under(&mut walk, WALK_STEP));
+                let dirty = self.voter.step(|_, r| r.dirty_under(&mut walk, INODES_PER_STEP));
                 let dirty = dirty.await.map_err(fs_error)??;
                 found.extend(dirty.into_iter().map(|d| d.inode));
             }
-            if found.len() >= WALK_STEP || walk.is_done() {
+            if found.len() >= INODES_PER_STEP || walk.is_done() {
                 let mut these = std::mem::take(&mut found);
                 self.flush_with_retries(term, these.clone(), report).await?;
                 // A clean file may have a new hard link, which needs an object, too.
@@ -365,7 +367,7 @@ impl Service {
             if due.is_empty() || Instant::now() >= end {
                 return Ok(due);
             }
-            self.flusher.hurry_keys();
+            self.flusher.hurry_deletes();
             tokio::time::sleep(PAUSE_MIN).await;
         }
     }
@@ -373,7 +375,7 @@ impl Service {
     /// Adds to a flush report the S3 keys whose objects should have been deleted, but still exist.
     fn report_undeleted(&self, report: &mut FlushReport, keys: Vec<String>) {
         report.remaining += keys.len() as u64;
-        for key in keys.into_iter().take(FAILURES_NAMED_MAX.saturating_sub(report.failed.len())) {
+        for key in keys.into_iter().take(LISTED_FAILURES_MAX.saturating_sub(report.failed.len())) {
             let why = match self.flusher.flushes.key_failures.get(&key) {
                 Some(failure) => failure.text(),
                 None => "removed or renamed here, but not yet deleted from the bucket".to_owned(),
@@ -387,13 +389,16 @@ impl Service {
     /// shard.
     async fn finish_deletes(&self, term: Option<u64>, report: &mut FlushReport) -> FsResult<()> {
         let (failures, asked) = (&self.flusher.flushes.key_failures, std::time::Instant::now());
-        failures.try_again(|_| true);
+        failures.retry_now(|_| true);
         let is_refused = |key: &String| {
-            failures.get(key).is_some_and(|f| f.cause != Cause::Transient && f.last >= asked)
+            failures
+                .get(key)
+                .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked)
         };
         let mut after: Option<String> = None;
         loop {
-            let due = self.voter.step(|_, r| r.deletes_due(after.as_deref(), WALK_STEP)).await;
+            let due =
+                self.voter.step(|_, r| r.deletes_due(after.as_deref(), INODES_PER_STEP)).await;
             let mut due = due.map_err(fs_error)??;
             let Some(last) = due.last() else { break };
             after = Some(last.clone());
@@ -406,7 +411,7 @@ impl Service {
                     self.report_undeleted(report, std::mem::take(&mut due));
                 } else if due.len() < before {
                     progressed = Instant::now();
-                } else if progressed.elapsed() >= BLOCKED_MAX {
+                } else if progressed.elapsed() >= BLOCKED_WAIT_MAX {
                     self.report_undeleted(report, due);
                     return Ok(());
                 }
@@ -429,12 +434,12 @@ impl Service {
             if untaken.is_empty() {
                 return Ok(());
             }
-            if begun.elapsed() >= BLOCKED_MAX {
+            if begun.elapsed() >= BLOCKED_WAIT_MAX {
                 self.report_undeleted(report, untaken);
                 return Ok(());
             }
             self.check_still_leader(term)?;
-            self.wakes.transfers.notify_one();
+            self.wakes.shard_messages.notify_one();
             tokio::time::sleep(PAUSE_MIN).await;
         }
     }
@@ -452,7 +457,7 @@ impl Service {
         let begun = Instant::now();
         while !waiting.is_empty() {
             self.check_still_leader(term)?;
-            if !self.objects.may_store() && begun.elapsed() < OWNERSHIP_WAIT_MAX {
+            if !self.objects.may_upload() && begun.elapsed() < OWNERSHIP_WAIT_MAX {
                 // A new leader first has to take ownership of the bucket.
                 tokio::time::sleep(PAUSE_MIN).await;
                 continue;
@@ -477,10 +482,10 @@ impl Service {
                 };
                 if self.flusher.flushes.is_active(id) {
                     // Another flush is uploading the file. That time doesn't count as failing.
-                    failures.entry(id).and_modify(|f| f.since = Instant::now());
+                    failures.entry(id).and_modify(|f| f.failing_since = Instant::now());
                 } else if d.needs_attrs {
                     attrs.push(id);
-                } else if is_ready(&d) {
+                } else if is_ready_to_flush(&d) {
                     ready.push(id);
                 } else {
                     let f = failures.entry(id).or_insert_with(FailingFile::new);
@@ -488,30 +493,30 @@ impl Service {
                         FlushStage::Flushing(..) => "its last request got no reply".into(),
                         _ => "a data node doesn't answer".into(),
                     };
-                    self.flusher.hurry_keys();
+                    self.flusher.hurry_deletes();
                 }
             }
             let mut paused = ready.is_empty();
             let mut failed = false;
             let mut results = self.flusher.load_attributes(attrs).await;
-            for batch in ready.chunks(WALK_STEP) {
+            for batch in ready.chunks(INODES_PER_STEP) {
                 results.extend(self.flusher.flush_with_blockers(batch.to_vec()).await);
             }
             for (id, result) in results {
-                refused.extend(matches!(result, Flushed::Refused(_)).then_some(id));
+                refused.extend(matches!(result, FlushResult::Refused(_)).then_some(id));
                 let (attempts, why) = match result {
-                    Flushed::Done(bytes) => {
+                    FlushResult::Done(bytes) => {
                         waiting.remove(&id);
                         report.flushed += 1;
                         report.bytes += bytes;
                         continue;
                     }
-                    Flushed::Skipped => {
+                    FlushResult::Skipped => {
                         paused = true;
                         (0, "it can't be flushed now".into())
                     }
-                    Flushed::Failed(why) | Flushed::Refused(why) => (1, why),
-                    Flushed::Blocked(_) => (0, "its key is busy".into()),
+                    FlushResult::Failed(why) | FlushResult::Refused(why) => (1, why),
+                    FlushResult::Blocked(_) => (0, "its key is busy".into()),
                 };
                 failed |= !paused || attempts > 0;
                 let f = failures.entry(id).or_insert_with(FailingFile::new);
@@ -528,7 +533,7 @@ impl Service {
                 waiting.remove(&id);
                 report.remaining += 1;
                 report.is_refused |= refused.contains(&id);
-                if report.failed.len() < FAILURES_NAMED_MAX {
+                if report.failed.len() < LISTED_FAILURES_MAX {
                     let why =
                         self.flusher.failure_reason(id).or(failures.remove(&id).map(|f| f.why));
                     let why = why.unwrap_or_default();
@@ -537,7 +542,7 @@ impl Service {
             }
             if (paused || failed) && !waiting.is_empty() {
                 // Each attempt pins data at the cores, until they are told its outcome.
-                self.wakes.notices.notify_one();
+                self.wakes.notices_pending.notify_one();
                 tokio::time::sleep(pause).await;
                 pause = if failed { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
             }
@@ -555,7 +560,7 @@ impl Service {
                 for core in holders {
                     self.nodes
                         .cores
-                        .order(map, *core, &request, TIMEOUT)
+                        .call_expecting_done(map, *core, &request, EVICT_TIMEOUT)
                         .await
                         .map_err(|e| FsError::Io(e.to_string()))?;
                 }
@@ -581,8 +586,8 @@ impl Service {
     }
 
     pub(super) async fn warm(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
-        self.objects.list_below(root).await?;
-        self.wake_nodes().await?;
+        self.objects.list_subtree(root).await?;
+        self.start_nodes_and_wait().await?;
         let (mut walk, _) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
         let mut inodes = vec![root];
         loop {
@@ -598,7 +603,7 @@ impl Service {
             }
             inodes = self
                 .voter
-                .step(|_, r| r.inodes_under(&mut walk, WALK_STEP))
+                .step(|_, r| r.inodes_under(&mut walk, INODES_PER_STEP))
                 .await
                 .map_err(fs_error)??;
         }
@@ -606,9 +611,9 @@ impl Service {
 
     /// Asks for data nodes if a placement group has none. Then waits until the groups have reached
     /// their final nodes, because a group that moves later leaves its cached data behind.
-    async fn wake_nodes(&self) -> FsResult<()> {
-        self.nodes.wake_wanted.store(true, Ordering::Release);
-        if !self.nodes.is_wake_wanted(&self.map()?) {
+    async fn start_nodes_and_wait(&self) -> FsResult<()> {
+        self.nodes.is_node_start_requested.store(true, Ordering::Release);
+        if !self.nodes.should_start_nodes(&self.map()?) {
             return Ok(());
         }
         let begun = Instant::now();
@@ -641,35 +646,33 @@ impl Service {
             let request = Control::Warm(grant.clone(), ByteRange { start: stripe.start(), end });
             self.nodes
                 .cores
-                .order(&map, core, &request, WARM_TIMEOUT)
+                .call_expecting_done(&map, core, &request, WARM_TIMEOUT)
                 .await
                 .map_err(|e| FsError::Io(e.to_string()))?;
         }
         Ok(())
     }
 
-    /// Advances the cluster's shutdown for a limited time, and reports the progress. When the
-    /// report's `remaining` is zero, the bucket has everything.
+    /// Advances the shutdown for a while. When the report has zero `remaining`, it is complete.
     async fn shut_down(self: &Arc<Self>, abandon: bool) -> FsResult<FlushReport> {
         let term = self.voter.leading_term();
         let read_only = self.config.bucket.read_only;
-        if !read_only && !self.objects.owns_bucket() && !self.objects.is_attached().await {
-            self.wakes.owner.notify_one();
+        if !read_only && !self.objects.owns_bucket() && !self.objects.has_read_owner().await {
+            self.wakes.bucket_ownership.notify_one();
             return Err(ebb_namespace::again("the new leader doesn't own the bucket yet"));
         }
         self.submit_internal(Command::SetShutdown(true)).await?;
-        self.shut_others_down(true).await?;
+        self.set_shutdown_in_other_shards(true).await?;
         if read_only {
             return Ok(FlushReport::default());
         }
         if abandon {
             let release = async {
-                // The user table is stored even by a shutdown that drops dirty data. Otherwise a
-                // revoked token would work again after the next start (R119).
+                // Without the user table, revoked tokens would work again after a restart (R119).
                 self.objects.store_user_table(false).await?;
-                self.objects.mark_asleep().await
+                self.objects.mark_bucket_shut_down().await
             };
-            let released = tokio::time::timeout(RELEASE_TIMEOUT, release);
+            let released = tokio::time::timeout(BUCKET_RELEASE_TIMEOUT, release);
             let silent = |_| FsError::S3Unavailable("the bucket could not be released".into());
             released.await.map_err(silent)??;
             return Ok(FlushReport::default());
@@ -680,48 +683,48 @@ impl Service {
             // An earlier call has already finished the shutdown, and marked the bucket as asleep.
             return Ok(FlushReport::default());
         }
-        if !self.flusher.flushes.all.swap(true, Ordering::AcqRel) {
-            self.flusher.flushes.try_again();
+        if !self.flusher.flushes.is_flushing_everything.swap(true, Ordering::AcqRel) {
+            self.flusher.flushes.retry_all_now();
         }
         let steps = self.counts.upload_steps.load(Ordering::Relaxed);
-        let before = self.counts.flushed.load(Ordering::Relaxed);
+        let before = self.counts.flushed_inodes.load(Ordering::Relaxed);
         let bytes = self.counts.flushed_bytes.load(Ordering::Relaxed);
         let begun = Instant::now();
         let (mut stored, mut was_done) = (ShutdownProgress::default(), false);
         let mut report = loop {
             self.check_still_leader(term)?;
-            let left =
-                self.left_to_store(&mut stored).await? + self.work_left_in_other_shards().await?;
+            let left = self.count_shutdown_work(&mut stored).await?
+                + self.work_left_in_other_shards().await?;
             let left = left.max(u64::from(self.flusher.flushes.is_busy()));
             // Two checks in a row must find nothing left: a message between metadata shards may
             // give work to a shard that has just reported none.
             if left == 0 && was_done {
                 self.objects.store_user_table(true).await?;
-                self.store_hours(None).await?;
-                self.ask_others(&ShardCall::StoreHours).await?;
-                self.objects.mark_asleep().await?;
-                self.flusher.flushes.all.store(false, Ordering::Release);
+                self.store_billing_hours(None).await?;
+                self.ask_other_shards(&ShardCall::StoreHours).await?;
+                self.objects.mark_bucket_shut_down().await?;
+                self.flusher.flushes.is_flushing_everything.store(false, Ordering::Release);
                 break FlushReport::default();
             }
             was_done = left == 0;
             // Work must be left: a report of zero would tell the caller that the shutdown is done.
-            if !was_done && begun.elapsed() >= SHUTDOWN_SLICE {
+            if !was_done && begun.elapsed() >= SHUTDOWN_CALL_DURATION {
                 break FlushReport {
                     remaining: left,
-                    failed: self.failing()?,
+                    failed: self.shutdown_blockers()?,
                     ..FlushReport::default()
                 };
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
         report.is_uploading = self.counts.upload_steps.load(Ordering::Relaxed) > steps;
-        report.flushed = self.counts.flushed.load(Ordering::Relaxed) - before;
+        report.flushed = self.counts.flushed_inodes.load(Ordering::Relaxed) - before;
         report.bytes = self.counts.flushed_bytes.load(Ordering::Relaxed) - bytes;
         Ok(report)
     }
 
     /// Counts the work items that a shutdown still waits for, and wakes the loops that do them.
-    pub(crate) async fn left_to_store(&self, stored: &mut ShutdownProgress) -> FsResult<u64> {
+    pub(crate) async fn count_shutdown_work(&self, stored: &mut ShutdownProgress) -> FsResult<u64> {
         // Delegations are recalled before the counts are read. While a session has a delegation, it
         // may have queued changes that the counts lack.
         let holders = self.recall_below(InodeId::ROOT)?.len() as u64;
@@ -737,20 +740,23 @@ impl Service {
             + u64::from(transfers)
             + u64::from(c.jobs.jobs);
         if rest > 0 {
-            self.wakes.transfers.notify_one();
-            self.wakes.flush.notify_one();
-            self.wakes.notices.notify_one();
-            self.flusher.hurry_keys();
+            self.wakes.shard_messages.notify_one();
+            self.wakes.flush_due.notify_one();
+            self.wakes.notices_pending.notify_one();
+            self.flusher.hurry_deletes();
             return Ok(rest);
         }
-        let since = *stored.since.get_or_insert_with(Instant::now);
-        let mut left = self.lingering()?;
-        // After the shutdown only the bucket remains, and an unlinked file's object must not stay
-        // in it. So the sessions that have unlinked files open are ended. This check is
-        // rate-limited, because it reads the record of every open file.
-        if left == 0 || stored.readers_checked.is_none_or(|at| at.elapsed() >= READERS_EVERY) {
+        let since = *stored.last_phase_started_at.get_or_insert_with(Instant::now);
+        let mut left = self.count_unlinked_leased_files()?;
+        // Ends the sessions that have unlinked files open, or those files' objects would stay in
+        // the bucket. The check is rate-limited, because it reads the record of every open file.
+        if left == 0
+            || stored
+                .unlinked_readers_checked_at
+                .is_none_or(|at| at.elapsed() >= UNLINKED_POLL_INTERVAL)
+        {
             let readers = self.readers_of_unlinked(since.elapsed() >= LEASE)?;
-            stored.readers_checked = Some(Instant::now());
+            stored.unlinked_readers_checked_at = Some(Instant::now());
             left += readers.len() as u64;
             if !readers.is_empty() {
                 tracing::info!(?readers, "ending the sessions that have unlinked files open");
@@ -761,18 +767,18 @@ impl Service {
     }
 
     /// Lists what delays a shutdown, and why: failed flushes and deletes, jobs, lost S3 replies.
-    fn failing(&self) -> FsResult<Vec<(String, String)>> {
+    fn shutdown_blockers(&self) -> FsResult<Vec<(String, String)>> {
         let everything = ebb_metaplane_protocol::Time(i64::MAX);
         let dirty = self
             .voter
-            .peek(|_, r| r.dirty_batch(WALK_STEP, everything, None))
+            .peek(|_, r| r.dirty_batch(INODES_PER_STEP, everything, None))
             .map_err(fs_error)??;
         let keys =
-            self.voter.peek(|_, r| r.dangling_keys(FAILURES_NAMED_MAX)).map_err(fs_error)??;
+            self.voter.peek(|_, r| r.dangling_keys(LISTED_FAILURES_MAX)).map_err(fs_error)??;
         let jobs = self.voter.peek(|_, r| r.jobs()).map_err(fs_error)?.unwrap_or_default();
         let jobs = jobs.into_iter().map(|job| (job.path(), "this job has not ended".to_owned()));
         let now = std::time::Instant::now();
-        let (_, refused) = self.flusher.flushes.key_failures.overdue(FAILURES_NAMED_MAX, now);
+        let (_, refused) = self.flusher.flushes.key_failures.list_overdue(LISTED_FAILURES_MAX, now);
         let at = ebb_voter::raft::clock::now().0;
         let waiting = keys.into_iter().map(|(key, until)| {
             let left = until.0.saturating_sub(at).max(0) / 1_000_000_000;
@@ -784,9 +790,9 @@ impl Service {
         Ok(dirty
             .iter()
             .filter_map(|d| Some((self.path_text(d.inode), self.flusher.failure_reason(d.inode)?)))
-            .take(FAILURES_NAMED_MAX)
+            .take(LISTED_FAILURES_MAX)
             .chain(refused.into_iter().map(|(key, failure)| (key, failure.text())))
-            .chain(jobs.take(FAILURES_NAMED_MAX))
+            .chain(jobs.take(LISTED_FAILURES_MAX))
             .chain(waiting)
             .collect())
     }

@@ -14,7 +14,7 @@ use ebb_rpc::{AUDIT, AUDIT_ADMIN};
 
 /// One entry of the audit trail: a request's action and paths. The paths are looked up before the
 /// request is executed, because the request may change them.
-pub(super) struct Event {
+pub(super) struct AuditEvent {
     action: &'static str,
     path: Option<String>,
     /// An inode whose path is looked up only if the request is refused.
@@ -23,15 +23,15 @@ pub(super) struct Event {
     detail: Option<String>,
     /// The changes of a batch request, as directory, action and path. Each change gets its own line
     /// in the audit trail.
-    more: Vec<(InodeId, &'static str, String)>,
+    batch_changes: Vec<(InodeId, &'static str, String)>,
     /// The request is logged only if it is refused.
-    is_quiet: bool,
+    is_logged_only_if_refused: bool,
     is_admin: bool,
     /// The request is a retry: the state machine remembers its reply, and doesn't execute it again.
     is_repeated: bool,
 }
 
-fn name_of(op: &Op) -> (&'static str, bool) {
+fn audit_action_of(op: &Op) -> (&'static str, bool) {
     let name = match op {
         Op::Create { .. } | Op::Publish(_) => "create",
         Op::Batch(_) => return ("batch", true),
@@ -63,7 +63,7 @@ fn name_of(op: &Op) -> (&'static str, bool) {
 
 /// Whether an admin call is routine, and so left out of the audit trail: it only reads, or is a
 /// step of the controller's own work.
-fn is_routine(call: &AdminCall) -> bool {
+fn is_routine_admin_call(call: &AdminCall) -> bool {
     use AdminCall::*;
     matches!(call, Status | Voters | Shards | Users | Volumes | Usage { .. } | Store { .. })
         || matches!(call, Resize { .. } | Warn(_) | SetNodeState { .. } | MovePg { .. } | Labels(_))
@@ -78,25 +78,25 @@ fn is_refusal(error: &FsError) -> bool {
 }
 
 impl Service {
-    fn place_text(&self, place: Place<'_>) -> String {
+    fn path_of_entry(&self, place: Place<'_>) -> String {
         format!("{}/{}", self.path_text(place.dir), String::from_utf8_lossy(place.name))
     }
 
     /// Builds the audit event of a request. Returns `None` if the request is never audited,
     /// whatever the reply is.
-    pub(super) fn event_of(
+    pub(super) fn audit_event_of(
         &self,
         peer: &Peer,
         is_operator: bool,
         request: &Request,
-    ) -> Option<Event> {
-        let event = |action, is_quiet| Event {
+    ) -> Option<AuditEvent> {
+        let event = |action, is_quiet| AuditEvent {
             action,
             path: None,
             inode: None,
             detail: None,
-            more: Vec::new(),
-            is_quiet,
+            batch_changes: Vec::new(),
+            is_logged_only_if_refused: is_quiet,
             is_admin: false,
             is_repeated: false,
         };
@@ -104,7 +104,7 @@ impl Service {
         Some(match request {
             Request::Admin(call) => {
                 let has_users = || self.user_table().is_ok_and(|table| table.version > 0);
-                let is_quiet = is_routine(call);
+                let is_quiet = is_routine_admin_call(call);
                 if !is_token && (is_quiet || !matches!(call, AdminCall::Change(_)) && !has_users())
                 {
                     return None;
@@ -115,7 +115,7 @@ impl Service {
                     call => format!("{call:?}"),
                 };
                 let path = call.inode().map(|inode| self.path_text(inode));
-                Event {
+                AuditEvent {
                     path,
                     detail: Some(detail),
                     is_admin: is_operator,
@@ -128,25 +128,32 @@ impl Service {
                     self.voter.peek(|_, r| r.remembered(*session, *sequence)),
                     Ok(Ok(Some(_)))
                 );
-                let event = |action, is_quiet| Event { is_repeated, ..event(action, is_quiet) };
-                let ((action, is_quiet), touches) = (name_of(op), op.touches());
-                let mut paths = touches.names().map(|place| self.place_text(place));
+                let event =
+                    |action, is_quiet| AuditEvent { is_repeated, ..event(action, is_quiet) };
+                let ((action, is_quiet), touches) = (audit_action_of(op), op.touches());
+                let mut paths = touches.names().map(|place| self.path_of_entry(place));
                 match op {
                     Op::BeginJob { label, .. } => {
-                        Event { detail: Some(label.clone()), ..event(action, false) }
+                        AuditEvent { detail: Some(label.clone()), ..event(action, false) }
                     }
                     Op::EndJob { job } => {
-                        Event { detail: Some(job.to_string()), ..event(action, false) }
+                        AuditEvent { detail: Some(job.to_string()), ..event(action, false) }
                     }
                     Op::Regrant { handle, write: true, .. }
                         if let Ok(Ok(Some(file))) =
                             self.voter.peek(|_, r| r.read_by(*session, *handle)) =>
                     {
-                        Event { path: Some(self.path_text(file)), ..event("open-write", false) }
+                        AuditEvent {
+                            path: Some(self.path_text(file)),
+                            ..event("open-write", false)
+                        }
                     }
-                    Op::Batch(batch) => Event { more: self.lines_of(batch), ..event(action, true) },
-                    _ if is_quiet => Event { inode: touches.inode, ..event(action, true) },
-                    Op::Link { inode, .. } => Event {
+                    Op::Batch(batch) => AuditEvent {
+                        batch_changes: self.audit_lines_of_batch(batch),
+                        ..event(action, true)
+                    },
+                    _ if is_quiet => AuditEvent { inode: touches.inode, ..event(action, true) },
+                    Op::Link { inode, .. } => AuditEvent {
                         path: Some(self.path_text(*inode)),
                         detail: paths.next(),
                         ..event(action, false)
@@ -154,23 +161,25 @@ impl Service {
                     _ => {
                         let path =
                             paths.next().or_else(|| touches.inode.map(|i| self.path_text(i)));
-                        Event { path, detail: paths.next(), ..event(action, false) }
+                        AuditEvent { path, detail: paths.next(), ..event(action, false) }
                     }
                 }
             }
             Request::Query { query: Query::Fetch(inode, _), .. } => {
-                Event { path: Some(self.path_text(*inode)), ..event("open", false) }
+                AuditEvent { path: Some(self.path_text(*inode)), ..event("open", false) }
             }
             Request::Query { query: Query::FetchName { parent, name }, .. } => {
-                let path = self.place_text(Place { dir: *parent, name });
-                Event { path: Some(path), ..event("open", false) }
+                let path = self.path_of_entry(Place { dir: *parent, name });
+                AuditEvent { path: Some(path), ..event("open", false) }
             }
             Request::Query { query, .. } => match query.needs() {
-                Some(Need::Inode(inode, _)) => Event { inode: Some(inode), ..event("read", true) },
+                Some(Need::Inode(inode, _)) => {
+                    AuditEvent { inode: Some(inode), ..event("read", true) }
+                }
                 _ => event("read", true),
             },
             Request::Session(SessionCall::Open { label, .. }) => {
-                Event { detail: Some(label.clone()), ..event("session", false) }
+                AuditEvent { detail: Some(label.clone()), ..event("session", false) }
             }
             Request::Session(_) | Request::Node(_) | Request::Shard(_) => event("call", true),
         })
@@ -178,26 +187,39 @@ impl Service {
 
     /// Writes an audit line for each change of a batch, and for each file that was prefetched to a
     /// client with an open. The client may open prefetched files without another request.
-    pub(super) fn audit_parts(&self, peer: &Peer, event: &Event, response: &Response) {
+    pub(super) fn audit_batch_and_prefetch(
+        &self,
+        peer: &Peer,
+        event: &AuditEvent,
+        response: &Response,
+    ) {
         if let Response::Op(Ok(OpReply::Batched(done))) = response {
-            for (dir, action, path) in &event.more {
+            for (dir, action, path) in &event.batch_changes {
                 let result = match done.applied.dropped_in.contains(dir) {
                     true => "not all changes in the directory were allowed",
                     false if event.is_repeated => "repeated",
                     false => "ok",
                 };
                 let (path, more) = (Some(path.clone()), Vec::new());
-                report(peer, &Event { action, path, detail: None, more, ..*event }, result);
+                write_audit_line(
+                    peer,
+                    &AuditEvent { action, path, detail: None, batch_changes: more, ..*event },
+                    result,
+                );
             }
         }
         let Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) = response else { return };
         for file in &fetched.ahead {
             let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
-            report(peer, &Event { path, detail, more: Vec::new(), ..*event }, "ok");
+            write_audit_line(
+                peer,
+                &AuditEvent { path, detail, batch_changes: Vec::new(), ..*event },
+                "ok",
+            );
         }
     }
 
-    fn lines_of(&self, batch: &Batch) -> Vec<(InodeId, &'static str, String)> {
+    fn audit_lines_of_batch(&self, batch: &Batch) -> Vec<(InodeId, &'static str, String)> {
         // Maps inodes to their path and whether they are directories. It includes the inodes that
         // this batch creates, which the state machine doesn't have yet.
         let mut known = std::collections::HashMap::new();
@@ -242,37 +264,37 @@ impl Service {
 
     /// Writes an event and the request's result to the audit trail. Skips errors after which the
     /// client retries.
-    pub(super) fn audit(&self, peer: &Peer, mut event: Event, error: Option<&FsError>) {
+    pub(super) fn audit(&self, peer: &Peer, mut event: AuditEvent, error: Option<&FsError>) {
         let is_retried = matches!(
             error,
             Some(FsError::Again { .. } | FsError::NotLeader(_) | FsError::Elsewhere { .. })
         );
-        if is_retried || event.is_quiet && !error.is_some_and(is_refusal) {
+        if is_retried || event.is_logged_only_if_refused && !error.is_some_and(is_refusal) {
             return;
         }
         event.path = event.path.or_else(|| event.inode.map(|inode| self.path_text(inode)));
         let done = if event.is_repeated { "repeated" } else { "ok" };
         let result = error.map_or(done.to_owned(), FsError::to_string);
-        report(peer, &event, &result);
+        write_audit_line(peer, &event, &result);
     }
 }
 
 /// Writes an audit line for a request whose token was revoked or has expired.
 pub(super) fn report_invalid_token(peer: &Peer, why: &str) {
-    let event = Event {
+    let event = AuditEvent {
         action: "call",
         path: None,
         inode: None,
         detail: None,
-        more: Vec::new(),
-        is_quiet: false,
+        batch_changes: Vec::new(),
+        is_logged_only_if_refused: false,
         is_admin: false,
         is_repeated: false,
     };
-    report(peer, &event, why);
+    write_audit_line(peer, &event, why);
 }
 
-fn report(peer: &Peer, event: &Event, result: &str) {
+fn write_audit_line(peer: &Peer, event: &AuditEvent, result: &str) {
     let user = peer.token.as_ref().map_or("(key)", |token| token.0.user.as_str());
     let (action, path, detail) = (event.action, event.path.as_deref(), event.detail.as_deref());
     match event.is_admin {

@@ -20,51 +20,51 @@ use tokio::sync::Notify;
 
 /// Maximum number of findings of `ebb fsck` that wait to be fetched by the client. Further findings
 /// are only counted.
-const WAITING_MAX: usize = 10 * BATCH_MAX;
+const UNFETCHED_FINDINGS_MAX: usize = 10 * BATCH_MAX;
 /// A run of `ebb fsck` is stopped if no client has asked for its progress for this long.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+const FSCK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request for the progress of `ebb fsck` waits for the check to end, before it is
 /// answered.
-const PROGRESS_WAIT: Duration = Duration::from_secs(1);
+const FSCK_PROGRESS_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent calls that ask cores for their dirty inodes, and the timeout of one
 /// such call.
-const CORES_AT_ONCE: usize = 64;
+const CONCURRENT_CORE_CALLS_MAX: usize = 64;
 const CORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Holds the running consistency check (`ebb fsck`), or the last one.
 #[derive(Default)]
-pub(crate) struct Checks(Mutex<Option<Arc<RunningCheck>>>);
+pub(crate) struct CurrentFsck(Mutex<Option<Arc<FsckRun>>>);
 
-impl Checks {
-    fn current(&self) -> MutexGuard<'_, Option<Arc<RunningCheck>>> {
+impl CurrentFsck {
+    fn current(&self) -> MutexGuard<'_, Option<Arc<FsckRun>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct RunningCheck {
+struct FsckRun {
     number: u64,
-    state: Mutex<CheckState>,
-    progressed: Notify,
+    state: Mutex<FsckState>,
+    finished: Notify,
 }
 
-struct CheckState {
+struct FsckState {
     progress: CheckProgress,
-    asked: Instant,
-    failed: Option<String>,
+    last_polled_at: Instant,
+    error_text: Option<String>,
 }
 
-impl RunningCheck {
-    fn state(&self) -> MutexGuard<'_, CheckState> {
+impl FsckRun {
+    fn state(&self) -> MutexGuard<'_, FsckState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_over(&self) -> bool {
         let state = self.state();
-        state.progress.done || state.asked.elapsed() > FORGOTTEN_AFTER
+        state.progress.done || state.last_polled_at.elapsed() > FSCK_IDLE_TIMEOUT
     }
 
     /// Runs the consistency check over a whole snapshot of the state. Does blocking disk I/O.
-    fn work(&self, frozen_state: &FrozenState) {
+    fn check_snapshot(&self, frozen_state: &FrozenState) {
         let view = frozen_state.view();
         let (mut check, mut found) = (Check::new(), Vec::new());
         loop {
@@ -75,22 +75,23 @@ impl RunningCheck {
                 (_, Err(e)) => Err(e.to_string()),
             };
             let mut state = self.state();
-            let capacity =
-                WAITING_MAX.saturating_sub(state.progress.findings.len()).min(found.len());
+            let capacity = UNFETCHED_FINDINGS_MAX
+                .saturating_sub(state.progress.findings.len())
+                .min(found.len());
             state.progress.unnamed += (found.len() - capacity) as u64;
             state.progress.findings.extend(found.drain(..).take(capacity));
             state.progress.checked = check.checked();
             let over = match step {
                 Ok(more) => !more,
                 Err(why) => {
-                    state.failed = Some(why);
+                    state.error_text = Some(why);
                     true
                 }
             };
             state.progress.done |= over;
             drop(state);
             if over || self.is_over() {
-                self.progressed.notify_waiters();
+                self.finished.notify_waiters();
                 return;
             }
         }
@@ -100,11 +101,11 @@ impl RunningCheck {
 impl Service {
     /// Begins a consistency check (`ebb fsck`) if `check` is `None`. Returns the progress and the
     /// new findings of the check.
-    pub(super) async fn check(&self, check: Option<u64>) -> FsResult<CheckProgress> {
+    pub(super) async fn run_fsck(&self, check: Option<u64>) -> FsResult<CheckProgress> {
         let running = match check {
             None => self.begin_check().await?,
             Some(number) => {
-                let running = self.checks.current().clone().filter(|r| r.number == number);
+                let running = self.current_fsck.current().clone().filter(|r| r.number == number);
                 running.ok_or_else(|| {
                     FsError::Invalid(
                         "this check ended (new leader, or a timeout): start again".into(),
@@ -112,17 +113,17 @@ impl Service {
                 })?
             }
         };
-        let progressed = running.progressed.notified();
+        let progressed = running.finished.notified();
         tokio::pin!(progressed);
         progressed.as_mut().enable();
         if !running.state().progress.done {
             // Waits for the full time unless the check ends, so that the client polls about once a
             // second.
-            drop(tokio::time::timeout(PROGRESS_WAIT, progressed).await);
+            drop(tokio::time::timeout(FSCK_PROGRESS_WAIT, progressed).await);
         }
         let mut state = running.state();
-        state.asked = Instant::now();
-        if let Some(why) = &state.failed {
+        state.last_polled_at = Instant::now();
+        if let Some(why) = &state.error_text {
             return Err(FsError::Io(format!("the check failed: {why}")));
         }
         let rest = state.progress.findings.len().min(BATCH_MAX);
@@ -132,12 +133,12 @@ impl Service {
         Ok(CheckProgress { findings, done, ..state.progress.clone_without_findings() })
     }
 
-    async fn begin_check(&self) -> FsResult<Arc<RunningCheck>> {
+    async fn begin_check(&self) -> FsResult<Arc<FsckRun>> {
         // The snapshot includes everything that was acknowledged before this call.
         let inodes =
             self.voter.read(|_, r| r.counts().map(|c| c.inodes)).await.map_err(fs_error)??;
         let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
-        let mut current = self.checks.current();
+        let mut current = self.current_fsck.current();
         if current.as_ref().is_some_and(|r| !r.is_over()) {
             return Err(FsError::Again {
                 retry_after_ms: 1_000,
@@ -148,17 +149,18 @@ impl Service {
         // Estimates the total for the progress display at three records per inode: the inode, its
         // name, and the record of which inode owns its S3 object.
         let progress = CheckProgress { check: number, records: inodes * 3, ..Default::default() };
-        let state = Mutex::new(CheckState { progress, asked: Instant::now(), failed: None });
-        let running = Arc::new(RunningCheck { number, state, progressed: Notify::new() });
+        let state =
+            Mutex::new(FsckState { progress, last_polled_at: Instant::now(), error_text: None });
+        let running = Arc::new(FsckRun { number, state, finished: Notify::new() });
         *current = Some(Arc::clone(&running));
         let works = Arc::clone(&running);
-        tokio::task::spawn_blocking(move || works.work(&frozen_state));
+        tokio::task::spawn_blocking(move || works.check_snapshot(&frozen_state));
         Ok(running)
     }
 
     /// Finds *strays*: inodes that have dirty data on a data node, although the namespace expects
     /// none in that placement group (I2).
-    pub(super) async fn strays(&self) -> FsResult<Strays> {
+    pub(super) async fn find_stray_dirty_inodes(&self) -> FsResult<Strays> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.groups() {
@@ -169,7 +171,7 @@ impl Service {
             (core, pg, self.nodes.cores.call(map, core, &Control::PgStatus(pg), CORE_TIMEOUT).await)
         };
         let answers = futures::stream::iter(held.into_iter().map(ask));
-        let mut answers = answers.buffer_unordered(CORES_AT_ONCE);
+        let mut answers = answers.buffer_unordered(CONCURRENT_CORE_CALLS_MAX);
         let mut found = Strays::default();
         while let Some((core, pg, answer)) = answers.next().await {
             let holding = match answer {
@@ -198,7 +200,7 @@ impl Service {
             });
             let strays = strays.map_err(fs_error)??;
             let voter_addresses: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
-            let elsewhere = self.dirty_elsewhere(&voter_addresses).await?;
+            let elsewhere = self.query_dirty_in_other_shards(&voter_addresses).await?;
             for (stray, (dirty, known)) in strays.into_iter().zip(elsewhere) {
                 found
                     .strays

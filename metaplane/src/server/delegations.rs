@@ -80,7 +80,7 @@ impl Service {
         session: SessionId,
         batch: &mut Batch,
     ) -> FsResult<()> {
-        batch.must_end = self.check_may_grow().is_err() || self.objects.ownership.is_lost();
+        batch.must_end = self.check_disk_has_space().is_err() || self.objects.ownership.is_lost();
         let may_change = match batch.is_late_in(session) {
             true => self.recall_for_late_batch(session, batch)?,
             false => !matches!(self.voter.peek(|_, r| r.stamp_of(session, ALL)), Ok(Ok(None))),

@@ -16,19 +16,19 @@ use std::time::Duration;
 
 /// The state snapshot of `ebb meta dump` is dropped if no client has asked for a page for this
 /// long.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+const DUMP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Holds the state snapshot that `ebb meta dump` is reading, if a dump is running.
 #[derive(Default)]
-pub(crate) struct Dumps(Arc<Mutex<DumpSlot>>);
+pub(crate) struct CurrentDump(Arc<Mutex<DumpSlot>>);
 
 #[derive(Default)]
 struct DumpSlot {
-    number: u64,
-    held: Option<(Arc<FrozenState>, Instant)>,
+    dump_number: u64,
+    snapshot_and_last_use: Option<(Arc<FrozenState>, Instant)>,
 }
 
-fn open(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
+fn lock_slot(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
     slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -45,24 +45,28 @@ impl Service {
             }
         };
         let frozen_state = {
-            let mut slot = open(&self.dumps.0);
-            let current = slot.number == number;
-            let held = slot.held.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
-                *asked = Instant::now();
-                Arc::clone(frozen_state)
-            });
+            let mut slot = lock_slot(&self.current_dump.0);
+            let current = slot.dump_number == number;
+            let held = slot.snapshot_and_last_use.as_mut().filter(|_| current).map(
+                |(frozen_state, asked)| {
+                    *asked = Instant::now();
+                    Arc::clone(frozen_state)
+                },
+            );
             held.ok_or_else(|| {
                 FsError::Invalid("this dump ended (new leader, or a timeout): start again".into())
             })?
         };
         let cluster = self.cluster.to_string();
-        let page =
-            tokio::task::spawn_blocking(move || page(&frozen_state, number, walk, cluster)).await;
+        let page = tokio::task::spawn_blocking(move || {
+            read_dump_page(&frozen_state, number, walk, cluster)
+        })
+        .await;
         let page = page.map_err(|e| FsError::Io(e.to_string()))??;
         if page.next.is_none() {
-            let mut slot = open(&self.dumps.0);
-            if slot.number == number {
-                slot.held = None;
+            let mut slot = lock_slot(&self.current_dump.0);
+            if slot.dump_number == number {
+                slot.snapshot_and_last_use = None;
             }
         }
         Ok(page)
@@ -78,16 +82,20 @@ impl Service {
             return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
         }
         let number = {
-            let mut slot = open(&self.dumps.0);
-            if slot.held.as_ref().is_some_and(|(_, asked)| asked.elapsed() < FORGOTTEN_AFTER) {
+            let mut slot = lock_slot(&self.current_dump.0);
+            if slot
+                .snapshot_and_last_use
+                .as_ref()
+                .is_some_and(|(_, asked)| asked.elapsed() < DUMP_IDLE_TIMEOUT)
+            {
                 let why = "another dump is running".into();
                 return Err(FsError::Again { retry_after_ms: 1_000, why });
             }
-            slot.number += 1;
-            slot.held = Some((Arc::new(frozen_state), Instant::now()));
-            slot.number
+            slot.dump_number += 1;
+            slot.snapshot_and_last_use = Some((Arc::new(frozen_state), Instant::now()));
+            slot.dump_number
         };
-        tokio::spawn(drop_when_idle(Arc::downgrade(&self.dumps.0), number));
+        tokio::spawn(drop_when_idle(Arc::downgrade(&self.current_dump.0), number));
         Ok(number)
     }
 }
@@ -96,20 +104,20 @@ impl Service {
 /// the state store's file can only grow.
 async fn drop_when_idle(slot: std::sync::Weak<Mutex<DumpSlot>>, number: u64) {
     loop {
-        tokio::time::sleep(FORGOTTEN_AFTER / 3).await;
+        tokio::time::sleep(DUMP_IDLE_TIMEOUT / 3).await;
         let Some(slot) = slot.upgrade() else { return };
-        let mut slot = open(&slot);
-        let asked = slot.held.as_ref().map(|(_, asked)| asked.elapsed());
+        let mut slot = lock_slot(&slot);
+        let asked = slot.snapshot_and_last_use.as_ref().map(|(_, asked)| asked.elapsed());
         match asked {
-            Some(age) if slot.number == number && age < FORGOTTEN_AFTER => {}
-            Some(_) if slot.number == number => slot.held = None,
+            Some(age) if slot.dump_number == number && age < DUMP_IDLE_TIMEOUT => {}
+            Some(_) if slot.dump_number == number => slot.snapshot_and_last_use = None,
             _ => return,
         }
     }
 }
 
 /// Reads one page of a dump. Blocks on disk.
-fn page(
+fn read_dump_page(
     frozen_state: &FrozenState,
     dump: u64,
     walk: Option<Walk>,

@@ -20,7 +20,7 @@ use ebb_namespace::{LookupState, Origin, Reader};
 use std::sync::Arc;
 
 /// No further file is prefetched into a reply once the reply has this many bytes of inline data.
-const INLINE_BYTES_MAX: u32 = 512 << 10;
+const PREFETCH_INLINE_BYTES_MAX: u32 = 512 << 10;
 
 /// The session that asks for files, and the rights of its token (`None` if no rights need
 /// checking).
@@ -62,7 +62,7 @@ fn entries_from(
 }
 
 /// A file or a directory listing that can be sent to a client before the client asks for it.
-enum Prefetched {
+enum PrefetchedItem {
     File(Box<(Attr, Grant)>),
     Listing(Vec<DirEntry>),
 }
@@ -99,9 +99,11 @@ impl Service {
         }
         Box::pin(self.refresh_for_open(inode)).await?;
         let requester = Requester(session, rights);
-        let chosen = self.walk_ahead(requester, ahead);
+        let chosen = self.choose_prefetch(requester, ahead);
         for _ in 0..2 {
-            let read = self.voter.read(|_, r| self.lease_all(r, requester, inode, place, &chosen));
+            let read = self
+                .voter
+                .read(|_, r| self.open_and_lease_prefetched(r, requester, inode, place, &chosen));
             match read.await.map_err(fs_error)?? {
                 OpenOutcome::Leased(lease, files, listings) => {
                     listings
@@ -148,7 +150,7 @@ impl Service {
     /// Answers a lookup with the entry for `name`, and prefetches up to `ahead` following entries
     /// of the directory. Returns `None` if the entry itself would have to wait, or no further entry
     /// is ready.
-    pub(super) async fn look_up_ahead(
+    pub(super) async fn look_up_with_prefetch(
         &self,
         session: SessionId,
         dir: InodeId,
@@ -183,7 +185,7 @@ impl Service {
 
     /// Chooses the files and directories to prefetch to a client, depth first. Stops at the first
     /// inode that can't be sent without waiting.
-    fn walk_ahead(&self, requester: Requester<'_>, ahead: &Ahead) -> Vec<InodeId> {
+    fn choose_prefetch(&self, requester: Requester<'_>, ahead: &Ahead) -> Vec<InodeId> {
         let leases = self.voter.leases();
         if ahead.next.is_empty() || !leases.has_few_leases(requester.0) {
             return Vec::new();
@@ -192,17 +194,20 @@ impl Service {
         let (mut files, mut dirs, mut entries_left) = (0, 0, PAGE_ENTRIES_MAX);
         let mut next: Vec<_> = ahead.next.iter().take(AHEAD_MAX as usize).rev().copied().collect();
         let (mut chosen, mut inline_bytes) = (Vec::new(), 0);
-        while let Some(inode) =
-            next.pop().filter(|_| files.max(dirs) < most && inline_bytes < INLINE_BYTES_MAX)
+        while let Some(inode) = next
+            .pop()
+            .filter(|_| files.max(dirs) < most && inline_bytes < PREFETCH_INLINE_BYTES_MAX)
         {
-            let found = self.voter.peek(|_, r| self.find(r, requester, inode, &mut entries_left));
+            let found = self
+                .voter
+                .peek(|_, r| self.read_for_prefetch(r, requester, inode, &mut entries_left));
             let Ok(Some(found)) = found else { break };
             let entries = match &found {
-                Prefetched::File(file) => {
+                PrefetchedItem::File(file) => {
                     inline_bytes += file.1.layout.inline_bytes;
                     None
                 }
-                Prefetched::Listing(entries) => Some(entries),
+                PrefetchedItem::Listing(entries) => Some(entries),
             };
             let below = entries.into_iter().flatten().map(|entry| &entry.attr);
             let mut shown = below.clone().map(|attr| attr.inode).chain([inode]);
@@ -222,13 +227,13 @@ impl Service {
     /// Reads one inode for prefetching: a file that can be opened under a lease, or a whole
     /// directory with at most `entries_left` entries. Returns `None` if the requester may not read
     /// the inode, or if S3 must be asked first.
-    fn find(
+    fn read_for_prefetch(
         &self,
         r: Reader<'_>,
         requester: Requester<'_>,
         inode: InodeId,
         entries_left: &mut u32,
-    ) -> Option<Prefetched> {
+    ) -> Option<PrefetchedItem> {
         let Requester(session, rights) = requester;
         if let Some(rights) = rights {
             rights.right_in(r.volume_of_inode(inode).ok()?)?;
@@ -237,7 +242,7 @@ impl Service {
         if attr.kind != FileKind::Directory {
             let file =
                 r.open_under_lease(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
-            return Some(Prefetched::File(Box::new(file)));
+            return Some(PrefetchedItem::File(Box::new(file)));
         }
         // The root directory is never prefetched, because other metadata shards may have some of
         // its names. Nor is a directory that is delegated to another session, or not completely
@@ -255,12 +260,12 @@ impl Service {
         }
         let is_known = page.entries.iter().all(|entry| entry.known == KnownPart::Attrs)
             && page.entries.iter().all(|entry| !is_delegated(r, session, &entry.attr));
-        is_known.then_some(Prefetched::Listing(page.entries))
+        is_known.then_some(PrefetchedItem::Listing(page.entries))
     }
 
     /// Grants an open lease on `inode`, and leases on the prefetched files and directories in
     /// `chosen`. Must run within the read of the state that `r` belongs to.
-    fn lease_all(
+    fn open_and_lease_prefetched(
         &self,
         r: Reader<'_>,
         requester: Requester<'_>,
@@ -287,9 +292,9 @@ impl Service {
         };
         let (mut files, mut listings, mut entries_left) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
         for &inode in chosen {
-            match self.find(r, requester, inode, &mut entries_left) {
-                Some(Prefetched::File(file)) => files.push(*file),
-                Some(Prefetched::Listing(entries)) => listings.push((inode, entries)),
+            match self.read_for_prefetch(r, requester, inode, &mut entries_left) {
+                Some(PrefetchedItem::File(file)) => files.push(*file),
+                Some(PrefetchedItem::Listing(entries)) => listings.push((inode, entries)),
                 None => break,
             }
         }

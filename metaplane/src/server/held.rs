@@ -12,32 +12,38 @@ use std::time::Duration;
 
 /// How long a client waits for the cores to report a file's cached bytes. After that, the number is
 /// reported as unknown.
-const WAIT_MAX: Duration = Duration::from_secs(1);
+const CACHED_BYTES_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The timeout of a call that asks a core for a file's cached bytes. It is long, because a timeout
 /// closes the connection, which flushes use, too.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Service {
-    pub(super) async fn held(&self, inode: InodeId) -> FsResult<QueryReply> {
+    pub(super) async fn query_cached_bytes(&self, inode: InodeId) -> FsResult<QueryReply> {
         let (attr, _) = self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
         if attr.kind != FileKind::File {
             return Ok(QueryReply::Held(attr, Some(0)));
         }
         let map = self.map()?;
-        let cores = cores::primaries(&map, inode, attr.size);
-        let asked = join_all(cores.into_iter().map(|core| self.held_by(&map, core, &attr)));
-        let parts = tokio::time::timeout(WAIT_MAX, asked).await.ok();
+        let cores = cores::primaries_of_file(&map, inode, attr.size);
+        let asked =
+            join_all(cores.into_iter().map(|core| self.cached_bytes_on_core(&map, core, &attr)));
+        let parts = tokio::time::timeout(CACHED_BYTES_WAIT_MAX, asked).await.ok();
         let bytes: Option<u64> = parts.and_then(|parts| parts.into_iter().sum());
         // Cores count whole blocks, so their sum may exceed the file's size.
         let bytes = bytes.map(|bytes| bytes.min(attr.size));
         Ok(QueryReply::Held(attr, bytes))
     }
 
-    async fn held_by(&self, map: &ClusterMap, core: CoreRef, attr: &Attr) -> Option<u64> {
+    async fn cached_bytes_on_core(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        attr: &Attr,
+    ) -> Option<u64> {
         let (mut bytes, mut next) = (0, Some(ChunkIndex(0)));
         while let Some(from) = next {
             let request = Control::FileUsage(attr.inode, attr.content, from);
-            let reply = self.nodes.cores.call(map, core, &request, TIMEOUT).await.ok()?;
+            let reply = self.nodes.cores.call(map, core, &request, CORE_CALL_TIMEOUT).await.ok()?;
             let ControlReply::FileUsage(part, after) = reply else { return None };
             (bytes, next) = (bytes + part.bytes, after);
         }

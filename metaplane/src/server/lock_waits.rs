@@ -1,6 +1,7 @@
-//! The requests that wait for locks (docs/change/PROTOCOL.md, R57), and the locks that may be about to end
-//! (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The leader keeps
-//! this in memory only, not in the log: waiting clients repeat their request every second.
+//! The requests that wait for locks (docs/change/PROTOCOL.md, R57), and the locks that may be about
+//! to end (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The
+//! leader keeps this in memory only, not in the log: waiting clients repeat their request every
+//! second.
 
 use ebb_dataplane_protocol::share::has_room;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
@@ -12,41 +13,41 @@ use std::time::{Duration, Instant};
 
 /// How long after a descriptor's close the client may take to release the file locks that end with
 /// that close.
-const CLOSE_MAX: Duration = Duration::from_millis(500);
+const UNLOCK_AFTER_CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of recent closes of locked files that are remembered.
-const CLOSING_MAX: usize = 10_000;
+const RECENT_CLOSES_MAX: usize = 10_000;
 
 /// Maximum number of waiting lock requests that one search for a deadlock follows. Linux follows
 /// 10.
-const SEARCH_MAX: usize = 16;
+const DEADLOCK_SEARCH_WAITS_MAX: usize = 16;
 /// Maximum number of owners of conflicting locks that the search for a deadlock follows for one
 /// request.
-const OWNERS_MAX: usize = 64;
+const DEADLOCK_SEARCH_OWNERS_MAX: usize = 64;
 
 /// Identifies an owner of file locks across all clients: the session, and the client's own id for
 /// the owner.
-pub(crate) type Locker = (SessionId, u64);
+pub(crate) type GlobalLockOwner = (SessionId, u64);
 
 /// The record that a client has recently closed a descriptor of a file on which it has locks.
 #[derive(Debug)]
-struct Close {
+struct RecentClose {
     user: UserId,
     /// Until this time, the session's locks on the file may be about to end.
-    until: Instant,
+    expires_at: Instant,
 }
 
 #[derive(Debug, Default)]
 struct WaitTable {
-    last: u64,
+    last_wait_number: u64,
     /// The file and the lock that each request waits for, by the request's lock owner and a unique
     /// number.
-    waits: BTreeMap<(Locker, u64), (InodeId, Lock)>,
-    closing: BTreeMap<(InodeId, SessionId), Close>,
-    /// The number of entries that each user has in `closing`, so that one user can't fill that
-    /// table (R122).
-    closing_by_user: BTreeMap<UserId, usize>,
+    waits: BTreeMap<(GlobalLockOwner, u64), (InodeId, Lock)>,
+    recent_closes: BTreeMap<(InodeId, SessionId), RecentClose>,
+    /// The number of entries that each user has in `recent_closes`, so that one user can't fill
+    /// that table (R122).
+    close_count_by_user: BTreeMap<UserId, usize>,
     /// When expired entries were last removed from the table of recent closes.
-    swept: Option<Instant>,
+    closes_expired_at: Option<Instant>,
 }
 
 /// The table of all requests that wait for a file lock on this leader. It detects deadlocks.
@@ -55,9 +56,9 @@ pub(crate) struct LockWaits(Mutex<WaitTable>);
 
 /// A guard for one request that waits for a file lock. Dropping the guard removes the request from
 /// the table.
-pub(crate) struct Waiting<'w>(&'w LockWaits, (Locker, u64));
+pub(crate) struct LockWaitGuard<'w>(&'w LockWaits, (GlobalLockOwner, u64));
 
-impl Drop for Waiting<'_> {
+impl Drop for LockWaitGuard<'_> {
     fn drop(&mut self) {
         self.0.table().waits.remove(&self.1);
     }
@@ -69,45 +70,57 @@ impl LockWaits {
     }
 
     /// Records that a session closed a descriptor of a file on which it has locks.
-    pub(crate) fn closing(&self, user: UserId, session: SessionId, inode: InodeId) {
+    pub(crate) fn record_close(&self, user: UserId, session: SessionId, inode: InodeId) {
         let now = Instant::now();
-        let WaitTable { closing, closing_by_user, swept, .. } = &mut *self.table();
-        if swept.is_none_or(|at| at + CLOSE_MAX / 10 < now) {
-            closing.retain(|_, close| now < close.until);
+        let WaitTable {
+            recent_closes: closing,
+            close_count_by_user: closing_by_user,
+            closes_expired_at: swept,
+            ..
+        } = &mut *self.table();
+        if swept.is_none_or(|at| at + UNLOCK_AFTER_CLOSE_WAIT_MAX / 10 < now) {
+            closing.retain(|_, close| now < close.expires_at);
             closing_by_user.clear();
             closing.values().for_each(|close| *closing_by_user.entry(close.user).or_default() += 1);
             *swept = Some(now);
         }
         let own = closing_by_user.entry(user).or_default();
-        if closing.len() < CLOSING_MAX && has_room(CLOSING_MAX, closing.len(), *own) {
-            let close = Close { user, until: now + CLOSE_MAX };
+        if closing.len() < RECENT_CLOSES_MAX && has_room(RECENT_CLOSES_MAX, closing.len(), *own) {
+            let close = RecentClose { user, expires_at: now + UNLOCK_AFTER_CLOSE_WAIT_MAX };
             *own += usize::from(closing.insert((inode, session), close).is_none());
         }
     }
 
     /// Returns until when it is worth waiting for the locks of `lockers` on a file, because all
     /// those owners have just closed the file. Returns `None` if one of the owners hasn't.
-    pub(crate) fn closed_until(&self, inode: InodeId, lockers: &[Locker]) -> Option<Instant> {
-        let closing = &self.table().closing;
-        lockers.iter().map(|(session, _)| Some(closing.get(&(inode, *session))?.until)).min()?
+    pub(crate) fn unlock_expected_until(
+        &self,
+        inode: InodeId,
+        lockers: &[GlobalLockOwner],
+    ) -> Option<Instant> {
+        let closing = &self.table().recent_closes;
+        lockers
+            .iter()
+            .map(|(session, _)| Some(closing.get(&(inode, *session))?.expires_at))
+            .min()?
     }
 
     /// Registers a request as waiting for a file lock. Returns [`FsError::Deadlock`] if the owner
     /// of a conflicting lock waits, directly or through others, for a lock of the requester.
     /// `in_the_way` returns the owners whose locks currently conflict with a given lock.
-    pub(crate) fn begin(
+    pub(crate) fn begin_wait(
         &self,
         session: SessionId,
         inode: InodeId,
         lock: Lock,
-        mut in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<Locker>>,
-    ) -> FsResult<Waiting<'_>> {
+        mut in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<GlobalLockOwner>>,
+    ) -> FsResult<LockWaitGuard<'_>> {
         // The table stays locked during the whole search. So if two requests complete a cycle at
         // once, exactly one is refused.
         let mut table = self.table();
         let mut next = in_the_way(session, inode, &lock)?;
-        next.truncate(OWNERS_MAX);
-        let (mut seen, mut left) = (BTreeSet::new(), SEARCH_MAX);
+        next.truncate(DEADLOCK_SEARCH_OWNERS_MAX);
+        let (mut seen, mut left) = (BTreeSet::new(), DEADLOCK_SEARCH_WAITS_MAX);
         while let Some(who) = next.pop() {
             if who == (session, lock.owner) {
                 return Err(FsError::Deadlock);
@@ -117,13 +130,15 @@ impl LockWaits {
             }
             for (_, (inode, lock)) in table.waits.range((who, 0)..=(who, u64::MAX)).take(left) {
                 left -= 1;
-                next.extend(in_the_way(who.0, *inode, lock)?.into_iter().take(OWNERS_MAX));
+                next.extend(
+                    in_the_way(who.0, *inode, lock)?.into_iter().take(DEADLOCK_SEARCH_OWNERS_MAX),
+                );
             }
         }
-        table.last += 1;
-        let wait = ((session, lock.owner), table.last);
+        table.last_wait_number += 1;
+        let wait = ((session, lock.owner), table.last_wait_number);
         table.waits.insert(wait, (inode, lock));
-        Ok(Waiting(self, wait))
+        Ok(LockWaitGuard(self, wait))
     }
 }
 
@@ -136,34 +151,34 @@ mod tests {
         waits: &LockWaits,
         owner: u64,
         file: u64,
-        in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<Locker>>,
-    ) -> FsResult<Waiting<'_>> {
+        in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<GlobalLockOwner>>,
+    ) -> FsResult<LockWaitGuard<'_>> {
         let lock = Lock { owner, start: 0, end: u64::MAX, mode: LockMode::Exclusive, pid: 1 };
-        waits.begin(SessionId(1), InodeId(file), lock, in_the_way)
+        waits.begin_wait(SessionId(1), InodeId(file), lock, in_the_way)
     }
 
     #[test]
     fn only_locks_that_may_end_soon_are_worth_a_wait() {
         let (waits, file) = (LockWaits::default(), InodeId(7));
         let locker = |session| (SessionId(session), 1);
-        assert_eq!(waits.closed_until(file, &[locker(1)]), None);
-        waits.closing(UserId(1), SessionId(1), file);
-        let until = waits.closed_until(file, &[locker(1)]).expect("it may end");
+        assert_eq!(waits.unlock_expected_until(file, &[locker(1)]), None);
+        waits.record_close(UserId(1), SessionId(1), file);
+        let until = waits.unlock_expected_until(file, &[locker(1)]).expect("it may end");
         assert!(until > Instant::now());
-        assert_eq!(waits.closed_until(file, &[locker(1), locker(2)]), None, "2 stays");
-        assert_eq!(waits.closed_until(InodeId(8), &[locker(1)]), None, "another file");
-        waits.closing(UserId(1), SessionId(2), file);
-        assert_eq!(waits.closed_until(file, &[locker(1), locker(2)]), Some(until));
+        assert_eq!(waits.unlock_expected_until(file, &[locker(1), locker(2)]), None, "2 stays");
+        assert_eq!(waits.unlock_expected_until(InodeId(8), &[locker(1)]), None, "another file");
+        waits.record_close(UserId(1), SessionId(2), file);
+        assert_eq!(waits.unlock_expected_until(file, &[locker(1), locker(2)]), Some(until));
     }
 
     #[test]
     fn one_user_gets_three_quarters_of_the_remembered_closes() {
         let waits = LockWaits::default();
-        (0..2 * CLOSING_MAX as u64)
-            .for_each(|n| waits.closing(UserId(1), SessionId(1), InodeId(n)));
-        assert!(waits.table().closing.len() <= CLOSING_MAX / 4 * 3);
-        waits.closing(UserId(2), SessionId(2), InodeId(1));
-        assert!(waits.closed_until(InodeId(1), &[(SessionId(2), 1)]).is_some());
+        (0..2 * RECENT_CLOSES_MAX as u64)
+            .for_each(|n| waits.record_close(UserId(1), SessionId(1), InodeId(n)));
+        assert!(waits.table().recent_closes.len() <= RECENT_CLOSES_MAX / 4 * 3);
+        waits.record_close(UserId(2), SessionId(2), InodeId(1));
+        assert!(waits.unlock_expected_until(InodeId(1), &[(SessionId(2), 1)]).is_some());
     }
 
     #[test]
@@ -196,6 +211,6 @@ mod tests {
         let _all: Vec<_> = (0..1_000).map(|owner| wait_for(&waits, owner, 2, held)).collect();
         reads.set(0);
         wait_for(&waits, 5_000, 1, held).expect("no deadlock");
-        assert_eq!(reads.get(), 1 + SEARCH_MAX);
+        assert_eq!(reads.get(), 1 + DEADLOCK_SEARCH_WAITS_MAX);
     }
 }

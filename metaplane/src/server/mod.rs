@@ -2,7 +2,8 @@
 //!
 //! An open with a user's token:
 //!
-//! 1. [`Port`] decodes the frame. A server that doesn't lead replies with the leader's address.
+//! 1. [`RpcHandler`] decodes the frame. A server that doesn't lead replies with the leader's
+//! address.
 //! 2. `access.rs` checks the token, and its rights to each inode of the request.
 //! 3. A change goes to `mutate.rs`, which submits one command and signs the grant. A read goes to
 //!    `query.rs`, and an open for reading to `fetch.rs`.
@@ -64,36 +65,38 @@ use tracing::Instrument;
 
 /// Maximum number of clients' commands that are proposed to Raft and not yet applied. The leader's
 /// own commands aren't limited, and wait behind at most this many.
-pub(crate) const COMMANDS_MAX: usize = 4096;
+pub(crate) const CLIENT_COMMANDS_IN_FLIGHT_MAX: usize = 4096;
 
 /// Maximum size in bytes of a token's request that goes into the Raft log, not counting inline
 /// data. The largest valid request is one with the target of a symbolic link.
-const LOGGED_BYTES_MAX: usize = 16 << 10;
+const LOGGED_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The number of its user's permits that a request takes if it is large, or reads or changes many
 /// records. A normal request takes one.
 const COSTLY_REQUEST_PERMITS: u32 = 32;
 
 /// Handles the frames that arrive on the metadata server's RPC port, for all metadata shards.
-pub(crate) struct Port {
+pub(crate) struct RpcHandler {
     /// One service for each metadata shard, by the shard's number.
     shards: Vec<Arc<Service>>,
     /// Set when the server has finished starting. Until then, only pings and Raft messages are
     /// served.
-    ready: Arc<AtomicBool>,
+    is_ready: Arc<AtomicBool>,
 }
 
-impl Port {
+impl RpcHandler {
     pub(crate) fn new(shards: Vec<Arc<Service>>, ready: Arc<AtomicBool>) -> Self {
-        Self { shards, ready }
+        Self { shards, is_ready: ready }
     }
 }
 
-impl Handler for Port {
+impl Handler for RpcHandler {
     fn is_valid(&self, claims: &Claims) -> bool {
         // A token is valid if any metadata shard accepts it. Only shards in which this server votes
         // have a current user table, and that may be just one.
-        self.shards.iter().any(|shard| shard.caller(claims, claims.principal(), None).is_ok())
+        self.shards
+            .iter()
+            .any(|shard| shard.authenticate_token(claims, claims.principal(), None).is_ok())
     }
 
     async fn handle(&self, peer: Peer, frame: Frame) -> Frame {
@@ -108,13 +111,16 @@ impl Handler for Port {
                 let header = frame.header.reply(Status::Ok).with_membership(membership);
                 Frame::new(header, Bytes::from(addresses.join(",")), Bytes::new())
             }
-            Opcode::Raft if peer.hello.role == Role::Meta => service.voter.answer(&frame).await,
-            Opcode::Meta if !self.ready.load(Ordering::Acquire) => {
+            Opcode::Raft if peer.hello.role == Role::Meta => {
+                service.voter.answer_raft_message(&frame).await
+            }
+            Opcode::Meta if !self.is_ready.load(Ordering::Acquire) => {
                 Frame::refusal(&frame.header, Status::NotLeader, "")
             }
             Opcode::Meta => {
-                match service.voter.serves_soon(new_leader_timeout(peer.hello.role)).await {
-                    Ok(term) => self.meta(service, &peer, &frame, term).await,
+                match service.voter.wait_for_serving_term(new_leader_timeout(peer.hello.role)).await
+                {
+                    Ok(term) => self.handle_metadata_request(service, &peer, &frame, term).await,
                     Err(hint) => {
                         let hint = match hint {
                             // A server that has no voter in this metadata shard looks up the
@@ -135,14 +141,22 @@ impl Handler for Port {
     }
 }
 
-impl Port {
-    async fn meta(&self, service: &Arc<Service>, peer: &Peer, frame: &Frame, term: u64) -> Frame {
+impl RpcHandler {
+    async fn handle_metadata_request(
+        &self,
+        service: &Arc<Service>,
+        peer: &Peer,
+        frame: &Frame,
+        term: u64,
+    ) -> Frame {
         let request: Request = match codec::decode(&frame.body) {
             Ok(request) => request,
             Err(e) => return Frame::refusal(&frame.header, Status::BadRequest, &e.to_string()),
         };
         let check = || {
-            peer.token.as_deref().map(|(claims, id)| service.caller(claims, *id, Some(&request)))
+            peer.token
+                .as_deref()
+                .map(|(claims, id)| service.authenticate_token(claims, *id, Some(&request)))
         };
         let mut caller = check();
         let watches = matches!(request, Request::Session(SessionCall::Watch(..)));
@@ -150,7 +164,7 @@ impl Port {
         let permits = user.map(|user| service.users.permits_of(user));
         let mut permit = None;
         if let Some((all, weight)) =
-            permits.as_ref().and_then(|permits| permits_of(permits, &request))
+            permits.as_ref().and_then(|permits| permits_needed_by(permits, &request))
         {
             permit = Arc::clone(all).try_acquire_many_owned(weight).ok();
             if permit.is_none() {
@@ -166,38 +180,38 @@ impl Port {
         }
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
-        let event = service.event_of(peer, is_operator, &request);
+        let event = service.audit_event_of(peer, is_operator, &request);
         // A query releases its user's permit when it begins to wait for S3. A change keeps the
         // permit, because it still has to go through the Raft log.
         let query_permit = permit.take_if(|_| matches!(request, Request::Query { .. }));
         let client = Client::new(user.unwrap_or(UserId::OPERATOR), peer.connection, query_permit);
-        let _busy = (!watches).then(|| service.voter.busy());
+        let _busy = (!watches).then(|| service.voter.track_request());
         let mut refusal = None;
         let response = client
             .serve(async {
                 match caller {
                     None => service.respond(peer, None, request).await,
-                    Some(Ok(_)) if let Some(e) = too_large(&request, frame) => {
-                        access::failure(&request, e)
+                    Some(Ok(_)) if let Some(e) = oversized_request_error(&request, frame) => {
+                        access::error_response(&request, e)
                     }
                     // A shortcut for checked queries, which avoids the large future of the next
                     // arm.
                     Some(Ok(caller)) if caller.is_query_checked => match request {
                         Request::Query { session, query } => {
-                            Response::Query(service.query_of(&caller, session, query).await)
+                            Response::Query(service.query_as_caller(&caller, session, query).await)
                         }
-                        other => access::failure(&other, FsError::Stale),
+                        other => access::error_response(&other, FsError::Stale),
                     },
                     Some(Ok(caller)) => {
                         Box::pin(service.respond_to_token(peer, &caller, request, &mut refusal))
                             .await
                     }
-                    Some(Err(e)) => access::failure(&request, e),
+                    Some(Err(e)) => access::error_response(&request, e),
                 }
             })
             .await;
         if let Some(event) = event {
-            service.audit_parts(peer, &event, &response);
+            service.audit_batch_and_prefetch(peer, &event, &response);
             service.audit(peer, event, refusal.as_ref().or(response.error()));
         }
         // This server may have lost the leadership and won it again meanwhile. Then it doesn't know
@@ -205,8 +219,8 @@ impl Port {
         // reply.
         let reveals_state =
             matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
-        let has_term_changed = reveals_state && service.voter.serves() != Ok(term);
-        if let Some(hint) = not_leader(&response).or_else(|| has_term_changed.then_some("")) {
+        let has_term_changed = reveals_state && service.voter.serving_term() != Ok(term);
+        if let Some(hint) = not_leader_hint(&response).or_else(|| has_term_changed.then_some("")) {
             // A change gets `Superseded`, because its command may still be applied. A read gets
             // `NotLeader`, because it can simply be repeated.
             let status = match &response {
@@ -216,7 +230,8 @@ impl Port {
             return Frame::refusal(&frame.header, status, hint);
         }
         let body = Bytes::from(codec::encode(&response));
-        let header = frame.header.reply(Status::Ok).with_membership(service.voter.membership());
+        let header =
+            frame.header.reply(Status::Ok).with_membership(service.voter.membership_log_index());
         Frame::new(header, body, Bytes::new())
     }
 }
@@ -230,13 +245,13 @@ fn new_leader_timeout(role: Role) -> Duration {
 /// Returns which of its user's semaphores a request takes permits from, and how many permits.
 /// Requests that read a whole table or ask S3 take more. Returns `None` if the request takes no
 /// permit.
-fn permits_of<'t>(
+fn permits_needed_by<'t>(
     permits: &'t UserPermits,
     request: &Request,
 ) -> Option<(&'t Arc<Semaphore>, u32)> {
     let weight = match request {
         Request::Mutate { op: Op::Lock { wait: true, .. }, .. } => {
-            return Some((&permits.waiting, 1));
+            return Some((&permits.lock_waits, 1));
         }
         Request::Query { query: Query::Jobs | Query::Compare(_), .. }
         | Request::Mutate { op: Op::BeginJob { .. }, .. }
@@ -262,30 +277,32 @@ fn permits_of<'t>(
         Request::Admin(_) | Request::Shard(_) => return None,
         _ => 1,
     };
-    Some((&permits.working, weight))
+    Some((&permits.active_requests, weight))
 }
 
 /// Returns an error if a token's request is too large for the Raft log.
-fn too_large(request: &Request, frame: &Frame) -> Option<FsError> {
+fn oversized_request_error(request: &Request, frame: &Frame) -> Option<FsError> {
     match request {
-        _ if frame.body.len() <= LOGGED_BYTES_MAX => None,
+        _ if frame.body.len() <= LOGGED_REQUEST_BYTES_MAX => None,
         // An oversized extended attribute gets `NoSpace`, like any value that doesn't fit into an
         // S3 object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
         Request::Mutate { op, .. }
             if op.inline_data().is_some()
-                && frame.body.len() <= LOGGED_BYTES_MAX + InlineData::BYTES_MAX =>
+                && frame.body.len() <= LOGGED_REQUEST_BYTES_MAX + InlineData::BYTES_MAX =>
         {
             None
         }
         Request::Mutate { op: Op::Batch(_), .. } => None,
         Request::Session(SessionCall::Watch(..)) | Request::Query { .. } => None,
-        _ => Some(FsError::Invalid(format!("a request of more than {LOGGED_BYTES_MAX} bytes"))),
+        _ => Some(FsError::Invalid(format!(
+            "a request of more than {LOGGED_REQUEST_BYTES_MAX} bytes"
+        ))),
     }
 }
 
 /// The leader's address, if the response says that this node doesn't lead.
-fn not_leader(response: &Response) -> Option<&str> {
+fn not_leader_hint(response: &Response) -> Option<&str> {
     match response.error() {
         Some(FsError::NotLeader(hint)) => Some(hint.as_deref().unwrap_or_default()),
         _ => None,
@@ -349,9 +366,11 @@ impl Service {
                     Err(e) => Response::Op(Err(e)),
                 }
             }
-            Request::Session(call) => Response::Session(Box::pin(self.session(caller, call)).await),
+            Request::Session(call) => {
+                Response::Session(Box::pin(self.answer_session_call(caller, call)).await)
+            }
             Request::Node(call) => Response::Node(match peer.hello.role {
-                Role::Data => Box::pin(self.node(call)).await,
+                Role::Data => Box::pin(self.answer_data_node(call)).await,
                 _ => Err(FsError::NotPermitted("only data nodes may send this".into())),
             }),
             Request::Admin(call) => {
@@ -364,7 +383,11 @@ impl Service {
         }
     }
 
-    async fn session(&self, caller: Option<&Caller>, call: SessionCall) -> FsResult<SessionReply> {
+    async fn answer_session_call(
+        &self,
+        caller: Option<&Caller>,
+        call: SessionCall,
+    ) -> FsResult<SessionReply> {
         match call {
             SessionCall::Open { .. } if !self.shard.is_first() => Err(self.shard.elsewhere(0)),
             SessionCall::Open { client, label } => {
@@ -372,10 +395,10 @@ impl Service {
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
                 let permits = holder.map(|_| self.users.permits_of(user));
                 let _alone = match &permits {
-                    Some(permits) => Some(permits.opening.lock().await),
+                    Some(permits) => Some(permits.session_open_lock.lock().await),
                     None => None,
                 };
-                holder.map_or(Ok(()), |_| self.check_sessions(user))?;
+                holder.map_or(Ok(()), |_| self.check_session_limit(user))?;
                 let reply = self.submit(Command::OpenSession { client, label, holder }).await?;
                 let CommandReply::Session(opened) = reply else { return Err(unexpected(&reply)) };
                 let session = opened?;
@@ -408,7 +431,7 @@ impl Service {
                 let lives = self.voter.read(|_, r| r.session_exists(session));
                 let lives = lives.await.map_err(fs_error)??;
                 // The session may exist in the first metadata shard and be unknown in this one.
-                if !lives && !self.admit(session).await? {
+                if !lives && !self.import_session(session).await? {
                     return Err(FsError::SessionExpired);
                 }
                 if watch.call == 0 {

@@ -6,8 +6,8 @@
 //! calls.
 
 use crate::base::fs_error;
-use crate::bucket::NO_DELETE;
-use crate::bucket::owner::BUCKET_LOST;
+use crate::bucket::DELETE_DENIED_MESSAGE;
+use crate::bucket::owner::BUCKET_LOST_MESSAGE;
 use crate::service::Service;
 use ebb_dataplane_protocol::{GrantMode, InodeId, Sequence, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum time for which the leader itself retries a change that the state machine answers with
 /// `Again`, for example during a seal. After that, the client has to retry.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const MUTATION_RETRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long a truncate waits until the data nodes have acknowledged it. The truncate is already
 /// committed, so this is long, but shorter than a client's timeout for one reply.
 const TRUNCATE_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -32,7 +32,7 @@ const TRUNCATE_WAIT_MAX: Duration = Duration::from_secs(20);
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum pause between two attempts to commit a change that has to wait.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const MUTATION_RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Maximum number of inodes that a directory rename may load from S3's listing. The rename of a
 /// larger directory fails with EXDEV.
 const RENAME_INODES_MAX: u64 = 100_000;
@@ -55,9 +55,9 @@ fn classify_error(e: FsError) -> FsResult<FsError> {
         | FsError::NotLeader(_)
         | FsError::ShuttingDown
         | FsError::SessionExpired => Err(e),
-        // The inode in another metadata shard is one that `prepare` looked up, not the operation's
-        // own. So the client isn't redirected; it retries, and the retry finds that inode's new
-        // shard.
+        // The inode in another metadata shard is one that `prepare_mutation` looked up, not the
+        // operation's own. So the client isn't redirected; it retries, and the retry finds that
+        // inode's new shard.
         FsError::Elsewhere { .. } => {
             Err(FsError::Again { retry_after_ms: 1, why: why::MOVED.to_owned() })
         }
@@ -73,7 +73,7 @@ impl Service {
     ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
         let mut refusal =
-            self.prepare(call.session, &op).await.err().map(classify_error).transpose()?;
+            self.prepare_mutation(call.session, &op).await.err().map(classify_error).transpose()?;
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()
         {
@@ -83,19 +83,19 @@ impl Service {
             Box::pin(self.prepare_batch(session, batch)).await?;
         }
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
-            Box::pin(self.extend_holds()).await?;
+            Box::pin(self.extend_job_holds_by_stall_time()).await?;
         }
         // Checks whether the operation removes a name from a write-through directory. This is
         // needed even after a refusal: an earlier attempt may have succeeded, and its reply must
         // wait for S3.
-        let left_write_through = self.leaves_write_through(session, &op).await?;
+        let left_write_through = self.removes_write_through_name(session, &op).await?;
         let mut admitted = false;
         let begun = Instant::now();
         let mut pause = Duration::from_millis(1);
         loop {
             let decided = match refusal.take() {
-                Some(error) => Box::pin(self.refuse(call, error)).await?,
-                None => match self.attempt(call, &op).await {
+                Some(error) => Box::pin(self.commit_refusal(call, error)).await?,
+                None => match self.attempt_mutation(call, &op).await {
                     Ok(decided) => decided,
                     Err(e) => {
                         refusal = Some(classify_error(e)?);
@@ -106,21 +106,21 @@ impl Service {
             let why = match decided {
                 Ok(outcome) => {
                     if matches!(&op, Op::SetXattr { name, .. } if name == OUTSIDE) {
-                        self.objects.policy_changed();
+                        self.objects.forget_compared_inodes();
                     }
                     if matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Exclusive)
                         || matches!(op, Op::ReleaseLocks { .. })
                     {
-                        self.wakes.unlocked.notify_waiters();
+                        self.wakes.file_lock_released.notify_waiters();
                     }
                     self.wait_for_truncate(session, &op, &outcome).await?;
-                    self.store_names(&op, left_write_through).await?;
+                    self.flush_changed_names(&op, left_write_through).await?;
                     return Ok((
-                        self.sign(session, &op, outcome),
+                        self.build_signed_reply(session, &op, outcome),
                         self.attrs_changed_by(session, &op),
                     ));
                 }
-                Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
+                Err(FsError::Again { why, .. }) if begun.elapsed() < MUTATION_RETRY_TIME_MAX => why,
                 // The unlinked files that fill the quota are still open after the wait, so the
                 // operation fails for good.
                 Err(FsError::Again { why, .. }) if why == why::UNLINKED => {
@@ -129,7 +129,7 @@ impl Service {
                 }
                 // The session may exist in the first metadata shard and be unknown in this one.
                 Err(FsError::SessionExpired) if !std::mem::replace(&mut admitted, true) => {
-                    match Box::pin(self.admit(session)).await? {
+                    match Box::pin(self.import_session(session)).await? {
                         true => continue,
                         false => return Err(FsError::SessionExpired),
                     }
@@ -137,15 +137,15 @@ impl Service {
                 Err(e) => return Err(e),
             };
             if let Some(pool) = why.strip_prefix(why::POOL) {
-                Box::pin(self.open_pool(pool)).await?;
+                Box::pin(self.create_pool_pgs(pool)).await?;
             }
             if let Some(key) = why.strip_prefix(why::UNMAPPABLE) {
-                let checked = Box::pin(self.objects.check_hidden_key(key)).await;
+                let checked = Box::pin(self.objects.check_unmappable_key_is_gone(key)).await;
                 refusal = checked.err().map(classify_error).transpose()?;
                 continue;
             }
             if why == why::LISTING || why == why::ATTRIBUTES {
-                let completed = Box::pin(self.load_missing(&op, &why)).await;
+                let completed = Box::pin(self.load_missing_from_s3(&op, &why)).await;
                 refusal = completed.err().map(classify_error).transpose()?;
                 continue;
             }
@@ -159,22 +159,26 @@ impl Service {
             }
             // Waits briefly and tries again. What blocks the operation, such as a seal, mostly ends
             // in a moment, and waiting here is cheaper than a retry by the client.
-            self.wakes.notices.notify_one();
+            self.wakes.notices_pending.notify_one();
             if why == why::LOCKED {
-                let _ = tokio::time::timeout(pause, self.wakes.unlocked.notified()).await;
+                let _ = tokio::time::timeout(pause, self.wakes.file_lock_released.notified()).await;
             } else {
                 tokio::time::sleep(pause).await;
             }
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(MUTATION_RETRY_PAUSE_MAX);
         }
     }
 
     /// Makes one attempt to commit an operation. The inner result is the state machine's decision.
     /// An outer error was found before the command was applied.
-    async fn attempt(self: &Arc<Self>, call: Call, op: &Op) -> FsResult<FsResult<OpOutcome>> {
+    async fn attempt_mutation(
+        self: &Arc<Self>,
+        call: Call,
+        op: &Op,
+    ) -> FsResult<FsResult<OpOutcome>> {
         let mut permits = None;
         if let Op::Lock { inode, lock, wait, .. } = op {
-            Box::pin(self.until_unlocked(call.session, *inode, lock, *wait)).await?;
+            Box::pin(self.wait_until_unlocked(call.session, *inode, lock, *wait)).await?;
             if *wait && call.session.is_of_token() {
                 let holder =
                     self.voter.peek(|_, r| r.holder_of(call.session)).map_err(fs_error)??;
@@ -185,7 +189,9 @@ impl Service {
         // as much as any other request, so it takes the usual permits.
         let _user_permits = match &permits {
             Some(permits) => {
-                Box::pin(permits.working.acquire_many(super::COSTLY_REQUEST_PERMITS)).await.ok()
+                Box::pin(permits.active_requests.acquire_many(super::COSTLY_REQUEST_PERMITS))
+                    .await
+                    .ok()
             }
             None => None,
         };
@@ -196,7 +202,7 @@ impl Service {
                 return Err(FsError::ReadOnly);
             }
             if self.objects.conditions().delete_denied {
-                return Err(FsError::NotPermitted(NO_DELETE.into()));
+                return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
             }
             return Box::pin(self.rename_from(source, call, op)).await;
         }
@@ -206,7 +212,7 @@ impl Service {
         // they wait for that limit they would otherwise hold all permits.
         let _permit = match ebb_voter::raft::propose::is_large(&command) {
             true => None,
-            false => self.commands.acquire().await.ok(),
+            false => self.command_permits.acquire().await.ok(),
         };
         match self.submit(command).await? {
             CommandReply::Op(decided) => Ok(decided),
@@ -217,7 +223,7 @@ impl Service {
     /// Commits to the Raft log that an operation failed with `error`, so that a retry gets the same
     /// answer. If an earlier attempt of the request was already decided, returns that decision
     /// instead.
-    async fn refuse(&self, call: Call, error: FsError) -> FsResult<FsResult<OpOutcome>> {
+    async fn commit_refusal(&self, call: Call, error: FsError) -> FsResult<FsResult<OpOutcome>> {
         let Call { session, sequence, answered_below } = call;
         if error == FsError::NoSpace {
             // `NoSpace` isn't committed, because the Raft log must not grow while the disk is
@@ -225,7 +231,7 @@ impl Service {
             let known = self.voter.read(|_, r| r.remembered(session, sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
-        let _permit = self.commands.acquire().await;
+        let _permit = self.command_permits.acquire().await;
         let refuse = ShardCommand::Refuse { session, sequence, answered_below, error };
         match self.submit(Command::Shard(refuse)).await? {
             CommandReply::Op(decided) => Ok(decided),
@@ -237,17 +243,21 @@ impl Service {
     /// the request succeeded, returns that attempt's reply instead: the check may fail now only
     /// because the inode is gone. The reply is built only from what the Raft log remembers, because
     /// a malicious client can name any inode in its operation.
-    pub(super) async fn deny(&self, call: Call, error: FsError) -> FsResult<OpReply> {
+    pub(super) async fn deny_unauthorized(&self, call: Call, error: FsError) -> FsResult<OpReply> {
         if let FsError::Again { .. } | FsError::NotLeader(_) = error {
             return Err(error);
         }
-        Ok(self.sign(call.session, &Op::Cancel { shard: 0 }, self.refuse(call, error).await??))
+        Ok(self.build_signed_reply(
+            call.session,
+            &Op::Cancel { shard: 0 },
+            self.commit_refusal(call, error).await??,
+        ))
     }
 
     /// Waits until no other owner's lock conflicts with `lock`. Waiting here, before the lock is
     /// proposed, saves a log entry for each failed attempt. Without `wait`, returns at once, unless
     /// the conflicting locks may be about to end (R74).
-    pub(super) async fn until_unlocked(
+    pub(super) async fn wait_until_unlocked(
         &self,
         session: SessionId,
         inode: InodeId,
@@ -261,7 +271,7 @@ impl Service {
         let deadline = Instant::now() + LOCK_WAIT_MAX;
         let mut waiting = None;
         loop {
-            let unlocked = self.wakes.unlocked.notified();
+            let unlocked = self.wakes.file_lock_released.notified();
             tokio::pin!(unlocked);
             unlocked.as_mut().enable();
             let in_the_way = lockers(session, inode, lock)?;
@@ -269,7 +279,8 @@ impl Service {
                 return Ok(());
             }
             let now = Instant::now();
-            let end = if wait { Some(deadline) } else { waits.closed_until(inode, &in_the_way) };
+            let end =
+                if wait { Some(deadline) } else { waits.unlock_expected_until(inode, &in_the_way) };
             let Some(end) = end.filter(|end| now < *end) else {
                 return match wait {
                     true => Err(FsError::Again { retry_after_ms: 1, why: why::LOCKED.to_owned() }),
@@ -277,7 +288,7 @@ impl Service {
                 };
             };
             if wait && waiting.is_none() {
-                waiting = Some(waits.begin(session, inode, *lock, lockers)?);
+                waiting = Some(waits.begin_wait(session, inode, *lock, lockers)?);
             }
             // Polls as well as waiting for the notification: locks also end when handles are closed
             // or sessions end, and those events don't notify this task.
@@ -306,7 +317,7 @@ impl Service {
         loop {
             // Registers for the notification before checking the state, so that an acknowledgement
             // in between isn't missed.
-            let acked = self.wakes.acked.notified();
+            let acked = self.wakes.notices_acked.notified();
             let waits = self
                 .voter
                 .peek(|_, r| -> FsResult<bool> {
@@ -325,11 +336,11 @@ impl Service {
             }
             // The wait has a timeout, because another leader may have received the primaries'
             // acknowledgements, and then no notification comes.
-            let _ = tokio::time::timeout(PAUSE_MAX, acked).await;
+            let _ = tokio::time::timeout(MUTATION_RETRY_PAUSE_MAX, acked).await;
         }
     }
 
-    fn sign(&self, session: SessionId, op: &Op, outcome: OpOutcome) -> OpReply {
+    fn build_signed_reply(&self, session: SessionId, op: &Op, outcome: OpOutcome) -> OpReply {
         match outcome {
             OpOutcome::Done => OpReply::Done,
             OpOutcome::Attr(attr) => match op {
@@ -417,14 +428,14 @@ impl Service {
     /// Prepares an operation before its command is proposed: loads the names and attributes that it
     /// needs from S3, and makes the checks that the state machine can't, such as for disk space and
     /// S3 permissions.
-    async fn prepare(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
+    async fn prepare_mutation(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
         let touches = op.touches();
         let (_, there) =
             tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
         if self.objects.conditions().delete_denied
             && self.voter.peek(|_, r| r.needs_delete(&touches)).map_err(fs_error)?
         {
-            return Err(FsError::NotPermitted(NO_DELETE.into()));
+            return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
         }
         // After another cluster has taken the bucket, only new files and opens that would change
         // the bucket are refused. Open files keep working, so that their data can be copied out.
@@ -432,10 +443,10 @@ impl Service {
             && (touches.grows || touches.opens)
             && self.voter.peek(|_, r| r.changes_bucket(session, op)).map_err(fs_error)??
         {
-            return Err(FsError::NotPermitted(BUCKET_LOST.into()));
+            return Err(FsError::NotPermitted(BUCKET_LOST_MESSAGE.into()));
         }
         if touches.grows && there.is_none() || op.inline_data().is_some() {
-            self.check_may_grow()?;
+            self.check_disk_has_space()?;
         }
         if let Some(inode) = touches.inode.or(there).filter(|_| touches.opens) {
             self.refresh_for_open(inode).await?;
@@ -454,7 +465,9 @@ impl Service {
     /// Updates the attributes of a file that is about to be opened, and checks its object in S3.
     pub(crate) async fn refresh_for_open(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         match self.voter.peek(|_, r| self.attr_for_client(r, inode)).map_err(fs_error)? {
-            Ok((_, true)) => Box::pin(self.objects.hydrate_ahead(inode)).await?.map_or(Ok(()), Err),
+            Ok((_, true)) => {
+                Box::pin(self.objects.fetch_attrs_and_prefetch(inode)).await?.map_or(Ok(()), Err)
+            }
             Ok((_, false)) => self.objects.refresh_file(inode, true).await.map(drop),
             // The error is ignored here, because the open's Raft command will meet and report the
             // same error.
@@ -463,27 +476,27 @@ impl Service {
     }
 
     /// Loads the attributes or the listing that the state machine has asked for with `Again`.
-    async fn load_missing(self: &Arc<Self>, op: &Op, reason: &str) -> FsResult<()> {
+    async fn load_missing_from_s3(self: &Arc<Self>, op: &Op, reason: &str) -> FsResult<()> {
         let touches = op.touches();
         let named = tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
         let inodes: Vec<InodeId> =
             touches.inode.into_iter().chain(named.0).chain(named.1).collect();
         if reason == why::ATTRIBUTES {
-            return self.objects.hydrate(inodes).await;
+            return self.objects.fetch_missing_attrs(inodes).await;
         }
-        let before = self.inodes_known()?;
+        let before = self.known_inode_count()?;
         for dir in inodes {
             if !touches.is_rename() {
                 self.objects.list_page(dir).await?;
                 continue;
             }
-            let listing = self.objects.list_below(dir);
+            let listing = self.objects.list_subtree(dir);
             tokio::pin!(listing);
             loop {
                 tokio::select! {
                     listed = &mut listing => break listed?,
                     () = tokio::time::sleep(Duration::from_millis(200)) => {
-                        if self.inodes_known()?.saturating_sub(before) > RENAME_INODES_MAX {
+                        if self.known_inode_count()?.saturating_sub(before) > RENAME_INODES_MAX {
                             return Err(FsError::CrossDevice);
                         }
                     }
@@ -493,7 +506,7 @@ impl Service {
         Ok(())
     }
 
-    fn inodes_known(&self) -> FsResult<u64> {
+    fn known_inode_count(&self) -> FsResult<u64> {
         Ok(self.voter.peek(|_, r| r.counts()).map_err(fs_error)??.inodes)
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
-use crate::nodes::tally::Source;
+use crate::nodes::tally::ReportingProcess;
 use crate::service::Service;
 use ebb_dataplane_protocol::replica::MembershipRequests;
 use ebb_metaplane_protocol::admin::Totals;
@@ -13,7 +13,7 @@ use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
 
 impl Service {
-    pub(super) async fn node(&self, call: NodeCall) -> FsResult<NodeReply> {
+    pub(super) async fn answer_data_node(&self, call: NodeCall) -> FsResult<NodeReply> {
         match call {
             NodeCall::Register { boot, .. } => {
                 let reply = self.submit(Command::RegisterNode(call)).await?;
@@ -21,9 +21,9 @@ impl Service {
                     return Err(super::unexpected(&reply));
                 };
                 let node = node?;
-                self.nodes.liveness.registered(node, boot);
-                self.nodes.tally.report(Source::Node(boot), Totals::default());
-                self.wakes.groups.notify_one();
+                self.nodes.liveness.record_registration(node, boot);
+                self.nodes.cluster_counters.report(ReportingProcess::Node(boot), Totals::default());
+                self.wakes.pg_releases.notify_one();
                 let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
                 tracing::info!(%node, "a data node registered");
                 let bucket_config = self.objects.config_for_nodes()?;
@@ -43,12 +43,12 @@ impl Service {
                 day,
                 sessions,
             } => {
-                let clock_ahead_ms = (day.0 - clock::day().0) / 1_000_000;
+                let clock_ahead_ms = (day.0 - clock::wall_clock().0) / 1_000_000;
                 // The lease must be recorded before the cluster map is read. Then a later decision
                 // to replace the node waits for this lease to end. And if that decision is being
                 // made now, and isn't in the map yet, the node gets no lease (R23).
                 let leased = self.nodes.liveness.begin_lease(node);
-                self.nodes.liveness.arrived(node, boot);
+                self.nodes.liveness.record_heartbeat_arrival(node, boot);
                 // Confirms that this process still leads: only the leader may give leases.
                 let (map, known, sessions) = self
                     .voter
@@ -59,14 +59,16 @@ impl Service {
                     .map_err(fs_error)??;
                 let stop = known != Some(boot);
                 if !stop {
-                    self.nodes.tally.report(Source::Node(boot), Totals::of(&stats, s3_requests));
+                    self.nodes
+                        .cluster_counters
+                        .report(ReportingProcess::Node(boot), Totals::of(&stats, s3_requests));
                     let asks = requests != MembershipRequests::default();
                     let at = Instant::now();
                     let heard = LastHeartbeat {
-                        at,
-                        arrived: at,
+                        recorded_at: at,
+                        latest_arrival_at: at,
                         is_in_memory: map.is_in_memory(node),
-                        boot,
+                        boot_id: boot,
                         map_version,
                         stats,
                         dirty_groups,
@@ -81,10 +83,10 @@ impl Service {
                         crate::base::count(&self.counts.upload_steps);
                     }
                     if asks {
-                        self.wakes.members.notify_one();
+                        self.wakes.pg_membership.notify_one();
                     }
                     if self.nodes.liveness.is_under_pressure() {
-                        self.wakes.flush.notify_one();
+                        self.wakes.flush_due.notify_one();
                     }
                 }
                 let map = (map.version > map_version).then_some(map);

@@ -2,7 +2,7 @@
 //! that isn't completely listed, attributes that no HEAD has shown), S3 is asked first and the
 //! result is committed. Then the reply is built from the state machine alone.
 
-use crate::base::{UPLOAD_STEPS, fs_error};
+use crate::base::{UPLOAD_STEPS_COUNTER_NAME, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
@@ -15,9 +15,9 @@ use std::sync::atomic::Ordering;
 
 /// Maximum number of times that one metadata read asks S3 and tries again. Each round makes
 /// progress, unless the bucket keeps changing.
-const ROUNDS_MAX: usize = 16;
+const S3_ROUNDS_PER_QUERY_MAX: usize = 16;
 /// Maximum number of pages of S3's listing that are read to fill one page of directory entries.
-const PAGES_MAX: usize = 1_000;
+const S3_PAGES_PER_READDIR_MAX: usize = 1_000;
 
 /// The session id for a read on behalf of no session. Such a read gets no leases.
 const NO_SESSION: SessionId = SessionId(0);
@@ -37,7 +37,7 @@ impl Service {
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
-        if let Some(reply) = self.root_query(session, &query).await {
+        if let Some(reply) = self.answer_root_dir_query(session, &query).await {
             return reply;
         }
         match &query {
@@ -47,7 +47,8 @@ impl Service {
                 Ok(opened)
             }
             Query::Lookup { parent, name, ahead: ahead @ 1.. }
-                if let Some(page) = self.look_up_ahead(session, *parent, name, *ahead).await? =>
+                if let Some(page) =
+                    self.look_up_with_prefetch(session, *parent, name, *ahead).await? =>
             {
                 Ok(QueryReply::LeasedPage(page))
             }
@@ -66,7 +67,7 @@ impl Service {
                 // A linearizable read confirms the leadership first. A deposed leader may not know
                 // that the token was revoked.
                 self.voter.read(|_, _| ()).await.map_err(fs_error)?;
-                let rights = self.caller(&claims, claims.principal(), None)?.rights;
+                let rights = self.authenticate_token(&claims, claims.principal(), None)?.rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
             Query::Version(inode) if self.is_in_delegation_of_another(session, *inode)? => {
@@ -83,13 +84,13 @@ impl Service {
                 })
             }
             Query::Compare(inode) => {
-                Box::pin(self.objects.compare(*inode)).await?;
+                Box::pin(self.objects.compare_file_with_s3(*inode)).await?;
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
                 // Waits for locks that are about to end (R74). An error is ignored, because the
                 // read below returns it again.
-                let _ = Box::pin(self.until_unlocked(session, *inode, lock, false)).await;
+                let _ = Box::pin(self.wait_until_unlocked(session, *inode, lock, false)).await;
                 let read = self.voter.read(|_, r| match r.attr(*inode) {
                     // A file's locks move with the file to another metadata shard. So if the file
                     // has moved or is moving, the client gets that error, not "unlocked".
@@ -101,7 +102,7 @@ impl Service {
             Query::Closing(inode) => {
                 let holder = self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)??;
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
-                self.lock_waits.closing(user, session, *inode);
+                self.lock_waits.record_close(user, session, *inode);
                 Ok(QueryReply::Locked(None))
             }
             Query::Jobs => {
@@ -112,11 +113,11 @@ impl Service {
                 let page = self.voter.read(|_, r| r.handles(session, *after)).await;
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
-            Query::Held(inode) => Box::pin(self.held(*inode)).await,
+            Query::Held(inode) => Box::pin(self.query_cached_bytes(*inode)).await,
             Query::Fetch(inode, ahead) => self.fetch(session, *inode, None, ahead, None).await,
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
-                self.page_in_this_shard(session, *inode, after, *limit, with_attrs).await
+                self.readdir_in_this_shard(session, *inode, after, *limit, with_attrs).await
             }
             Query::IsWriteThrough(inode) => {
                 self.attr(*inode).await?;
@@ -134,7 +135,7 @@ impl Service {
             Query::Map { wake, .. } => {
                 let reply = self.query_state(&query).await?;
                 if *wake {
-                    self.nodes.wake_wanted.store(true, Ordering::Release);
+                    self.nodes.is_node_start_requested.store(true, Ordering::Release);
                 }
                 Ok(reply)
             }
@@ -144,8 +145,9 @@ impl Service {
                     let others = Box::pin(self.add_counts_of_other_shards(&mut counts)).await?;
                     (s.inodes, s.used_bytes) = (counts.inodes, counts.used_bytes);
                     let counters = others.into_iter().flat_map(|shard| shard.counters);
-                    let steps =
-                        counters.filter(|(name, _)| name == UPLOAD_STEPS).map(|(_, steps)| steps);
+                    let steps = counters
+                        .filter(|(name, _)| name == UPLOAD_STEPS_COUNTER_NAME)
+                        .map(|(_, steps)| steps);
                     s.upload_steps =
                         self.counts.upload_steps.load(Ordering::Relaxed) + steps.sum::<u64>();
                     s.dirty_bytes = self.nodes.liveness.dirty_bytes();
@@ -202,7 +204,9 @@ impl Service {
         inode: InodeId,
     ) -> FsResult<(Attr, Option<Lease>)> {
         match inode {
-            _ if self.shard.has_part_of(inode) => Ok((Box::pin(self.root(session)).await?.0, None)),
+            _ if self.shard.has_part_of(inode) => {
+                Ok((Box::pin(self.root_dir_attrs(session)).await?.0, None))
+            }
             _ => self.attr_in_this_shard(session, inode).await,
         }
     }
@@ -215,7 +219,7 @@ impl Service {
         inode: InodeId,
     ) -> FsResult<(Attr, Option<Lease>)> {
         let mut asked = false;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
             let read = self.voter.read(|_, r| -> FsResult<_> {
                 let (attr, due) = self.attr_for_client(r, inode)?;
                 let covering =
@@ -237,7 +241,7 @@ impl Service {
                 _ => {}
             }
             if due {
-                match Box::pin(self.objects.hydrate_ahead(inode)).await? {
+                match Box::pin(self.objects.fetch_attrs_and_prefetch(inode)).await? {
                     Some(_refused) => return Ok((attr, None)),
                     None => continue,
                 }
@@ -290,7 +294,7 @@ impl Service {
         name: &[u8],
     ) -> FsResult<(Option<Attr>, Option<Lease>)> {
         let mut asked = false;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
             let (state, held, is_changing, lease) = self
                 .voter
                 .read(|_, r| -> FsResult<_> {
@@ -333,7 +337,8 @@ impl Service {
                     }
                 }
                 LookupState::Found { attr, needs_attrs: true } => {
-                    if Box::pin(self.objects.hydrate_ahead(attr.inode)).await?.is_some() {
+                    if Box::pin(self.objects.fetch_attrs_and_prefetch(attr.inode)).await?.is_some()
+                    {
                         // S3 refused the HEAD. So `stat` shows the attributes from the listing, and
                         // only an open gets S3's error.
                         return Ok((Some(attr), None));
@@ -363,7 +368,7 @@ impl Service {
         parent: InodeId,
         name: &[u8],
     ) -> FsResult<Option<InodeId>> {
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
             // A possibly stale read is enough, because the command checks the name again. The only
             // answer that must not be missed is `AskS3`, and a directory never goes back from
             // listed to unlisted.
@@ -386,7 +391,7 @@ impl Service {
 
     /// A page of the names that this metadata shard has in a directory. `with_attrs`: fetches the
     /// attributes that S3's listing lacks.
-    pub(crate) async fn page_in_this_shard(
+    pub(crate) async fn readdir_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
         dir: InodeId,
@@ -402,7 +407,7 @@ impl Service {
         // a subdirectory at or before that name.
         let (mut passed, mut has_listed, mut refused) = (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
-        for _ in 0..PAGES_MAX {
+        for _ in 0..S3_PAGES_PER_READDIR_MAX {
             let compared = self.objects.is_recently_compared(dir);
             // The delegation is checked in the same read of the state as the page. Between two
             // reads, another session could get the delegation and add names that the page lacks.
@@ -440,7 +445,8 @@ impl Service {
             refused.extend(changing);
             let DirPage { mut entries, mut end } = page;
             if let (prefix, Origin::Listing { continuation }) = &origin {
-                let (known, may_be_directory) = known_below(prefix, continuation, &passed);
+                let (known, may_be_directory) =
+                    completely_listed_before(prefix, continuation, &passed);
                 let sure = entries.iter().take_while(|e| e.name.as_slice() < known).count();
                 if sure == 0 && may_be_directory && (has_listed || !end) {
                     // Asks S3 for this one directory. Otherwise no name would be certain until the
@@ -470,7 +476,7 @@ impl Service {
                     None => QueryReply::Page { entries, end },
                 });
             }
-            let failed = Box::pin(self.objects.hydrate_readable(due)).await?;
+            let failed = Box::pin(self.objects.fetch_readable_attrs(due)).await?;
             refused.extend(failed.into_iter().map(|(inode, _)| inode));
         }
         Err(bucket_keeps_changing())
@@ -484,7 +490,11 @@ impl Service {
 /// S3 lists keys in byte order, and a directory's key ends with `/`. So a directory `a` is listed
 /// after a file `a-b`. An unlisted name that sorts before the last listed name can only be a prefix
 /// of that name which is followed there by a byte below `/`.
-fn known_below<'a>(prefix: &str, continuation: &'a str, passed: &[u8]) -> (&'a [u8], bool) {
+fn completely_listed_before<'a>(
+    prefix: &str,
+    continuation: &'a str,
+    passed: &[u8],
+) -> (&'a [u8], bool) {
     let Some(last) = continuation.strip_prefix(prefix) else { return (b"", false) };
     let last = last.trim_end_matches('/').as_bytes();
     let prefix_len = (1..last.len()).find(|&i| last[i] < b'/' && &last[..i] > passed);
@@ -493,7 +503,7 @@ fn known_below<'a>(prefix: &str, continuation: &'a str, passed: &[u8]) -> (&'a [
 
 #[cfg(test)]
 mod tests {
-    use super::known_below;
+    use super::completely_listed_before;
 
     /// Every name in a set of keys that is below the bound was listed by then.
     #[test]
@@ -503,7 +513,7 @@ mod tests {
         sorted.sort_unstable();
         let name = |key: &str| key["p/".len()..].split('/').next().unwrap_or_default().to_owned();
         for i in 0..sorted.len() {
-            let bound = known_below("p/", sorted[i], b"").0.to_vec();
+            let bound = completely_listed_before("p/", sorted[i], b"").0.to_vec();
             let seen: Vec<String> = sorted[..=i].iter().map(|k| name(k)).collect();
             for key in &sorted[i + 1..] {
                 let n = name(key);
@@ -514,9 +524,9 @@ mod tests {
                 );
             }
         }
-        assert_eq!(known_below("p/", "", b"").0, b"");
-        assert_eq!(known_below("p/", "p/a-1.x", b""), (&b"a"[..], true));
-        assert_eq!(known_below("p/", "p/a-1.x", b"a"), (&b"a-1"[..], true));
-        assert_eq!(known_below("p/", "p/a-1.x", b"a-1"), (&b"a-1.x"[..], false));
+        assert_eq!(completely_listed_before("p/", "", b"").0, b"");
+        assert_eq!(completely_listed_before("p/", "p/a-1.x", b""), (&b"a"[..], true));
+        assert_eq!(completely_listed_before("p/", "p/a-1.x", b"a"), (&b"a-1"[..], true));
+        assert_eq!(completely_listed_before("p/", "p/a-1.x", b"a-1"), (&b"a-1.x"[..], false));
     }
 }

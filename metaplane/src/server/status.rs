@@ -1,33 +1,33 @@
 //! The cluster's state, for `ebb status` and the controller.
 
 use crate::base::fs_error;
-use crate::nodes::tally::Source;
+use crate::nodes::tally::ReportingProcess;
 use crate::service::Service;
 use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
 use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus, Totals, VoterRole};
 use ebb_metaplane_protocol::shards::ShardCounts;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
-use ebb_voter::raft::clock::{day, now};
+use ebb_voter::raft::clock::{now, wall_clock};
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a new leader may take to get ownership of the bucket before the status warns.
-const ATTACHED_WITHIN: Duration = Duration::from_secs(3);
+const OWNERSHIP_WARNING_DELAY: Duration = Duration::from_secs(3);
 
 /// The status warns when dirty data fills this many thousandths of a core's capacity.
-const FULL_PERMILLE: u16 = 950;
+const FULL_WARNING_PRESSURE_PERMILLE: u16 = 950;
 
 /// The status warns when a clock differs from the leader's by more than this many ms. The limit
 /// allows for a heartbeat that takes a second or two.
-const CLOCKS_DIFFER_MS: i64 = 5_000;
+const CLOCK_SKEW_WARNING_MS: i64 = 5_000;
 
 /// A failed S3 request causes a warning for this time, unless a later request succeeds. A failed
 /// flush is retried sooner, so the warning has no gaps.
-const S3_FAILS_FOR_MS: u64 = 35_000;
+const S3_FAILURE_WARNING_DURATION_MS: u64 = 35_000;
 
 /// The warning for a disk whose syncs take long.
-fn slow_disk_text(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
+fn slow_disk_warning(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
     (sync_ms >= SLOW_SYNC_MS).then(|| {
         format!(
             "the disk of {whose} is slow: a sync takes {sync_ms} ms, and {effect} waits for \
@@ -37,10 +37,10 @@ fn slow_disk_text(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
 }
 
 /// The warning for a clock that differs from the leader's.
-fn clock_text(whose: &str, ahead_ms: i64) -> Option<String> {
+fn clock_skew_warning(whose: &str, ahead_ms: i64) -> Option<String> {
     let seconds = ahead_ms.abs() / 1000;
     let way = if ahead_ms < 0 { "behind" } else { "ahead of" };
-    (ahead_ms.abs() > CLOCKS_DIFFER_MS).then(|| {
+    (ahead_ms.abs() > CLOCK_SKEW_WARNING_MS).then(|| {
         format!(
             "the clock of {whose} is {seconds} s {way} that of the leading metadata server: times of \
              files will be wrong, and S3 refuses requests that are 15 minutes off"
@@ -50,7 +50,7 @@ fn clock_text(whose: &str, ahead_ms: i64) -> Option<String> {
 
 /// The warning for a cluster that replicates file data but has only one voter, whose loss would
 /// lose the data anyway.
-fn single_voter_text(copies: u8, voters: usize) -> Option<String> {
+fn single_voter_warning(copies: u8, voters: usize) -> Option<String> {
     (copies > 1 && voters == 1).then(|| {
         format!(
             "there is only one metadata server, but data has {copies} copies: if that server's \
@@ -60,7 +60,7 @@ fn single_voter_text(copies: u8, voters: usize) -> Option<String> {
 }
 
 /// Returns the status warning for a data node whose lease has ended.
-fn cut_off_text(c: &CutOff, groups: usize) -> String {
+fn expired_node_warning(c: &CutOff, groups: usize) -> String {
     let since = c.since_ms / 1000;
     let node = c.node;
     match c.waiting.len() {
@@ -78,30 +78,30 @@ fn cut_off_text(c: &CutOff, groups: usize) -> String {
 
 impl Service {
     /// Identifies this server's process: returns its voter id and its process id.
-    pub(crate) fn process(&self) -> (u64, u32) {
+    pub(crate) fn voter_and_process_id(&self) -> (u64, u32) {
         (self.config.node_id, std::process::id())
     }
 
     /// Returns the request counters summed over the whole cluster. `others` has the counts of the
     /// other metadata shards.
-    fn totals(&self, others: &[ShardCounts]) -> Totals {
-        for shard in others.iter().filter(|shard| shard.leader != self.process()) {
-            let source = Source::Server(shard.leader.0, shard.leader.1);
-            self.nodes.tally.report(source, Totals::of(&[], shard.s3_requests));
+    fn cluster_totals(&self, others: &[ShardCounts]) -> Totals {
+        for shard in others.iter().filter(|shard| shard.leader != self.voter_and_process_id()) {
+            let source = ReportingProcess::Server(shard.leader.0, shard.leader.1);
+            self.nodes.cluster_counters.report(source, Totals::of(&[], shard.s3_requests));
         }
-        self.nodes.tally.sum(Totals::of(&[], self.objects.bucket.requests()))
+        self.nodes.cluster_counters.sum(Totals::of(&[], self.objects.bucket.requests()))
     }
 
     /// The warning with the latest error, if the last S3 request of some server has failed.
     fn s3_warning(&self, nodes: &[NodeStatus]) -> Option<String> {
-        let health = &self.objects.health;
-        let is_failing = self.objects.bucket.is_failing() || !health.may_wait();
+        let health = &self.objects.s3_health;
+        let is_failing = self.objects.bucket.is_failing() || !health.is_breaker_closed();
         let own = health.last_error().filter(|_| is_failing).map(|error| (error, None));
         let failing = nodes.iter().filter(|n| self.nodes.liveness.is_s3_failing(n.node));
         let errors = failing.filter_map(|n| Some((n.s3_error.clone()?, Some(n.node)))).chain(own);
         let ((error, age_ms), node) = errors.min_by_key(|((_, age_ms), _)| *age_ms)?;
         let who = node.map_or("the metadata server".into(), |node| format!("node {node}"));
-        (age_ms < S3_FAILS_FOR_MS).then(|| format!("S3 fails for {who}: {error}"))
+        (age_ms < S3_FAILURE_WARNING_DURATION_MS).then(|| format!("S3 fails for {who}: {error}"))
     }
 
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {
@@ -123,30 +123,31 @@ impl Service {
         });
         let is_wanted_elsewhere = others.iter().any(|shard| shard.wake_wanted);
         let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
-        let cut_off = self.nodes.cut_offs(&map).await?;
+        let cut_off = self.nodes.nodes_with_expired_lease(&map).await?;
         // Lists the placement groups that the status shows as moving. A group with several copies
         // is left out, because it serves normally while its members change.
-        let moves = self.plan_groups(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
-            let is_unheld = map.group(*pg).is_some_and(|group| group.members.is_empty());
-            is_unheld || to.is_empty() || map.replicas(*pg, self.config.replicas) <= 1
-        });
+        let moves =
+            self.plan_pg_members(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
+                let is_unheld = map.group(*pg).is_some_and(|group| group.members.is_empty());
+                is_unheld || to.is_empty() || map.replicas(*pg, self.config.replicas) <= 1
+            });
         let mut moves = Vec::from_iter(moves.map(|(pg, _)| pg));
         moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
-        warnings.extend(self.objects.missing_features());
-        let mut unstored = self.flusher.unstored();
+        warnings.extend(self.objects.s3_feature_warnings());
+        let mut unstored = self.flusher.overdue_report();
         others.iter().for_each(|other| unstored.add(other.unstored.clone()));
         warnings.extend_from_slice(&unstored.overdue);
         warnings.extend(unstored.conflicts.iter().map(|conflict| conflict.text.clone()));
         // Warns if the cluster doesn't own the bucket. A new leader first gets some time to take
         // ownership.
         if self.objects.ownership.is_lost() {
-            warnings.push(crate::bucket::owner::BUCKET_LOST.into());
+            warnings.push(crate::bucket::owner::BUCKET_LOST_MESSAGE.into());
         } else if !self.objects.owns_bucket()
             && !self.config.bucket.read_only
-            && (self.objects.is_attached().await
-                || self.nodes.liveness.leadership_age() > ATTACHED_WITHIN)
+            && (self.objects.has_read_owner().await
+                || self.nodes.liveness.leadership_age() > OWNERSHIP_WARNING_DELAY)
         {
             warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
         }
@@ -154,7 +155,7 @@ impl Service {
         warnings.extend(self.inline_data_warning()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
         for c in &cut_off {
-            warnings.push(cut_off_text(c, map.groups_of(c.node).count()));
+            warnings.push(expired_node_warning(c, map.groups_of(c.node).count()));
         }
         if counts.lost_files > 0 {
             warnings.push(format!(
@@ -170,8 +171,8 @@ impl Service {
         let nodes: Vec<NodeStatus> = nodes.map_err(fs_error)?;
         // The system clock differs from the cluster's time if the leader's clock jumped, or if the
         // clock of an earlier leader was ahead.
-        let jumped_ms = (day().0 - now().0) / 1_000_000;
-        if jumped_ms.abs() > CLOCKS_DIFFER_MS {
+        let jumped_ms = (wall_clock().0 - now().0) / 1_000_000;
+        if jumped_ms.abs() > CLOCK_SKEW_WARNING_MS {
             warnings.push(format!(
                 "the clock of the leading metadata server is {} s off the cluster's time. Ages ignore the \
                  difference, and the times of changes adapt slowly",
@@ -184,12 +185,12 @@ impl Service {
         let of_others = others.iter().map(|shard| shard.recent_sync_ms);
         let meta_sync_ms = of_others.fold(self.voter.log.recent_sync_ms(), u64::max);
         let whose = "the leading metadata server";
-        warnings.extend(slow_disk_text(whose, meta_sync_ms, "each create, rename and close"));
+        warnings.extend(slow_disk_warning(whose, meta_sync_ms, "each create, rename and close"));
         for n in &nodes {
             let sync_ms = n.cores.iter().map(|c| c.recent_sync_ms).max().unwrap_or(0);
-            warnings.extend(slow_disk_text(&format!("node {}", n.node), sync_ms, "each write"));
-            warnings.extend(clock_text(&format!("node {}", n.node), n.clock_ahead_ms));
-            if n.cores.iter().any(|c| c.pressure_permille >= FULL_PERMILLE) {
+            warnings.extend(slow_disk_warning(&format!("node {}", n.node), sync_ms, "each write"));
+            warnings.extend(clock_skew_warning(&format!("node {}", n.node), n.clock_ahead_ms));
+            if n.cores.iter().any(|c| c.pressure_permille >= FULL_WARNING_PRESSURE_PERMILLE) {
                 warnings.push(format!(
                     "node {} is full of data that S3 doesn't have: writers wait, and get ENOSPC if \
                      S3 takes nothing",
@@ -205,13 +206,13 @@ impl Service {
                 ));
             }
         }
-        let totals = self.totals(&others);
-        let mut counters = self.counts.named();
+        let totals = self.cluster_totals(&others);
+        let mut counters = self.counts.names_and_values();
         for other in others {
             // All metadata shards have the same counters in the same order.
             counters.iter_mut().zip(other.counters).for_each(|(sum, (_, n))| sum.1 += n);
         }
-        let port = &self.port;
+        let port = &self.rpc_counters;
         for (name, value) in [
             ("connections", &port.accepted),
             ("refused_handshakes", &port.refused_handshakes),
@@ -221,16 +222,16 @@ impl Service {
         ] {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
-        counters.push(("log_entries".into(), self.voter.log_entries()));
+        counters.push(("log_entries".into(), self.voter.last_log_index()));
         counters.push(("notices_pending".into(), counts.notices));
         // Unlinked files that a session may have open. At most one page of them is counted.
-        counters.push(("lingering_files".into(), self.lingering()?));
+        counters.push(("lingering_files".into(), self.count_unlinked_leased_files()?));
         counters.push(("moves_pending".into(), counts.moves));
         counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
-        counters.push(("meta_disk_full".into(), self.disk_space.is_short().into()));
+        counters.push(("meta_disk_full".into(), self.disk_space.is_nearly_full().into()));
         counters.push(("bucket_lost".into(), self.objects.ownership.is_lost().into()));
         counters.push(("shards_silent".into(), are_shards_silent.into()));
-        let wake_wanted = self.nodes.is_wake_wanted(&map) || is_wanted_elsewhere;
+        let wake_wanted = self.nodes.should_start_nodes(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
         let groups = GroupStates::of(&map, replicas);
         if groups.degraded > 0 && self.nodes.liveness.dirty_bytes() > 0 {
@@ -241,7 +242,7 @@ impl Service {
         }
         let copies = map.groups().map(|(pg, _)| map.replicas(pg, replicas)).max();
         let voters = self.voter.voters().into_iter().filter(|v| v.role != VoterRole::Learner);
-        warnings.extend(single_voter_text(copies.unwrap_or(replicas), voters.count()));
+        warnings.extend(single_voter_warning(copies.unwrap_or(replicas), voters.count()));
         let controller_warnings =
             self.controller_warnings.lock().unwrap_or_else(PoisonError::into_inner).clone();
         warnings.extend_from_slice(&controller_warnings);
@@ -269,7 +270,7 @@ impl Service {
             warnings,
             controller_warnings,
             unstored,
-            s3_error: self.objects.health.last_error(),
+            s3_error: self.objects.s3_health.last_error(),
             s3_failing,
             meta_sync_ms,
             totals,

@@ -1,7 +1,7 @@
 //! Operators' calls about users and volumes, and the leader's work that follows from the user table
 //! (R114, R118, R119).
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::token::Token;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
@@ -16,10 +16,10 @@ use std::time::Duration;
 
 /// Number of hard links that one read of the state scans, in the search for links across a new
 /// volume's border.
-const STEP: usize = 1_000;
+const HARD_LINKS_PER_STATE_READ: usize = 1_000;
 /// How often the leader checks for volumes that aren't completely listed from S3, for sessions that
 /// lost a right, and for a user table that the bucket lacks.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const USER_TABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Service {
     /// Changes the user table. Returns when the change is in force, and in the bucket.
@@ -35,12 +35,13 @@ impl Service {
             }
         }
         {
-            let _alone = self.user_table_change.lock().await;
+            let _alone = self.user_table_change_lock.lock().await;
             if self.voter.read(|_, r| r.counts()).await.map_err(fs_error)??.shutting_down {
                 return Err(FsError::ShuttingDown);
             }
             let before = self.user_table()?;
-            let table = before.changed(change, (clock::day().0 / 1_000_000).unsigned_abs())?;
+            let table =
+                before.changed(change, (clock::wall_clock().0 / 1_000_000).unsigned_abs())?;
             if table.version != before.version {
                 let (table, after) = (Box::new(table), Some(before.version));
                 self.submit_internal(Command::SetUserTable { user_table: table, after }).await?;
@@ -49,7 +50,7 @@ impl Service {
         }
         // Wakes the loop that ends the sessions which lost a right. Those sessions are already
         // refused everywhere, but ending them frees their locks and delegations.
-        self.wakes.rights.notify_one();
+        self.wakes.rights_lost.notify_one();
         self.objects.store_user_table(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
                 "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"
@@ -60,14 +61,17 @@ impl Service {
     /// Checks that a path can become a volume: it is a directory or doesn't exist, and no file has
     /// hard links both inside and outside of it.
     pub(crate) async fn check_volume_root(self: &Arc<Self>, path: &str) -> FsResult<()> {
-        match self.at_path(path).await {
+        match self.attr_at_path(path).await {
             Ok(attr) if attr.kind != FileKind::Directory => return Err(FsError::NotDirectory),
             Ok(_) | Err(FsError::NotFound) => {}
             Err(e) => return Err(e),
         }
         let mut from = None;
         loop {
-            let found = self.voter.step(|_, r| r.link_across(path, &mut from, STEP)).await;
+            let found = self
+                .voter
+                .step(|_, r| r.link_across(path, &mut from, HARD_LINKS_PER_STATE_READ))
+                .await;
             if let Some(link) = found.map_err(fs_error)?? {
                 return Err(FsError::Invalid(format!(
                     "the file /{link} has names inside and outside of /{path}: replace one with a copy"
@@ -79,7 +83,7 @@ impl Service {
         }
     }
 
-    async fn at_path(self: &Arc<Self>, path: &str) -> FsResult<ebb_metaplane_protocol::Attr> {
+    async fn attr_at_path(self: &Arc<Self>, path: &str) -> FsResult<ebb_metaplane_protocol::Attr> {
         let names: Vec<_> = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
         self.resolve(SessionId(0), InodeId::ROOT, &names).await
     }
@@ -97,7 +101,7 @@ impl Service {
 
     /// Issues a token without restrictions (caveats) for the user `name`, and returns the token's
     /// text.
-    pub(super) async fn token_of(&self, name: &str) -> FsResult<String> {
+    pub(super) async fn issue_token(&self, name: &str) -> FsResult<String> {
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let user = table.user(name)?;
         if user.is_revoked {
@@ -110,9 +114,12 @@ impl Service {
 
     /// Returns the status of the volumes that a token with these rights may use. With `rights` =
     /// `None`, returns all volumes.
-    pub(super) async fn volumes(&self, rights: Option<&Rights>) -> FsResult<Vec<VolumeStatus>> {
+    pub(super) async fn volume_statuses(
+        &self,
+        rights: Option<&Rights>,
+    ) -> FsResult<Vec<VolumeStatus>> {
         let mut uses = self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??;
-        for reply in self.ask_others(&ShardCall::Uses).await? {
+        for reply in self.ask_other_shards(&ShardCall::Uses).await? {
             let ShardReply::Uses(theirs) = reply else { return unexpected(&reply) };
             uses.extend(theirs);
         }
@@ -144,10 +151,10 @@ impl Service {
 
     /// Executes `ebb cache clear` for one subtree: flushes it, compares it with the bucket, and
     /// evicts its cached data. No file is deleted.
-    pub(super) async fn clear(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+    pub(super) async fn clear_cache(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         self.voter.read(|_, r| r.attr(root)).await.map_err(fs_error)??;
-        self.store_all(root).await?;
-        self.objects.compare_below(root).await?;
+        self.flush_subtree_once(root).await?;
+        self.objects.relist_subtree(root).await?;
         self.evict(root).await
     }
 
@@ -158,12 +165,12 @@ impl Service {
 
     /// The leader's loop that lists each volume completely from S3, because a quota counts only the
     /// inodes that the state machine knows.
-    pub(crate) async fn run_volumes(self: &Arc<Self>, stop: Stop) {
+    pub(crate) async fn run_volume_listing(self: &Arc<Self>, stop: StopSignal) {
         loop {
             if let Some(Err(e)) = stop.0.run_until_cancelled(self.list_volumes()).await {
                 tracing::debug!(error = %e, "listing a volume failed; retrying");
             }
-            if stop.wait(&self.wakes.user_table, POLL_INTERVAL).await {
+            if stop.wait(&self.wakes.user_table, USER_TABLE_POLL_INTERVAL).await {
                 return;
             }
         }
@@ -176,8 +183,8 @@ impl Service {
         let mut result = Ok(());
         for Volume { id, path, .. } in &table.volumes {
             if of_key(path, self.shard.count) == self.shard.own && uses.get(id) != Some(&true) {
-                result = result.and(match self.at_path(path).await {
-                    Ok(dir) => self.objects.list_below(dir.inode).await,
+                result = result.and(match self.attr_at_path(path).await {
+                    Ok(dir) => self.objects.list_subtree(dir.inode).await,
                     Err(e) => Err(e),
                 });
             }
@@ -186,8 +193,8 @@ impl Service {
     }
 
     /// The leader's loop that ends the sessions of users who have lost a right.
-    pub(crate) async fn run_lost_rights(&self, stop: Stop) {
-        while !stop.wait(&self.wakes.rights, POLL_INTERVAL).await {
+    pub(crate) async fn run_revoked_session_cleanup(&self, stop: StopSignal) {
+        while !stop.wait(&self.wakes.rights_lost, USER_TABLE_POLL_INTERVAL).await {
             if let Err(e) = self.end_sessions_that_lost_rights().await {
                 tracing::debug!(error = %e, "ending sessions failed; retrying");
             }
@@ -196,8 +203,8 @@ impl Service {
 
     /// The leader's loop that writes the user table to the bucket, if that failed at the time of a
     /// change.
-    pub(crate) async fn run_user_table_store(&self, stop: Stop) {
-        while !stop.sleep(POLL_INTERVAL).await {
+    pub(crate) async fn run_user_table_store(&self, stop: StopSignal) {
+        while !stop.sleep(USER_TABLE_POLL_INTERVAL).await {
             if let Err(e) = self.objects.store_user_table(false).await {
                 tracing::debug!(error = %e, "storing the user table failed; retrying");
             }

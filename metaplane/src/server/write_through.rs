@@ -4,9 +4,9 @@
 //! upload itself, because only it knows which commit belongs to an fsync or a close. Neither waits
 //! for the upload of another file.
 
-use super::admin::BLOCKED_MAX;
+use super::admin::BLOCKED_WAIT_MAX;
 use crate::base::fs_error;
-use crate::flush::failures::{Cause, Failure};
+use crate::flush::failures::{Failure, FailureCause};
 use crate::flush::overdue::has_conflict_name;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -24,13 +24,13 @@ use std::time::Duration;
 
 /// Maximum time for which the leader delays a reply until S3 has a write-through change. The client
 /// then sends the request again.
-const HOLD_MAX: Duration = Duration::from_secs(20);
+const WRITE_THROUGH_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The timeout of a query to another metadata shard.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const SHARD_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two checks whether an S3 object has been deleted.
-const PAUSE: Duration = Duration::from_millis(10);
+const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-fn not_stored(report: FlushReport) -> String {
+fn flush_failure_text(report: FlushReport) -> String {
     let first = report.failed.into_iter().next();
     first.map_or("S3 takes nothing".into(), |(path, why)| format!("{path} is not in S3: {why}"))
 }
@@ -45,7 +45,7 @@ impl KeysOfName {
 
     /// Returns the inode that no longer has this name, but whose S3 object still occupies the
     /// name's key.
-    fn former_owner(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
+    fn inode_still_at_key(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
         match r.owner_of(&self.0)? {
             Some(inode) if r.key_of(inode)?.as_ref() != Some(&self.0) => Ok(Some(inode)),
             _ => Ok(None),
@@ -53,7 +53,7 @@ impl KeysOfName {
     }
 
     /// Returns the first of this name's S3 keys whose object must still be deleted.
-    fn undeleted(&self, r: Reader<'_>) -> FsResult<Option<String>> {
+    fn first_undeleted_key(&self, r: Reader<'_>) -> FsResult<Option<String>> {
         if r.is_delete_due(&self.0)? {
             return Ok(Some(self.0.clone()));
         }
@@ -74,12 +74,12 @@ impl Service {
 
     /// Flushes a write-through file, and returns when the bucket has the file's committed content
     /// under the file's name. Does nothing for other files.
-    pub(super) async fn store_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
+    pub(super) async fn flush_file_now(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         let read = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_write_through(inode)));
         if !read.await.map_err(fs_error)?? {
             return Ok(());
         }
-        self.store_tree(inode).await?;
+        self.flush_subtree_or_fail(inode).await?;
         let path = self.path_text(inode);
         match has_conflict_name(inode, &path) {
             true => Err(FsError::Io(format!(
@@ -90,7 +90,7 @@ impl Service {
     }
 
     /// Flushes an inode under all its names, and everything below it.
-    async fn store_tree(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+    async fn flush_subtree_or_fail(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let mut progressed = Instant::now();
         loop {
@@ -100,12 +100,12 @@ impl Service {
                 return self.check_conflicts(root, asked);
             }
             if report.is_refused {
-                return Err(FsError::S3Refused(not_stored(report)));
+                return Err(FsError::S3Refused(flush_failure_text(report)));
             }
             if report.bytes > 0 {
                 progressed = Instant::now();
-            } else if progressed.elapsed() >= BLOCKED_MAX {
-                return Err(FsError::Io(not_stored(report)));
+            } else if progressed.elapsed() >= BLOCKED_WAIT_MAX {
+                return Err(FsError::Io(flush_failure_text(report)));
             }
         }
     }
@@ -124,14 +124,18 @@ impl Service {
     }
 
     /// Whether an operation removes a name from a write-through directory.
-    pub(super) async fn leaves_write_through(&self, session: SessionId, op: &Op) -> FsResult<bool> {
+    pub(super) async fn removes_write_through_name(
+        &self,
+        session: SessionId,
+        op: &Op,
+    ) -> FsResult<bool> {
         let Some(Place { dir, .. }) = op.touches().removes else { return Ok(false) };
         let Some(mut shard) = self.rename_source_shard(op)? else {
             return Ok(self.is_write_through(dir));
         };
         let request = Request::Query { session, query: Query::IsWriteThrough(dir) };
         for _ in 0..self.shard.count {
-            match Box::pin(self.request_shard(shard, &request, QUERY_TIMEOUT)).await? {
+            match Box::pin(self.request_shard(shard, &request, SHARD_QUERY_TIMEOUT)).await? {
                 Response::Query(Ok(reply)) => return Ok(reply == QueryReply::IsWriteThrough(true)),
                 Response::Query(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
                 // The source directory is gone. No error is needed here, because the rename itself
@@ -145,8 +149,8 @@ impl Service {
 
     /// Called after an operation. Returns when the bucket shows the names that the operation
     /// changed in write-through directories. `left_write_through` is the result of
-    /// [`Self::leaves_write_through`].
-    pub(super) async fn store_names(
+    /// [`Self::removes_write_through_name`].
+    pub(super) async fn flush_changed_names(
         self: &Arc<Self>,
         op: &Op,
         left_write_through: bool,
@@ -162,8 +166,8 @@ impl Service {
             return Ok(());
         }
         let (service, op) = (Arc::clone(self), op.clone());
-        let storing = tokio::spawn(async move { service.store_places(&op).await });
-        match tokio::time::timeout(HOLD_MAX, storing).await {
+        let storing = tokio::spawn(async move { service.flush_entries_of_op(&op).await });
+        match tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, storing).await {
             Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
             // The operation is already committed. The client's retry gets the remembered reply, and
             // waits here again.
@@ -171,7 +175,7 @@ impl Service {
         }
     }
 
-    async fn store_places(self: &Arc<Self>, op: &Op) -> FsResult<()> {
+    async fn flush_entries_of_op(self: &Arc<Self>, op: &Op) -> FsResult<()> {
         let touches = op.touches();
         for place in touches.adds.into_iter().chain(touches.removes.filter(|_| touches.exchanges)) {
             let found = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
@@ -179,7 +183,7 @@ impl Service {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
                     self.wait_for_queued_changes(attr.inode).await?;
                 }
-                self.store_tree(attr.inode).await?;
+                self.flush_subtree_or_fail(attr.inode).await?;
             }
         }
         match touches.removes {
@@ -187,20 +191,20 @@ impl Service {
                 let mut report = FlushReport::default();
                 self.finish_deletes_elsewhere(self.voter.leading_term(), &mut report).await?;
                 if report.remaining > 0 {
-                    return Err(FsError::Io(not_stored(report)));
+                    return Err(FsError::Io(flush_failure_text(report)));
                 }
             }
-            Some(place) => self.delete_keys(place).await?,
+            Some(place) => self.delete_objects_of_name(place).await?,
             None => {}
         }
         if let Some(place) = touches.adds.filter(|_| touches.exchanges) {
-            self.delete_keys(place).await?;
+            self.delete_objects_of_name(place).await?;
         }
         Ok(())
     }
 
     /// Returns when the objects of a removed name are deleted.
-    async fn delete_keys(self: &Arc<Self>, place: Place<'_>) -> FsResult<()> {
+    async fn delete_objects_of_name(self: &Arc<Self>, place: Place<'_>) -> FsResult<()> {
         let prefix = match self.voter.peek(|_, r| r.prefix_of(place.dir)).map_err(fs_error)? {
             Ok(prefix) => prefix,
             // The directory has been removed meanwhile. Nothing is left to wait for here, because
@@ -208,7 +212,8 @@ impl Service {
             Err(FsError::Stale | FsError::NotFound) => return Ok(()),
             Err(e) => return Err(e),
         };
-        self.delete_all(KeysOfName(prefix + &String::from_utf8_lossy(place.name))).await
+        self.delete_objects_and_wait(KeysOfName(prefix + &String::from_utf8_lossy(place.name)))
+            .await
     }
 
     /// Executes `ebb flush` for a token's user. Waits for the pending deletes only in the inode's
@@ -225,38 +230,48 @@ impl Service {
             && report.remaining == 0
         {
             let keys = KeysOfName(volume.path.clone());
-            self.free_old_keys(term, BLOCKED_MAX, |key| keys.contains(key)).await?;
-            self.delete_all(keys).await?;
+            self.free_keys_of_unlinked_files(term, BLOCKED_WAIT_MAX, |key| keys.contains(key))
+                .await?;
+            self.delete_objects_and_wait(keys).await?;
         }
         Ok(report)
     }
 
     /// Stores what is dirty in a subtree. Fails if something stays dirty.
-    pub(super) async fn store_all(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+    pub(super) async fn flush_subtree_once(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
         self.wait_for_queued_changes(root).await?;
         self.flush_tree(self.voter.leading_term(), root, &mut report).await?;
-        if report.remaining == 0 { Ok(()) } else { Err(FsError::S3Unavailable(not_stored(report))) }
+        if report.remaining == 0 {
+            Ok(())
+        } else {
+            Err(FsError::S3Unavailable(flush_failure_text(report)))
+        }
     }
 
-    async fn delete_all(self: &Arc<Self>, keys: KeysOfName) -> FsResult<()> {
+    async fn delete_objects_and_wait(self: &Arc<Self>, keys: KeysOfName) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let failures = &self.flusher.flushes.key_failures;
-        failures.try_again(|key| keys.contains(key));
+        failures.retry_now(|key| keys.contains(key));
         let (mut waited_for, mut progressed) = (String::new(), Instant::now());
         loop {
             self.check_still_leader(term)?;
             let read = self.voter.peek(|_, r| -> FsResult<_> {
-                let owner = keys.former_owner(r)?;
+                let owner = keys.inode_still_at_key(r)?;
                 let has_name = owner.map(|inode| r.key_of(inode)).transpose()?.flatten().is_some();
-                Ok((owner, has_name, keys.undeleted(r)?))
+                Ok((owner, has_name, keys.first_undeleted_key(r)?))
             });
             let key = match read.map_err(fs_error)?? {
                 // The file whose object occupies the key has been renamed, or has another hard
                 // link. Flushing the file under that name frees this key.
-                (Some(inode), true, _) => self.store_tree(inode).await.map(|()| keys.0.clone())?,
+                (Some(inode), true, _) => {
+                    self.flush_subtree_or_fail(inode).await.map(|()| keys.0.clone())?
+                }
                 (Some(_), false, _) => {
-                    self.free_old_keys(term, HOLD_MAX, |key| keys.contains(key)).await?;
+                    self.free_keys_of_unlinked_files(term, WRITE_THROUGH_WAIT_MAX, |key| {
+                        keys.contains(key)
+                    })
+                    .await?;
                     keys.0.clone()
                 }
                 (None, _, Some(key)) => {
@@ -267,15 +282,18 @@ impl Service {
             };
             let failure = failures.get(&key);
             let reason = || failure.as_ref().map_or("S3 doesn't answer".into(), Failure::text);
-            if failure.as_ref().is_some_and(|f| f.cause != Cause::Transient && f.last >= asked) {
+            if failure
+                .as_ref()
+                .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked)
+            {
                 return Err(FsError::S3Refused(format!("'{key}' is still in S3: {}", reason())));
             }
             if key != waited_for {
                 (waited_for, progressed) = (key, Instant::now());
-            } else if progressed.elapsed() >= BLOCKED_MAX {
+            } else if progressed.elapsed() >= BLOCKED_WAIT_MAX {
                 return Err(FsError::Io(format!("'{key}' is still in S3: {}", reason())));
             } else {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(DELETE_POLL_INTERVAL).await;
             }
         }
     }

@@ -26,14 +26,14 @@ impl Service {
             pending_keys: c.pending_keys,
             lost_files: c.lost_files,
             renames,
-            counters: self.counts.named(),
-            leader: self.process(),
+            counters: self.counts.names_and_values(),
+            leader: self.voter_and_process_id(),
             s3_requests: self.objects.bucket.requests(),
             recent_sync_ms: self.voter.log.recent_sync_ms(),
             jobs: c.jobs,
-            unstored: self.flusher.unstored(),
+            unstored: self.flusher.overdue_report(),
             warnings: Vec::from_iter(self.inline_data_warning()?),
-            wake_wanted: self.nodes.is_wake_wanted(&map),
+            wake_wanted: self.nodes.should_start_nodes(&map),
         })
     }
 
@@ -44,7 +44,7 @@ impl Service {
         own: &mut MachineCounts,
     ) -> FsResult<Vec<ShardCounts>> {
         let mut all = Vec::new();
-        for reply in self.ask_others(&ShardCall::Counts).await? {
+        for reply in self.ask_other_shards(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected(&reply) };
             // Each metadata shard counts the root directory as an inode, but it must be counted
             // only once.
@@ -67,9 +67,9 @@ impl Service {
     }
 
     /// Returns the total number of renames between metadata shards so far.
-    pub(crate) async fn renames(&self) -> FsResult<u64> {
+    pub(crate) async fn cross_shard_rename_count(&self) -> FsResult<u64> {
         let mut renames = self.shard_counts().await?.renames;
-        for reply in self.ask_others(&ShardCall::Counts).await? {
+        for reply in self.ask_other_shards(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected(&reply) };
             renames += c.renames;
         }
@@ -77,15 +77,15 @@ impl Service {
     }
 
     /// Tells all other shards that the cluster shuts down, or that the shutdown was cancelled.
-    pub(crate) async fn shut_others_down(&self, down: bool) -> FsResult<()> {
-        self.ask_others(&ShardCall::ShutDown(down)).await.map(drop)
+    pub(crate) async fn set_shutdown_in_other_shards(&self, down: bool) -> FsResult<()> {
+        self.ask_other_shards(&ShardCall::ShutDown(down)).await.map(drop)
     }
 
     /// Tells the other metadata shards to flush everything for a shutdown, and returns how many
     /// items of work they have left.
     pub(crate) async fn work_left_in_other_shards(&self) -> FsResult<u64> {
         let mut left = 0;
-        for reply in self.ask_others(&ShardCall::Drain).await? {
+        for reply in self.ask_other_shards(&ShardCall::Drain).await? {
             let ShardReply::Number(n) = reply else { return unexpected(&reply) };
             left += n;
         }
@@ -95,7 +95,7 @@ impl Service {
     /// Asks the other metadata shards about pairs of placement group and inode. Returns two flags
     /// for each pair: whether another shard expects dirty data of the inode in that group, and
     /// whether another shard has the inode. See [`ShardCall::Dirty`].
-    pub(crate) async fn dirty_elsewhere(
+    pub(crate) async fn query_dirty_in_other_shards(
         &self,
         voter_addresses: &[(PgId, InodeId)],
     ) -> FsResult<Vec<(bool, bool)>> {
@@ -103,7 +103,7 @@ impl Service {
         if voter_addresses.is_empty() {
             return Ok(known);
         }
-        for reply in self.ask_others(&ShardCall::Dirty(voter_addresses.to_vec())).await? {
+        for reply in self.ask_other_shards(&ShardCall::Dirty(voter_addresses.to_vec())).await? {
             let ShardReply::Dirty(theirs) = reply else { return unexpected(&reply) };
             for (known, (dirty, there)) in known.iter_mut().zip(theirs) {
                 *known = (known.0 || dirty, known.1 || there);
@@ -114,7 +114,7 @@ impl Service {
 
     /// Forwards an operator's call to the other metadata shards that it concerns. Returns the
     /// reply, or `None` if this shard must still execute the call itself.
-    pub(crate) async fn admin_elsewhere(
+    pub(crate) async fn forward_admin_call(
         self: &Arc<Self>,
         call: &AdminCall,
     ) -> FsResult<Option<AdminReply>> {
@@ -144,7 +144,7 @@ impl Service {
         }
         let others = join_all(self.shard.others().map(ask)).await;
         let mut sum = match call {
-            AdminCall::Flush { wait: true, .. } => self.flush_under(inode).await?,
+            AdminCall::Flush { wait: true, .. } => self.sync_subtree(inode).await?,
             AdminCall::Revert => self.flusher.revert().await?,
             _ => return others.into_iter().find(Result::is_err).transpose().map(|_| None),
         };

@@ -34,18 +34,20 @@ use std::time::Duration;
 
 /// How long a metadata shard delays its reply to another shard's messages, so that the S3 deletes
 /// which those messages cause can finish.
-const DELETES_WAIT: Duration = Duration::from_secs(2);
+const S3_DELETE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Service {
     /// Executes a request of another shard's leader.
     pub(crate) async fn answer_shard(self: &Arc<Self>, call: ShardCall) -> FsResult<ShardReply> {
         let done = |_| ShardReply::Done;
         Ok(match call {
-            ShardCall::Follow(map, table_version) => {
-                ShardReply::Followed(Box::new(self.followed(map, table_version).await?))
-            }
+            ShardCall::Follow(map, table_version) => ShardReply::Followed(Box::new(
+                self.answer_follow_request(map, table_version).await?,
+            )),
             ShardCall::Hours => ShardReply::Hours(self.shard_billing_lines().await?),
-            ShardCall::StoreHours => self.store_hours(None).await.map(|()| ShardReply::Done)?,
+            ShardCall::StoreHours => {
+                self.store_billing_hours(None).await.map(|()| ShardReply::Done)?
+            }
             ShardCall::Uses => {
                 ShardReply::Uses(self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??)
             }
@@ -115,7 +117,7 @@ impl Service {
                 ShardReply::Done
             }
             ShardCall::MakeWay(inode, via) => {
-                ShardReply::Number(self.flusher.free_key(inode, via).await)
+                ShardReply::Number(self.flusher.free_s3_key(inode, via).await)
             }
             ShardCall::Dirty(voter_addresses) => {
                 let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
@@ -126,18 +128,20 @@ impl Service {
             }
             ShardCall::Abandon { node, cut_off, map, yes } => {
                 self.wait_for_map(map).await?;
-                ShardReply::Abandoned(self.nodes.give_up(node, cut_off, yes).await?)
+                ShardReply::Abandoned(self.nodes.give_up_data_on_node(node, cut_off, yes).await?)
             }
             ShardCall::Counts => ShardReply::Counts(self.shard_counts().await?),
             ShardCall::ShutDown(down) => {
                 if !down {
-                    self.flusher.flushes.all.store(false, Ordering::Release);
+                    self.flusher.flushes.is_flushing_everything.store(false, Ordering::Release);
                 }
                 self.submit_internal(Command::SetShutdown(down)).await.map(done)?
             }
             ShardCall::Drain => {
-                self.flusher.flushes.all.store(true, Ordering::Release);
-                ShardReply::Number(self.left_to_store(&mut ShutdownProgress::default()).await?)
+                self.flusher.flushes.is_flushing_everything.store(true, Ordering::Release);
+                ShardReply::Number(
+                    self.count_shutdown_work(&mut ShutdownProgress::default()).await?,
+                )
             }
             ShardCall::Prepare(p) => ShardReply::Payload(self.prepare_rename(p).await?),
             ShardCall::Finish(tx, committed) => {
@@ -152,7 +156,7 @@ impl Service {
                 self.submit_internal(take).await?;
                 // The reply waits until the released objects are deleted from S3. So the sender can
                 // assume that the bucket has changed, too, unless S3 is slow.
-                self.wait_for_deletes(released, Instant::now() + DELETES_WAIT).await?;
+                self.wait_for_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX).await?;
                 ShardReply::Done
             }
             ShardCall::RecallOpenLeases(mut files) => {
@@ -168,7 +172,7 @@ impl Service {
             }
             ShardCall::Names { after, limit, with_attrs } => {
                 let (entries, end) =
-                    self.root_names_in_this_shard(&after, limit, with_attrs).await?;
+                    self.read_root_dir_in_this_shard(&after, limit, with_attrs).await?;
                 ShardReply::Names { entries, end }
             }
         })
@@ -176,7 +180,10 @@ impl Service {
 
     /// Copies a session from the first metadata shard, where sessions are opened, into this shard.
     /// Returns `false` if the session has ended.
-    pub(crate) async fn admit(&self, session: ebb_dataplane_protocol::SessionId) -> FsResult<bool> {
+    pub(crate) async fn import_session(
+        &self,
+        session: ebb_dataplane_protocol::SessionId,
+    ) -> FsResult<bool> {
         if self.shard.is_first() {
             return Ok(false);
         }
@@ -192,7 +199,7 @@ impl Service {
     }
 
     /// Asks the first metadata shard to create the placement groups of a pool.
-    pub(crate) async fn open_pool(&self, pool: &str) -> FsResult<()> {
+    pub(crate) async fn create_pool_pgs(&self, pool: &str) -> FsResult<()> {
         let pool = pool.parse().map_err(|_| FsError::Invalid(format!("no pool: '{pool}'")))?;
         self.ask_shard(0, ShardCall::OpenPool(pool)).await.map(drop)
     }

@@ -11,13 +11,13 @@ use futures::future::join_all;
 use std::sync::Arc;
 
 /// A page of directory entries, and whether it is the directory's last page.
-type Page = (Vec<DirEntry>, bool);
+type EntryPage = (Vec<DirEntry>, bool);
 
 /// Merges the metadata shards' pages of the root directory into one sorted page. The result ends at
 /// the lowest last name of any incomplete page, because that shard may have more names right after
 /// it.
-fn merge(pages: Vec<Page>, limit: usize) -> Page {
-    let bound = |(entries, end): &Page| match entries.last() {
+fn merge_pages(pages: Vec<EntryPage>, limit: usize) -> EntryPage {
+    let bound = |(entries, end): &EntryPage| match entries.last() {
         Some(last) if !end => Some(last.name.clone()),
         _ => None,
     };
@@ -37,7 +37,10 @@ impl Service {
     /// Returns the root directory's attributes, merged from all metadata shards. Owner and
     /// permissions are those of the first shard. Also returns one lease from each shard, or no
     /// leases if any shard gave none.
-    pub(crate) async fn root(self: &Arc<Self>, session: SessionId) -> FsResult<(Attr, Vec<Lease>)> {
+    pub(crate) async fn root_dir_attrs(
+        self: &Arc<Self>,
+        session: SessionId,
+    ) -> FsResult<(Attr, Vec<Lease>)> {
         let asked = self.shard.others().map(|shard| async move {
             match self.ask_shard(shard, ShardCall::Root(session)).await? {
                 ShardReply::Root(attr, lease) => Ok((shard, attr, lease)),
@@ -67,13 +70,15 @@ impl Service {
     }
 
     /// Returns a page of those entries of the root directory that are in this metadata shard.
-    pub(super) async fn root_names_in_this_shard(
+    pub(super) async fn read_root_dir_in_this_shard(
         self: &Arc<Self>,
         after: &[u8],
         limit: u32,
         with_attrs: bool,
-    ) -> FsResult<Page> {
-        match self.page_in_this_shard(SessionId(0), InodeId::ROOT, after, limit, with_attrs).await?
+    ) -> FsResult<EntryPage> {
+        match self
+            .readdir_in_this_shard(SessionId(0), InodeId::ROOT, after, limit, with_attrs)
+            .await?
         {
             QueryReply::Page { entries, end } => Ok((entries, end)),
             _ => Ok((Vec::new(), true)),
@@ -81,7 +86,7 @@ impl Service {
     }
 
     /// Returns a page of the root directory's entries, merged from all metadata shards.
-    pub(crate) async fn root_names(
+    pub(crate) async fn read_root_dir(
         self: &Arc<Self>,
         after: &[u8],
         limit: u32,
@@ -95,19 +100,19 @@ impl Service {
                 other => unexpected(&other),
             }
         });
-        let own = self.root_names_in_this_shard(after, limit, with_attrs);
+        let own = self.read_root_dir_in_this_shard(after, limit, with_attrs);
         let (own, others) = futures::join!(own, join_all(asked));
         let mut pages = vec![own?];
         for other in others {
             pages.push(other?);
         }
-        let (entries, end) = merge(pages, limit as usize);
+        let (entries, end) = merge_pages(pages, limit as usize);
         Ok(QueryReply::Page { entries, end })
     }
 
     /// Answers a readdir or a getattr of the root directory, which needs all metadata shards.
     /// Returns `None` for any other query, or if there is only one shard.
-    pub(crate) async fn root_query(
+    pub(crate) async fn answer_root_dir_query(
         self: &Arc<Self>,
         session: SessionId,
         query: &Query,
@@ -119,14 +124,16 @@ impl Service {
             Query::ReadDir { inode: InodeId::ROOT, after, limit }
             | Query::ReadNames { inode: InodeId::ROOT, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
-                Some(Box::pin(self.root_names(after, *limit, with_attrs)).await)
+                Some(Box::pin(self.read_root_dir(after, *limit, with_attrs)).await)
             }
-            Query::GetAttr(InodeId::ROOT) => Some(Box::pin(self.root(session)).await.map(
-                |(attr, leases)| match leases.is_empty() {
-                    true => QueryReply::Attr(attr),
-                    false => QueryReply::LeasedRoot(attr, leases),
-                },
-            )),
+            Query::GetAttr(InodeId::ROOT) => {
+                Some(Box::pin(self.root_dir_attrs(session)).await.map(|(attr, leases)| {
+                    match leases.is_empty() {
+                        true => QueryReply::Attr(attr),
+                        false => QueryReply::LeasedRoot(attr, leases),
+                    }
+                }))
+            }
             _ => None,
         }
     }
@@ -138,7 +145,7 @@ mod tests {
     use ebb_dataplane_protocol::{ContentId, Generation, Lineage};
     use ebb_metaplane_protocol::{FileKind, Time};
 
-    fn page(names: &[&str], end: bool) -> Page {
+    fn page(names: &[&str], end: bool) -> EntryPage {
         let attr = Attr {
             inode: InodeId(2),
             kind: FileKind::File,
@@ -167,11 +174,11 @@ mod tests {
 
     #[test]
     fn a_page_reaches_as_far_as_every_shard_has_told() {
-        let names = |(entries, end): Page| {
+        let names = |(entries, end): EntryPage| {
             let names = entries.into_iter().map(|e| String::from_utf8(e.name).expect("text"));
             (names.collect::<Vec<_>>().join(""), end)
         };
-        let merged = |pages, limit| names(merge(pages, limit));
+        let merged = |pages, limit| names(merge_pages(pages, limit));
         assert_eq!(
             merged(vec![page(&["a", "d"], true), page(&["b"], true)], 9),
             ("abd".into(), true)

@@ -2,8 +2,8 @@
 //! first shard's leader moves voters when an operator asks, and balances the leaderships by itself.
 //! All shards serve meanwhile: a new voter catches up before an old one leaves.
 
-use crate::base::{Stop, fs_error};
-use crate::seats::{self, Seats, Step};
+use crate::base::{StopSignal, fs_error};
+use crate::seats::{self, VoterChange, VotersByShard};
 use crate::service::Service;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
@@ -15,9 +15,9 @@ use std::time::Duration;
 
 /// Pause between two checks whether the metadata shards' leaders are spread evenly over the
 /// servers.
-const BALANCE_EVERY: Duration = Duration::from_secs(3);
+const LEADER_BALANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of metadata servers in a cluster.
-const SERVERS_MAX: usize = 64;
+const METADATA_SERVERS_MAX: usize = 64;
 
 impl Service {
     /// Returns the status of this metadata shard's voters, after confirming that this server leads.
@@ -58,9 +58,9 @@ impl Service {
                         )));
                     }
                     servers.insert(*id);
-                    if servers.len() > SERVERS_MAX {
+                    if servers.len() > METADATA_SERVERS_MAX {
                         return Err(FsError::Invalid(format!(
-                            "there are {SERVERS_MAX} metadata servers already"
+                            "there are {METADATA_SERVERS_MAX} metadata servers already"
                         )));
                     }
                 }
@@ -73,9 +73,10 @@ impl Service {
             // Learners don't count as voters, except for the leaving server: it must also be
             // removed from metadata shards in which it was still catching up.
             let sits = |v: &&VoterStatus| votes(v) || leaving == Some(v.id);
-            let seats: Seats =
+            let seats: VotersByShard =
                 all.iter().map(|of| of.iter().filter(sits).map(|v| v.id).collect()).collect();
-            let Some(step) = seats::next(&seats, &servers, self.config.voters.into()) else {
+            let Some(step) = seats::next_voter_change(&seats, &servers, self.config.voters.into())
+            else {
                 return match call {
                     AdminCall::AddVoter { id, .. } if !seats.iter().any(|s| s.contains(id)) => {
                         Err(FsError::Invalid(format!(
@@ -91,12 +92,16 @@ impl Service {
         }
     }
 
-    async fn change_voters(&self, step: Step, addresses: &BTreeMap<u64, String>) -> FsResult<()> {
+    async fn change_voters(
+        &self,
+        step: VoterChange,
+        addresses: &BTreeMap<u64, String>,
+    ) -> FsResult<()> {
         let (shard, call) = match step {
-            Step::Add { shard, id } => {
+            VoterChange::Add { shard, id } => {
                 (shard, ShardCall::AddVoter(id, addresses.get(&id).cloned().unwrap_or_default()))
             }
-            Step::Remove { shard, id } => (shard, ShardCall::RemoveVoter(id)),
+            VoterChange::Remove { shard, id } => (shard, ShardCall::RemoveVoter(id)),
         };
         match (shard, call) {
             (0, ShardCall::AddVoter(id, address)) => self.voter.add_voter(id, address).await,
@@ -110,15 +115,15 @@ impl Service {
 
     /// The leader's loop that transfers leaderships, so that no server leads many shards while
     /// another leads few.
-    pub(crate) async fn run_balance(self: &std::sync::Arc<Self>, stop: Stop) {
-        while self.shard.has_others() && !stop.sleep(BALANCE_EVERY).await {
-            if let Err(e) = self.balance().await {
+    pub(crate) async fn run_leader_balancing(self: &std::sync::Arc<Self>, stop: StopSignal) {
+        while self.shard.has_others() && !stop.sleep(LEADER_BALANCE_INTERVAL).await {
+            if let Err(e) = self.balance_leaders().await {
                 tracing::debug!(error = %e, "balancing the leaderships failed");
             }
         }
     }
 
-    async fn balance(&self) -> FsResult<()> {
+    async fn balance_leaders(&self) -> FsResult<()> {
         let all = self.all_voters().await?;
         let leader =
             |of: &Vec<VoterStatus>| of.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id);
@@ -127,7 +132,7 @@ impl Service {
         };
         let able =
             |of: &Vec<VoterStatus>| of.iter().filter(|v| may_lead(v)).map(|v| v.id).collect();
-        let able: Seats = all.iter().map(able).collect();
+        let able: VotersByShard = all.iter().map(able).collect();
         match seats::next_leadership_transfer(&leaders, &able) {
             None => Ok(()),
             Some((0, next_leader)) => {

@@ -5,7 +5,7 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::base::{Stop, again, fs_error};
+use crate::base::{StopSignal, again, fs_error};
 use crate::server::Call;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -22,15 +22,15 @@ use std::time::{Duration, Instant};
 
 /// How long the source shard of a rename waits for the files to become ready to move, for example
 /// for their flushes to end. After that, the client has to retry.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const RENAME_PREPARE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum pause between two attempts to prepare a rename between metadata shards.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const RENAME_RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// How long after preparing a rename the source shard asks the target shard for the outcome, if it
 /// hasn't been told. In nanoseconds of the Raft log's clock.
-const ASK_AFTER_NS: i64 = 2_000_000_000;
+const ASK_FOR_OUTCOME_AFTER_NS: i64 = 2_000_000_000;
 /// Maximum number of unfinished renames, and of messages to other metadata shards, that one round
 /// of the loop handles.
-const PAGE: usize = 1_000;
+const ITEMS_PER_ROUND_MAX: usize = 1_000;
 
 /// The ids of the renames between metadata shards (transactions) that this server is executing.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Drop for RunningGuard<'_> {
 /// Sleeps, and doubles the pause for the next time.
 async fn back_off(pause: &mut Duration) {
     tokio::time::sleep(*pause).await;
-    *pause = (*pause * 2).min(PAUSE_MAX);
+    *pause = (*pause * 2).min(RENAME_RETRY_PAUSE_MAX);
 }
 
 impl Service {
@@ -204,7 +204,7 @@ impl Service {
             };
             let why = match outcome {
                 Ok(_) => break,
-                Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
+                Err(FsError::Again { why, .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => why,
                 Err(e) => return Err(e),
             };
             if why == why::DELEGATED {
@@ -214,12 +214,12 @@ impl Service {
                 }
             }
             match inode {
-                Some(inode) if why == why::LISTING => self.objects.list_below(inode).await?,
+                Some(inode) if why == why::LISTING => self.objects.list_subtree(inode).await?,
                 Some(inode) if why == why::ATTRIBUTES => self.hydrate_below(inode).await?,
                 Some(inode) if why == why::INLINE_DATA => {
                     let files =
                         self.voter.peek(|_, r| r.inline_files_below(inode)).map_err(fs_error)??;
-                    for some in files.chunks(crate::flush::flusher::BATCH_INODES) {
+                    for some in files.chunks(crate::flush::flusher::BATCH_INODES_MAX) {
                         self.flusher.flush_with_blockers(some.to_vec()).await;
                     }
                     back_off(&mut pause).await;
@@ -228,11 +228,11 @@ impl Service {
             }
         }
         loop {
-            self.wakes.notices.notify_one();
+            self.wakes.notices_pending.notify_one();
             let payload = self.voter.read(|_, r| r.payload(p.tx)).await.map_err(fs_error)?;
             match payload {
                 Ok(payload) => return Ok(payload),
-                Err(FsError::Again { .. }) if begun.elapsed() < WAIT_MAX => {
+                Err(FsError::Again { .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => {
                     back_off(&mut pause).await
                 }
                 Err(e) => {
@@ -270,15 +270,15 @@ impl Service {
     /// Loads the attributes of an inode and of everything below it.
     async fn hydrate_below(&self, inode: InodeId) -> FsResult<()> {
         let due = self.voter.peek(|_, r| r.attributes_due(inode)).map_err(fs_error)??;
-        self.objects.hydrate(due).await
+        self.objects.fetch_missing_attrs(due).await
     }
 
     /// The leader's loop that finishes interrupted renames between metadata shards, and sends
     /// queued messages to other shards.
-    pub(crate) async fn run_transfers(self: &Arc<Self>, stop: Stop) {
+    pub(crate) async fn run_transfers(self: &Arc<Self>, stop: StopSignal) {
         let tick = self.config.timings.tick();
         let mut checked = Instant::now();
-        while self.shard.has_others() && !stop.wait(&self.wakes.transfers, tick).await {
+        while self.shard.has_others() && !stop.wait(&self.wakes.shard_messages, tick).await {
             if !matches!(self.voter.peek(|_, r| r.has_transfers()), Ok(true)) {
                 continue;
             }
@@ -297,8 +297,9 @@ impl Service {
     }
 
     async fn resolve_renames(&self) -> FsResult<()> {
-        let old = Time(now().0.saturating_sub(ASK_AFTER_NS));
-        let undecided = self.voter.peek(|_, r| r.undecided(old, PAGE)).map_err(fs_error)??;
+        let old = Time(now().0.saturating_sub(ASK_FOR_OUTCOME_AFTER_NS));
+        let undecided =
+            self.voter.peek(|_, r| r.undecided(old, ITEMS_PER_ROUND_MAX)).map_err(fs_error)??;
         for (tx, Prepared { to, .. }) in undecided {
             match self.ask_shard(to, ShardCall::Decide(tx)).await {
                 Ok(ShardReply::Decided(committed)) => {
@@ -312,7 +313,9 @@ impl Service {
         }
         // Tells the source shards about all committed renames that are still recorded. Most of
         // those reports are already on their way, but a repeated report has no effect.
-        for (tx, source) in self.voter.peek(|_, r| r.committed(PAGE)).map_err(fs_error)?? {
+        for (tx, source) in
+            self.voter.peek(|_, r| r.committed(ITEMS_PER_ROUND_MAX)).map_err(fs_error)??
+        {
             self.finish(source, tx, true).await;
         }
         Ok(())
@@ -320,7 +323,9 @@ impl Service {
 
     async fn send_messages(&self) -> FsResult<()> {
         let mut by_shard: BTreeMap<u8, Vec<OutboxMessage>> = BTreeMap::new();
-        for message in self.voter.peek(|_, r| r.messages(PAGE)).map_err(fs_error)?? {
+        for message in
+            self.voter.peek(|_, r| r.messages(ITEMS_PER_ROUND_MAX)).map_err(fs_error)??
+        {
             by_shard.entry(message.to).or_default().push(message);
         }
         for (to, messages) in by_shard {

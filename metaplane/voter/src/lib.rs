@@ -21,7 +21,7 @@ pub mod raft;
 mod sim;
 mod voter;
 
-pub use voter::{Busy, Voter};
+pub use voter::{RequestGuard, Voter};
 
 use std::collections::BTreeMap;
 use std::io;

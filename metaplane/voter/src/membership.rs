@@ -24,41 +24,41 @@ use tokio::time::Instant;
 
 /// Pause between two checks of the other voters' state, while the Raft group is created or its
 /// membership changes.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a voter logs a warning while it waits for the other initial voters of a new Raft
 /// group.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+const BOOTSTRAP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The leadership is transferred only to a voter that has replied within this time.
-const HEARD_MAX: Duration = Duration::from_millis(500);
+const LAST_REPLY_AGE_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of log entries that a voter may lack and still count as caught up. Such voters
 /// are preferred for a leadership transfer.
-const LAG_MAX: u64 = 100;
+const LAG_ENTRIES_MAX: u64 = 100;
 /// Maximum number of bytes of committed log entries that a voter may lack and still count as caught
 /// up.
 const LAG_BYTES_MAX: u64 = 2 << 20;
 /// The timeout for another voter to take over the leadership.
-const HAND_OVER_MAX: Duration = Duration::from_millis(1_500);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A leader that no majority confirmed for this long stops serving clients. Longer than an election
 /// takes.
-const QUORUM_AGE_MAX: Duration = Duration::from_millis(1_500);
+const QUORUM_ACK_AGE_MAX: Duration = Duration::from_millis(1_500);
 /// How long one call waits for a new voter to catch up.
-const CATCH_UP_MAX: Duration = Duration::from_secs(15);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the removal of a voter waits for replies from other voters. A live voter answers a
 /// heartbeat within this time.
-const ANSWER_MAX: Duration = Duration::from_millis(1_500);
+const VOTER_REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The timeout for a change of the membership, which takes a few round trips.
-const CHANGE_MAX: Duration = Duration::from_secs(10);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of voters in one Raft group.
 const VOTERS_MAX: usize = 7;
 
 /// Whether the voter replied recently.
 fn has_replied_recently(v: &VoterStatus) -> bool {
-    v.heard_ms.is_some_and(|ms| u128::from(ms) < HEARD_MAX.as_millis())
+    v.heard_ms.is_some_and(|ms| u128::from(ms) < LAST_REPLY_AGE_MAX.as_millis())
 }
 
 /// Whether a voter lacks at most a few entries and bytes of the leader's Raft log.
 fn has_caught_up(v: &VoterStatus) -> bool {
-    v.lag.is_some_and(|lag| lag < LAG_MAX) && v.lag_bytes < LAG_BYTES_MAX
+    v.lag.is_some_and(|lag| lag < LAG_ENTRIES_MAX) && v.lag_bytes < LAG_BYTES_MAX
 }
 
 /// Whether a voter could take the leadership over now.
@@ -94,7 +94,7 @@ impl Voter {
     /// at once. Fails if this voter has taken part before with a data directory that is lost.
     /// Returns `true` if the group is new.
     #[boxed]
-    pub async fn found(&self, config: &VoterConfig) -> Result<bool, VoterError> {
+    pub async fn bootstrap_raft_group(&self, config: &VoterConfig) -> Result<bool, VoterError> {
         if self.is_initialized().await? {
             return Ok(false);
         }
@@ -103,20 +103,21 @@ impl Voter {
             let id: u64 = id.parse().map_err(|_| VoterError::Config(format!("members: '{id}'")))?;
             founders.insert(id, VoterNode { addr: addr.clone(), store: String::new() });
         }
-        let (id, addr) = (self.own.id, self.address.clone());
+        let (id, addr) = (self.identity.id, self.address.clone());
         let own = founders.entry(id).or_insert(VoterNode { addr, store: String::new() });
-        own.store = self.own.store.clone();
-        let founds = !config.join && founders.keys().next() == Some(&self.own.id);
+        own.store = self.identity.store.clone();
+        let founds = !config.join && founders.keys().next() == Some(&self.identity.id);
         let mut warned = Instant::now();
         loop {
-            let others: Vec<u64> = founders.keys().copied().filter(|i| *i != self.own.id).collect();
+            let others: Vec<u64> =
+                founders.keys().copied().filter(|i| *i != self.identity.id).collect();
             let greetings =
                 join_all(others.iter().map(|id| self.network.greet(&founders[id].addr))).await;
             let mut missing = Vec::new();
             for (id, greeting) in others.iter().zip(greetings) {
                 match greeting {
                     Ok(there) => {
-                        self.check(config, *id, &there, founds)?;
+                        self.check_greeting(config, *id, &there, founds)?;
                         if let Some(node) = founders.get_mut(id) {
                             node.store = there.store;
                         }
@@ -138,31 +139,34 @@ impl Voter {
                     Err(e) => Err(raft_error(e)),
                 };
             }
-            if warned.elapsed() >= WARN_EVERY {
+            if warned.elapsed() >= BOOTSTRAP_WARNING_INTERVAL {
                 warned = Instant::now();
                 tracing::warn!(
                     missing = missing.join("; "),
                     "waiting for the other founders of the group"
                 );
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(VOTER_POLL_INTERVAL).await;
         }
     }
 
     /// Checks the greeting from another initial voter: that voter must have the expected id, and
     /// must not know this voter with another data directory.
-    fn check(
+    fn check_greeting(
         &self,
         config: &VoterConfig,
         id: u64,
         there: &Greeting,
         founds: bool,
     ) -> Result<(), VoterError> {
-        let another = there.yours.as_ref().is_some_and(|store| *store != self.own.store);
+        let another = there.yours.as_ref().is_some_and(|store| *store != self.identity.store);
         // Only the voter with the lowest id creates the Raft group. So if that is this voter, and
         // another voter is already initialized, this voter has lost its data directory.
         if another || founds && there.initialized {
-            return Err(VoterError::LostDirectory { id: self.own.id, dir: config.dir.clone() });
+            return Err(VoterError::LostDirectory {
+                id: self.identity.id,
+                dir: config.dir.clone(),
+            });
         }
         if there.id != id {
             return Err(VoterError::Config(format!(
@@ -185,7 +189,7 @@ impl Voter {
 
     /// Returns a unique name for this Raft group: the random name of the data directory of its
     /// voter with the lowest id. The name is stable as long as the initial membership lasts.
-    pub fn group(&self) -> String {
+    pub fn raft_group_name(&self) -> String {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
@@ -195,7 +199,7 @@ impl Voter {
 
     /// Returns the Raft log index of the last membership change, or 0 if the group still has its
     /// initial membership.
-    pub fn membership(&self) -> u64 {
+    pub fn membership_log_index(&self) -> u64 {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.log_id().as_ref().map_or(0, |at| at.index)
@@ -212,7 +216,7 @@ impl Voter {
         let age = metrics
             .last_quorum_acked
             .map_or(since.elapsed(), |at| at.elapsed().min(since.elapsed()));
-        age < QUORUM_AGE_MAX
+        age < QUORUM_ACK_AGE_MAX
     }
 
     /// Hands the leadership to another voter, if this voter leads.
@@ -227,8 +231,8 @@ impl Voter {
         if self.raft.trigger().transfer_leader(next_leader).await.is_err() {
             return;
         }
-        let id = self.own.id;
-        let wait = self.raft.wait(Some(HAND_OVER_MAX));
+        let id = self.identity.id;
+        let wait = self.raft.wait(Some(LEADERSHIP_TRANSFER_TIMEOUT));
         match wait.metrics(|m| m.current_leader.is_some_and(|l| l != id), "another leader").await {
             Ok(_) => tracing::info!(next_leader, "another voter took over the leadership"),
             Err(e) => {
@@ -269,7 +273,7 @@ impl Voter {
                     lag_bytes: if own {
                         0
                     } else {
-                        self.log.between(has.next_index(), committed).bytes
+                        self.log.size_between(has.next_index(), committed).bytes
                     },
                     heard_ms: if own {
                         Some(0)
@@ -284,11 +288,11 @@ impl Voter {
     /// Updates the leader's own address and directory in the membership.
     #[boxed]
     pub async fn update_own_address(&self) -> Result<(), String> {
-        let own = VoterNode { addr: self.address.clone(), store: self.own.store.clone() };
-        if self.node_of(self.own.id).is_none_or(|known| known == own) {
+        let own = VoterNode { addr: self.address.clone(), store: self.identity.store.clone() };
+        if self.node_of(self.identity.id).is_none_or(|known| known == own) {
             return Ok(());
         }
-        let change = ChangeMembers::SetNodes(BTreeMap::from([(self.own.id, own)]));
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(self.identity.id, own)]));
         self.raft.change_membership(change, true).await.map(drop).map_err(|e| e.to_string())
     }
 
@@ -304,7 +308,7 @@ impl Voter {
                 there.id
             )));
         }
-        self.lead_confirmed().await?;
+        self.confirm_leadership().await?;
         let node = VoterNode { addr: address, store: there.store };
         match self.node_of(id) {
             Some(known) if known != node => {
@@ -318,7 +322,8 @@ impl Voter {
                 if self.addresses().1.len() >= VOTERS_MAX {
                     return Err(FsError::Invalid(format!("there are {VOTERS_MAX} voters already")));
                 }
-                self.change(ChangeMembers::AddNodes(BTreeMap::from([(id, node)])), true).await?;
+                self.change_membership(ChangeMembers::AddNodes(BTreeMap::from([(id, node)])), true)
+                    .await?;
             }
         }
         let begun = Instant::now();
@@ -332,21 +337,21 @@ impl Voter {
             if has_caught_up(&voter) {
                 break;
             }
-            if begun.elapsed() > CATCH_UP_MAX {
+            if begun.elapsed() > CATCH_UP_TIMEOUT {
                 let lag = voter.lag.map_or("all".to_owned(), |l| l.to_string());
                 return Err(busy(format!("voter {id} still lacks {lag} entries")));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(VOTER_POLL_INTERVAL).await;
         }
         let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-        self.change(change, true).await
+        self.change_membership(change, true).await
     }
 
     /// Removes a voter from the group. Refused unless a majority of the remaining voters replies
     /// now: otherwise the group would stop, and couldn't even undo the removal.
     #[boxed]
     pub async fn remove_voter(&self, id: u64) -> FsResult<()> {
-        self.lead_confirmed().await?;
+        self.confirm_leadership().await?;
         let begun = Instant::now();
         let voter = loop {
             let all = self.voters();
@@ -362,43 +367,50 @@ impl Voter {
             if answer * 2 > remain.len() {
                 break voter.clone();
             }
-            if waited > ANSWER_MAX {
+            if waited > VOTER_REPLY_TIMEOUT {
                 return Err(FsError::Invalid(format!(
                     "without voter {id} there are {} voters, of which only {answer} reply: no majority",
                     remain.len()
                 )));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(VOTER_POLL_INTERVAL).await;
         };
         let ids = BTreeSet::from([id]);
         if voter.role == VoterRole::Leader {
             self.hand_over().await;
             return Err(FsError::NotLeader(None));
         }
-        if self.votes(id) {
+        if self.is_voter(id) {
             // First demotes the voter to a learner, and waits until it has received that change, if
             // it is reachable. Otherwise it would keep standing for election as long as it runs.
-            self.change(ChangeMembers::RemoveVoters(ids.clone()), true).await?;
+            self.change_membership(ChangeMembers::RemoveVoters(ids.clone()), true).await?;
             let begun = Instant::now();
             let hears = |v: &VoterStatus| v.id == id && v.lag != Some(0) && has_replied_recently(v);
-            while self.voters().iter().any(hears) && begun.elapsed() < ANSWER_MAX {
-                tokio::time::sleep(POLL_INTERVAL / 10).await;
+            while self.voters().iter().any(hears) && begun.elapsed() < VOTER_REPLY_TIMEOUT {
+                tokio::time::sleep(VOTER_POLL_INTERVAL / 10).await;
             }
         }
-        self.change(ChangeMembers::RemoveNodes(ids), false).await
+        self.change_membership(ChangeMembers::RemoveNodes(ids), false).await
     }
 
     /// Whether `id` is a voter in the current membership. During joint consensus, either
     /// configuration counts.
-    fn votes(&self, id: u64) -> bool {
+    fn is_voter(&self, id: u64) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().voter_ids().any(|voter| voter == id)
     }
 
     /// Changes the membership in the log. If voters change, this goes through a joint membership.
-    async fn change(&self, change: ChangeMembers<u64, VoterNode>, retain: bool) -> FsResult<()> {
-        let changed = tokio::time::timeout(CHANGE_MAX, self.raft.change_membership(change, retain));
+    async fn change_membership(
+        &self,
+        change: ChangeMembers<u64, VoterNode>,
+        retain: bool,
+    ) -> FsResult<()> {
+        let changed = tokio::time::timeout(
+            MEMBERSHIP_CHANGE_TIMEOUT,
+            self.raft.change_membership(change, retain),
+        );
         match changed.await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(
@@ -414,7 +426,7 @@ impl Voter {
 
     /// Fails unless a majority confirms this voter as the leader. Only the leader knows enough to
     /// decide about voters.
-    async fn lead_confirmed(&self) -> FsResult<()> {
+    async fn confirm_leadership(&self) -> FsResult<()> {
         let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
         confirmed.map(drop).map_err(|_| FsError::NotLeader(None))
     }
@@ -450,7 +462,7 @@ mod tests {
         let mut all = voters(0, 3);
         (all[1].lag, all[1].lag_bytes) = (Some(3), LAG_BYTES_MAX);
         assert_eq!(next_leader(all.clone()), Some(2), "a few large entries");
-        (all[1].lag, all[1].lag_bytes) = (Some(LAG_MAX), 0);
+        (all[1].lag, all[1].lag_bytes) = (Some(LAG_ENTRIES_MAX), 0);
         assert_eq!(next_leader(all.clone()), Some(2));
         all[2].heard_ms = None;
         assert_eq!(next_leader(all.clone()), Some(1));

@@ -7,10 +7,10 @@ use crate::raft::environment::Environment;
 use crate::raft::identity::VoterIdentity;
 use crate::raft::kv::{FrozenState, Reader as View};
 use crate::raft::log::{LogOptions, LogStore};
-use crate::raft::network::{Network, Peers, send_heartbeats};
-use crate::raft::pieces::Assembly;
+use crate::raft::network::{Network, PeerClientFactory, send_heartbeats};
+use crate::raft::pieces::MessageReassembler;
 use crate::raft::propose::{ProposeError, Proposer, ReadIndex};
-use crate::raft::snapshot::{Incoming, SnapshotPiece};
+use crate::raft::snapshot::{SnapshotPiece, SnapshotReceiver};
 use crate::raft::state::{StateReader, StateStore};
 use crate::raft::wire::{self, Greeting, Message};
 use crate::raft::{Raft, TypeConfig, VoterNode};
@@ -34,14 +34,14 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 
 /// Pause before a command that Raft did not take is proposed again.
-const PROPOSE_PAUSE: Duration = Duration::from_millis(20);
+const PROPOSE_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// One member of a metadata shard's Raft group: its log, its state machine, and its connections to
 /// the other voters.
 pub struct Voter {
     pub(crate) raft: Raft,
     /// The voter's id, and the name of its directory.
-    pub own: VoterIdentity,
+    pub identity: VoterIdentity,
     /// The host:port at which other voters reach this voter.
     pub address: String,
     pub network: Network,
@@ -52,24 +52,24 @@ pub struct Voter {
     has_participated: AtomicBool,
     participation_lock: Mutex<()>,
     proposer: Proposer,
-    reads: ReadIndex,
+    read_index: ReadIndex,
     state: StateReader,
     pub log: LogStore,
-    incoming: Arc<Mutex<Incoming>>,
-    assembly: Mutex<Assembly>,
-    load: Arc<AtomicUsize>,
+    snapshot_receiver: Arc<Mutex<SnapshotReceiver>>,
+    message_reassembler: Mutex<MessageReassembler>,
+    requests_in_progress: Arc<AtomicUsize>,
     /// The Raft term in which this voter serves clients as the leader, or 0 if it doesn't serve.
-    serving: AtomicU64,
+    serving_term: AtomicU64,
     /// The last term in which this voter has served.
-    served: watch::Sender<u64>,
+    last_served_term: watch::Sender<u64>,
     /// A counter of the times that this voter stopped serving as the leader. Calls in flight watch
     /// the counter, and fail when it changes.
-    ended: watch::Sender<u64>,
+    ended_leaderships: watch::Sender<u64>,
 }
 
 impl Voter {
     /// Opens the voter's data directory and starts Raft. For a new Raft group, call
-    /// [`Voter::found`] afterwards, once the other voters can reach this one.
+    /// [`Voter::bootstrap_raft_group`] afterwards, once the other voters can reach this one.
     #[boxed]
     pub async fn start(
         config: &VoterConfig,
@@ -83,14 +83,15 @@ impl Voter {
         // Only a sole voter may write the log on the appending task, which blocks that task. With
         // other voters, replication to the followers shouldn't wait for the leader's disk.
         let sole = (config.members.len() <= 1 && !config.join).then(|| Arc::clone(&load));
-        let segment_bytes = env.pace.segment_bytes;
-        let options = LogOptions { load: sole, segment_bytes, ..LogOptions::default() };
+        let segment_bytes = env.tuning.segment_bytes;
+        let options =
+            LogOptions { requests_in_progress: sole, segment_bytes, ..LogOptions::default() };
         let disk = Arc::clone(&env.disk);
         let open = move || -> Result<(VoterIdentity, LogStore, StateStore), VoterError> {
             let own = VoterIdentity::open(&*disk, &dir, id, random())
                 .map_err(|e| VoterError::io(&dir, e))?;
             // A directory that doesn't exist counts as empty.
-            let is_empty = |dir: &Path| disk.list(dir).map_or_else(is_absent, |l| l.is_empty());
+            let is_empty = |dir: &Path| disk.list(dir).map_or_else(is_not_found, |l| l.is_empty());
             if own.joined && is_empty(&log_dir) {
                 return Err(VoterError::LostDirectory { id, dir });
             }
@@ -101,21 +102,23 @@ impl Voter {
             state.snapshot_if_ahead_of_log(log.last()).map_err(|e| VoterError::io(&dir, e))?;
             Ok((own, log, state))
         };
-        let (own, log, store) =
-            disk::work(&*env.disk, open).await.map_err(|e| VoterError::Raft(e.to_string()))??;
+        let (own, log, store) = disk::run_blocking(&*env.disk, open)
+            .await
+            .map_err(|e| VoterError::Raft(e.to_string()))??;
         if own.id != id {
             let (dir, found) = (config.dir.clone(), own.id);
             return Err(VoterError::OtherVoter { dir, found, wanted: id });
         }
         let state = store.reader();
-        let incoming = Arc::new(Mutex::new(Incoming::new(&env.disk, &store.snapshot_dir())));
+        let incoming =
+            Arc::new(Mutex::new(SnapshotReceiver::new(&env.disk, &store.snapshot_dir())));
         let settings = Config {
             cluster_name: config.cluster.clone(),
             // openraft uses this value as the timeout of a heartbeat, too, so it is long.
             // `send_heartbeats` triggers the heartbeats more often.
-            heartbeat_interval: env.pace.election_ms.0 * 3 / 4,
-            election_timeout_min: env.pace.election_ms.0,
-            election_timeout_max: env.pace.election_ms.1,
+            heartbeat_interval: env.tuning.election_timeout_range_ms.0 * 3 / 4,
+            election_timeout_min: env.tuning.election_timeout_range_ms.0,
+            election_timeout_max: env.tuning.election_timeout_range_ms.1,
             max_payload_entries: 512,
             // openraft's own snapshots and purges are turned off. `compaction` triggers both, by
             // the size of the log in bytes.
@@ -131,7 +134,7 @@ impl Voter {
         let settings =
             Arc::new(settings.validate().map_err(|e| VoterError::Config(e.to_string()))?);
         let network = Network::new(env.dial, own.clone());
-        let peers = Peers::new(network.clone(), log.clone(), &env.pace);
+        let peers = PeerClientFactory::new(network.clone(), log.clone(), &env.tuning);
         let raft = Raft::new(id, settings, peers, log.clone(), store)
             .await
             .map_err(|e| VoterError::Raft(e.to_string()))?;
@@ -141,18 +144,21 @@ impl Voter {
             let dir = config.dir.clone();
             return Err(VoterError::LostDirectory { id, dir });
         }
-        tokio::spawn(persist(Arc::clone(&env.disk), state.clone(), env.pace.persist_ms));
-        let (pace, least) = (&env.pace, config.snapshot_log_bytes);
+        tokio::spawn(persist(Arc::clone(&env.disk), state.clone(), env.tuning.persist_interval_ms));
+        let (pace, least) = (&env.tuning, config.snapshot_log_bytes);
         let compaction =
             Compaction::new(raft.clone(), log.clone(), state.clone(), least, pace.clone());
         tokio::spawn(compaction.run());
-        tokio::spawn(send_heartbeats(raft.clone(), Duration::from_millis(pace.heartbeat_ms)));
+        tokio::spawn(send_heartbeats(
+            raft.clone(),
+            Duration::from_millis(pace.heartbeat_interval_ms),
+        ));
         let voter = Self {
             proposer: Proposer::start(raft.clone(), env.clock, log.gate()),
-            reads: ReadIndex::new(raft.clone()),
+            read_index: ReadIndex::new(raft.clone()),
             raft,
             has_participated: AtomicBool::new(own.joined),
-            own,
+            identity: own,
             address: address.to_owned(),
             network,
             disk: env.disk,
@@ -160,18 +166,18 @@ impl Voter {
             participation_lock: Mutex::default(),
             state,
             log,
-            incoming,
-            assembly: Mutex::default(),
-            load,
-            serving: AtomicU64::new(0),
-            served: watch::Sender::new(0),
-            ended: watch::Sender::new(0),
+            snapshot_receiver: incoming,
+            message_reassembler: Mutex::default(),
+            requests_in_progress: load,
+            serving_term: AtomicU64::new(0),
+            last_served_term: watch::Sender::new(0),
+            ended_leaderships: watch::Sender::new(0),
         };
         if initialized {
             // The voter has a log or a vote, but `voter.json` may not say so: an earlier version
             // had no such file, or the voter stopped before the file was written.
             voter.record_participation().await?;
-            if voter.is_alone() {
+            if voter.is_only_voter() {
                 // A sole voter starts its election at once, without an election timeout, because no
                 // other voter could lead.
                 let elected = voter.raft.trigger().elect(false).await;
@@ -182,10 +188,10 @@ impl Voter {
     }
 
     /// Whether this is the only voter in the membership.
-    fn is_alone(&self) -> bool {
+    fn is_only_voter(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().voter_ids().eq([self.own.id])
+        metrics.membership_config.membership().voter_ids().eq([self.identity.id])
     }
 
     /// Records in `voter.json` that this voter has voted or acknowledged entries. Must be called
@@ -197,9 +203,10 @@ impl Voter {
             return Ok(());
         }
         let _one = self.participation_lock.lock().await;
-        let (own, dir) = (VoterIdentity { joined: true, ..self.own.clone() }, self.dir.clone());
+        let (own, dir) =
+            (VoterIdentity { joined: true, ..self.identity.clone() }, self.dir.clone());
         let disk = Arc::clone(&self.disk);
-        let saved = disk::work(&*self.disk, move || own.save(&*disk, &dir)).await;
+        let saved = disk::run_blocking(&*self.disk, move || own.save(&*disk, &dir)).await;
         saved
             .map_err(|e| VoterError::Raft(e.to_string()))?
             .map_err(|e| VoterError::io(&self.dir, e))?;
@@ -208,9 +215,9 @@ impl Voter {
     }
 
     /// Counts a request as in progress until the returned guard is dropped.
-    pub fn busy(&self) -> Busy {
-        self.load.fetch_add(1, Ordering::Relaxed);
-        Busy(Arc::clone(&self.load))
+    pub fn track_request(&self) -> RequestGuard {
+        self.requests_in_progress.fetch_add(1, Ordering::Relaxed);
+        RequestGuard(Arc::clone(&self.requests_in_progress))
     }
 
     /// Whether Raft regards this voter as the leader. A majority may not have confirmed that.
@@ -227,7 +234,7 @@ impl Voter {
     }
 
     /// Yields an item when the role, the vote or the members change. Ends when Raft has stopped.
-    pub fn changes(&self) -> BoxStream<'static, ()> {
+    pub fn raft_state_changes(&self) -> BoxStream<'static, ()> {
         Box::pin(futures::stream::unfold(self.raft.server_metrics(), |mut metrics| async move {
             metrics.changed().await.ok().map(|()| ((), metrics))
         }))
@@ -237,9 +244,9 @@ impl Voter {
     /// `NotLeader` at once. The command may or may not have been applied then.
     #[boxed]
     pub async fn submit(&self, command: Command) -> Result<CommandReply, ProposeError> {
-        let mut ended = self.ended.subscribe();
+        let mut ended = self.ended_leaderships.subscribe();
         let (reply, waits) = self.apply(command, &mut ended).await?;
-        self.settle(&waits, &mut ended).await?;
+        self.wait_for_recalls(&waits, &mut ended).await?;
         Ok(reply)
     }
 
@@ -248,7 +255,7 @@ impl Voter {
     /// changed, so each later reply that shows the change waits for those recalls.
     #[boxed]
     pub async fn submit_without_waiting(&self, command: Command) -> Result<(), ProposeError> {
-        self.apply(command, &mut self.ended.subscribe()).await.map(drop)
+        self.apply(command, &mut self.ended_leaderships.subscribe()).await.map(drop)
     }
 
     async fn apply(
@@ -258,7 +265,7 @@ impl Voter {
     ) -> Result<(CommandReply, Waits), ProposeError> {
         let submitted = self.propose(command);
         tokio::pin!(submitted);
-        if self.reads.is_sole() {
+        if self.read_index.is_sole_leader() {
             submitted.await
         } else {
             let reply = tokio::select! {
@@ -280,15 +287,16 @@ impl Voter {
                 Ok(applied) => return Ok(applied),
                 Err(returned) => *returned,
             };
-            Box::pin(tokio::time::sleep(PROPOSE_PAUSE)).await;
-            if Some(self.serves().map_err(ProposeError::NotLeader)?) != term {
+            Box::pin(tokio::time::sleep(PROPOSE_RETRY_PAUSE)).await;
+            if Some(self.serving_term().map_err(ProposeError::NotLeader)?) != term {
                 return Err(ProposeError::NotLeader(None));
             }
         }
     }
 
-    /// Returns when no client uses outdated cached metadata any more (docs/change/PROTOCOL.md, R53).
-    async fn settle(
+    /// Returns when no client uses outdated cached metadata any more (docs/change/PROTOCOL.md,
+    /// R53).
+    async fn wait_for_recalls(
         &self,
         waits: &[u64],
         ended: &mut watch::Receiver<u64>,
@@ -310,54 +318,54 @@ impl Voter {
     }
 
     /// Number of entries that the log has ever had.
-    pub fn log_entries(&self) -> u64 {
+    pub fn last_log_index(&self) -> u64 {
         self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
     }
 
     /// The term in which this node leads, as Raft last published it.
     pub fn leading_term(&self) -> Option<u64> {
-        self.reads.leading_term()
+        self.read_index.leading_term()
     }
 
     /// Starts to serve clients as the leader of `term`. The caller must have cleared what an
     /// earlier leadership left in memory, and a majority must have confirmed this leader.
-    pub fn serve_term(&self, term: u64) {
-        self.serving.store(term, Ordering::Release);
-        self.served.send_replace(term);
+    pub fn start_serving(&self, term: u64) {
+        self.serving_term.store(term, Ordering::Release);
+        self.last_served_term.send_replace(term);
     }
 
-    /// Like [`Self::serves`], but a voter that was just elected first waits until it serves, at
-    /// most for `timeout`. A refusal would send the caller to the other voters, including the old
-    /// leader, which has stopped.
-    pub async fn serves_soon(&self, timeout: Duration) -> Result<u64, Option<String>> {
-        if self.serves().is_err()
+    /// Like [`Self::serving_term`], but a voter that was just elected first waits until it serves,
+    /// at most for `timeout`. A refusal would send the caller to the other voters, including the
+    /// old leader, which has stopped.
+    pub async fn wait_for_serving_term(&self, timeout: Duration) -> Result<u64, Option<String>> {
+        if self.serving_term().is_err()
             && let Some(term) = self.leading_term()
         {
-            let mut served = self.served.subscribe();
+            let mut served = self.last_served_term.subscribe();
             let begins = served.wait_for(|served| *served >= term);
             let _ = Box::pin(tokio::time::timeout(timeout, begins)).await;
         }
-        self.serves()
+        self.serving_term()
     }
 
     /// Stops serving, since the leadership ended or no majority confirms it. Ends the calls in
     /// flight.
     pub fn end_serving(&self) {
-        self.serving.store(0, Ordering::Release);
-        self.ended.send_modify(|n| *n += 1);
+        self.serving_term.store(0, Ordering::Release);
+        self.ended_leaderships.send_modify(|n| *n += 1);
     }
 
     /// Returns the Raft term in which this voter serves clients. If it doesn't serve, the error has
     /// the leader's address, if that is known.
-    pub fn serves(&self) -> Result<u64, Option<String>> {
-        let serving = self.serving.load(Ordering::Acquire);
+    pub fn serving_term(&self) -> Result<u64, Option<String>> {
+        let serving = self.serving_term.load(Ordering::Acquire);
         if serving != 0 && self.leading_term() == Some(serving) {
             return Ok(serving);
         }
-        Err(self.leader_elsewhere())
+        Err(self.other_leader_address())
     }
 
-    fn leader_elsewhere(&self) -> Option<String> {
+    fn other_leader_address(&self) -> Option<String> {
         self.leader().map(|(_, node)| node.addr)
     }
 
@@ -386,23 +394,25 @@ impl Voter {
         &self,
         read: impl FnOnce(&View<'_>, Reader<'_>) -> T,
     ) -> Result<T, ProposeError> {
-        if self.reads.is_sole() {
-            self.reads.confirm().await?;
+        if self.read_index.is_sole_leader() {
+            self.read_index.confirm().await?;
             let (result, waits) =
                 self.read_with_waits(read, |seen| self.leases().waits_for(seen))?;
             if !waits.is_empty() {
-                self.settle(&waits, &mut self.ended.subscribe()).await?;
+                self.wait_for_recalls(&waits, &mut self.ended_leaderships.subscribe()).await?;
             }
             return Ok(result);
         }
-        let mut ended = self.ended.subscribe();
+        let mut ended = self.ended_leaderships.subscribe();
         tokio::select! {
             biased;
-            confirmed = self.reads.confirm() => confirmed.map_err(|e| self.without_own_address(e))?,
+            confirmed = self.read_index.confirm() => {
+                confirmed.map_err(|e| self.without_own_address(e))?
+            }
             _ = ended.changed() => return Err(ProposeError::NotLeader(None)),
         }
         let (result, waits) = self.read_with_waits(read, |seen| self.leases().waits_for(seen))?;
-        self.settle(&waits, &mut ended).await?;
+        self.wait_for_recalls(&waits, &mut ended).await?;
         Ok(result)
     }
 
@@ -427,7 +437,7 @@ impl Voter {
         let view = self.state.view().map_err(failed)?;
         let result = read(&view, Reader(&view));
         view.check().map_err(failed)?;
-        let waits = waits(&view.seen());
+        let waits = waits(&view.inodes_read());
         Ok((result, waits))
     }
 
@@ -453,7 +463,7 @@ impl Voter {
 
     /// Handles a Raft message from another voter, and returns the reply frame.
     #[boxed]
-    pub async fn answer(&self, request: &Frame) -> Frame {
+    pub async fn answer_raft_message(&self, request: &Frame) -> Frame {
         match self.handle(request).await {
             Ok(json) => {
                 let header = request.header.reply(Status::Ok);
@@ -470,7 +480,7 @@ impl Voter {
         let whole;
         let (message, rest) = match decode(&request.body)? {
             (Message::Piece(piece), bytes) => {
-                let added = self.assembly.lock().await.add(piece, bytes).map_err(bad)?;
+                let added = self.message_reassembler.lock().await.add(piece, bytes).map_err(bad)?;
                 let Some(body) = added else { return Ok(Vec::new()) };
                 whole = body;
                 decode(&whole)?
@@ -483,8 +493,8 @@ impl Voter {
                 tracing::debug!(id, store, "greeting from a voter");
                 let failure = |e: openraft::errors::Fatal<TypeConfig>| failed(e.to_string());
                 serde_json::to_vec(&Greeting {
-                    id: self.own.id,
-                    store: self.own.store.clone(),
+                    id: self.identity.id,
+                    store: self.identity.store.clone(),
                     initialized: self.raft.is_initialized().await.map_err(failure)?,
                     yours: self.node_of(id).map(|n| n.store).filter(|s| !s.is_empty()),
                 })
@@ -515,7 +525,7 @@ impl Voter {
             Message::Snapshot { vote, meta, offset, total } => {
                 let bytes = request.payload.clone();
                 let piece = SnapshotPiece { vote, meta, offset, total, bytes };
-                let answer = self.snapshot_piece(piece).await;
+                let answer = self.receive_snapshot_piece(piece).await;
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
         };
@@ -536,20 +546,20 @@ impl Voter {
     }
 
     /// Takes a piece of a snapshot, and installs the snapshot after its last piece.
-    async fn snapshot_piece(
+    async fn receive_snapshot_piece(
         &self,
         piece: SnapshotPiece,
     ) -> io::Result<Option<SnapshotResponse<TypeConfig>>> {
         let (vote, meta) = (piece.vote, piece.meta.clone());
         // The lock is held until the snapshot is installed. Otherwise another incoming snapshot
         // could overwrite the file that is being installed.
-        let mut incoming = Arc::clone(&self.incoming).lock_owned().await;
+        let mut incoming = Arc::clone(&self.snapshot_receiver).lock_owned().await;
         let add = move || incoming.add(piece).map(|file| (incoming, file));
-        let (mut incoming, file) = disk::work(&*self.disk, add).await??;
+        let (mut incoming, file) = disk::run_blocking(&*self.disk, add).await??;
         let Some(snapshot) = file else { return Ok(None) };
         let answer = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         let answer = answer.map_err(io::Error::other)?;
-        disk::work(&*self.disk, move || incoming.discard()).await??;
+        disk::run_blocking(&*self.disk, move || incoming.delete_temporary_file()).await??;
         Ok(Some(answer))
     }
 
@@ -583,7 +593,7 @@ impl Voter {
             tracing::warn!(error = %e, "the Raft log did not close cleanly");
         }
         let state = self.state.clone();
-        match disk::work(&*self.disk, move || state.close()).await {
+        match disk::run_blocking(&*self.disk, move || state.close()).await {
             Ok(Ok(())) => {}
             // Nothing is lost: the next start replays the log.
             Ok(Err(e)) => tracing::warn!(error = %e, "the state was not made durable at the end"),
@@ -592,13 +602,14 @@ impl Voter {
     }
 }
 
-fn is_absent(e: io::Error) -> bool {
+fn is_not_found(e: io::Error) -> bool {
     e.kind() == io::ErrorKind::NotFound
 }
 
-/// A guard that counts one request as in progress until it is dropped. See [`Voter::busy`].
-pub struct Busy(Arc<AtomicUsize>);
-impl Drop for Busy {
+/// A guard that counts one request as in progress until it is dropped. See
+/// [`Voter::track_request`].
+pub struct RequestGuard(Arc<AtomicUsize>);
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -606,13 +617,13 @@ impl Drop for Busy {
 
 async fn persist(disk: Arc<dyn Disk>, state: StateReader, every_ms: u64) {
     loop {
-        state.applied().notified().await;
+        state.applied_notifier().notified().await;
         tokio::time::sleep(Duration::from_millis(every_ms)).await;
         if state.is_closed() {
             return;
         }
         let own = state.clone();
-        if let Ok(Err(e)) = disk::work(&*disk, move || own.persist()).await {
+        if let Ok(Err(e)) = disk::run_blocking(&*disk, move || own.persist()).await {
             tracing::error!(error = %e, "the metadata store failed");
         }
     }

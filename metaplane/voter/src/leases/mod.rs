@@ -1,5 +1,5 @@
-//! The leases on metadata that clients cache (docs/change/PROTOCOL.md, R52 to R55). Used where commands
-//! are applied and where replies wait. [`ebb_metaplane_protocol::lease`] has the rules.
+//! The leases on metadata that clients cache (docs/change/PROTOCOL.md, R52 to R55). Used where
+//! commands are applied and where replies wait. [`ebb_metaplane_protocol::lease`] has the rules.
 //!
 //! When a client reads an inode, [`Leases`] (`table`) notes that the client has cached it. When a
 //! command changes the inode, the table queues a recall for that client's next watch call. The

@@ -17,24 +17,24 @@ pub(super) type Key = SmallVec<[u8; 23]>;
 /// A key as stored in the B-tree of changed keys. Its first 16 bytes are compared as one number,
 /// which decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Sorted {
+pub(super) struct SortedKey {
     /// The key's first 16 bytes, padded with zeros. If this field is equal in two keys, `key`
     /// decides their order.
-    head: u128,
+    prefix: u128,
     pub(super) key: Key,
 }
 
-impl Sorted {
+impl SortedKey {
     fn new(key: &[u8]) -> Self {
         let mut head = [0; 16];
         let length = key.len().min(head.len());
         head[..length].copy_from_slice(&key[..length]);
-        Self { head: u128::from_be_bytes(head), key: Key::from_slice(key) }
+        Self { prefix: u128::from_be_bytes(head), key: Key::from_slice(key) }
     }
 }
 
 /// The latest change to one key of the state, not yet written to disk.
-struct Change {
+struct KeyChange {
     /// The key's new value, or `None` if the key was removed (a tombstone).
     value: Option<Vec<u8>>,
     /// Whether the key exists in no older layer of changes and not on disk, so that removing it
@@ -44,9 +44,9 @@ struct Change {
 
 /// One in-memory layer of changed keys, which lies over older layers and the table on disk.
 #[derive(Default)]
-pub(super) struct Changes {
-    rows: RandomMap<Key, Change>,
-    order: BTreeSet<Sorted>,
+pub(super) struct ChangeLayer {
+    rows: RandomMap<Key, KeyChange>,
+    sorted_keys: BTreeSet<SortedKey>,
     /// Bytes of all keys and values.
     bytes: usize,
 }
@@ -54,7 +54,7 @@ pub(super) struct Changes {
 /// What an in-memory layer of changes holds for a key. This decides whether removing the key needs
 /// a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Known {
+pub(super) enum LayerEntryState {
     /// The layer has no value for the key.
     Nothing,
     /// The layer has a value for the key. Older layers or the disk may have one, too.
@@ -63,7 +63,7 @@ pub(super) enum Known {
     New,
 }
 
-impl Changes {
+impl ChangeLayer {
     /// An empty layer with capacity for this many keys.
     pub(super) fn with_capacity(keys: usize) -> Self {
         let rows = RandomMap::with_capacity_and_hasher(keys, Default::default());
@@ -72,7 +72,7 @@ impl Changes {
 
     /// The number of changed keys.
     pub(super) fn len(&self) -> usize {
-        self.order.len()
+        self.sorted_keys.len()
     }
 
     /// Bytes of all keys and values.
@@ -87,11 +87,11 @@ impl Changes {
     }
 
     /// Returns whether this layer has a value for a key, and whether the key is new in this layer.
-    pub(super) fn known(&self, key: &[u8]) -> Known {
+    pub(super) fn entry_state(&self, key: &[u8]) -> LayerEntryState {
         match self.rows.get(key) {
-            None | Some(Change { value: None, .. }) => Known::Nothing,
-            Some(Change { is_new: true, .. }) => Known::New,
-            Some(_) => Known::Value,
+            None | Some(KeyChange { value: None, .. }) => LayerEntryState::Nothing,
+            Some(KeyChange { is_new: true, .. }) => LayerEntryState::New,
+            Some(_) => LayerEntryState::Value,
         }
     }
 
@@ -111,26 +111,28 @@ impl Changes {
             return;
         }
         self.bytes += key.len() + length(value);
-        let sorted = Sorted::new(key);
-        self.rows.insert(sorted.key.clone(), Change { value: value.map(<[u8]>::to_vec), is_new });
-        self.order.insert(sorted);
+        let sorted = SortedKey::new(key);
+        self.rows
+            .insert(sorted.key.clone(), KeyChange { value: value.map(<[u8]>::to_vec), is_new });
+        self.sorted_keys.insert(sorted);
     }
 
     /// Removes a key from this layer without leaving a tombstone.
     pub(super) fn forget(&mut self, key: &[u8]) {
         if let Some(old) = self.rows.remove(key) {
-            self.order.remove(&Sorted::new(key));
+            self.sorted_keys.remove(&SortedKey::new(key));
             self.bytes -= key.len() + old.value.map_or(0, |value| value.len());
         }
     }
 
     /// All changed keys in order, with their changes.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Key, Option<&[u8]>)> {
-        self.order.iter().filter_map(|sorted| Some((&sorted.key, self.get(&sorted.key)?)))
+        self.sorted_keys.iter().filter_map(|sorted| Some((&sorted.key, self.get(&sorted.key)?)))
     }
 
     /// The changed keys with `start <= key < end`.
-    pub(super) fn range(&self, start: &[u8], end: &[u8]) -> btree_set::Range<'_, Sorted> {
-        self.order.range((Bound::Included(Sorted::new(start)), Bound::Excluded(Sorted::new(end))))
+    pub(super) fn range(&self, start: &[u8], end: &[u8]) -> btree_set::Range<'_, SortedKey> {
+        self.sorted_keys
+            .range((Bound::Included(SortedKey::new(start)), Bound::Excluded(SortedKey::new(end))))
     }
 }

@@ -13,50 +13,56 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// If the wall clock is ahead of the leader's clock by at most this many nanoseconds, the leader's
 /// clock follows at once.
-const STEP_NS: i64 = 1_000_000_000;
-/// If the wall clock is more than [`STEP_NS`] ahead, the leader's clock jumps forward only after
-/// that has lasted for this long.
-const LASTING: Duration = Duration::from_secs(60);
+const IMMEDIATE_JUMP_MAX_NS: i64 = 1_000_000_000;
+/// If the wall clock is more than [`IMMEDIATE_JUMP_MAX_NS`] ahead, the leader's clock jumps forward
+/// only after that has lasted for this long.
+const LARGE_JUMP_DELAY: Duration = Duration::from_secs(60);
 
 /// The state of the leader's clock, which smooths out jumps of the wall clock. It reads no clock
 /// itself; the caller passes the times.
 #[derive(Debug)]
 struct SteadyClock {
     /// The time that this clock last returned, in nanoseconds since 1970.
-    last: i64,
+    last_returned_ns: i64,
     /// The monotonic time of the last reading, counted from the clock's first use in this process.
-    at: Duration,
+    last_read_at: Duration,
     /// The monotonic time since which the wall clock has been far ahead of this clock, if it is.
-    ahead_since: Option<Duration>,
+    wall_clock_ahead_since: Option<Duration>,
 }
 
 impl SteadyClock {
     /// Advances the clock to the monotonic time `at`, and returns its time. The result and `day`,
     /// the system's wall-clock time, are in nanoseconds since 1970.
     fn advance(&mut self, day: i64, at: Duration) -> i64 {
-        let passed = i64::try_from(at.saturating_sub(self.at).as_nanos()).unwrap_or(i64::MAX);
-        self.at = self.at.max(at);
-        let steady = self.last.saturating_add(passed);
+        let passed =
+            i64::try_from(at.saturating_sub(self.last_read_at).as_nanos()).unwrap_or(i64::MAX);
+        self.last_read_at = self.last_read_at.max(at);
+        let steady = self.last_returned_ns.saturating_add(passed);
         let ahead = day.saturating_sub(steady);
-        if ahead <= STEP_NS {
-            self.ahead_since = None;
-            self.last = if ahead < 0 { day.max(self.last + passed / 2) } else { day };
-            return self.last;
+        if ahead <= IMMEDIATE_JUMP_MAX_NS {
+            self.wall_clock_ahead_since = None;
+            self.last_returned_ns =
+                if ahead < 0 { day.max(self.last_returned_ns + passed / 2) } else { day };
+            return self.last_returned_ns;
         }
-        let since = *self.ahead_since.get_or_insert(at);
-        let lasts = at.saturating_sub(since) >= LASTING;
-        self.last = if lasts { day } else { steady };
-        self.last
+        let since = *self.wall_clock_ahead_since.get_or_insert(at);
+        let lasts = at.saturating_sub(since) >= LARGE_JUMP_DELAY;
+        self.last_returned_ns = if lasts { day } else { steady };
+        self.last_returned_ns
     }
 }
 
 static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> = LazyLock::new(|| {
-    let steady = SteadyClock { last: day().0, at: Duration::ZERO, ahead_since: None };
+    let steady = SteadyClock {
+        last_returned_ns: wall_clock().0,
+        last_read_at: Duration::ZERO,
+        wall_clock_ahead_since: None,
+    };
     (Instant::now(), Mutex::new(steady))
 });
 
 /// Returns the system's wall-clock time, which may jump.
-pub fn day() -> Time {
+pub fn wall_clock() -> Time {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
@@ -65,14 +71,14 @@ pub fn day() -> Time {
 pub fn now() -> Time {
     let (begun, steady) = &*CLOCK;
     let mut steady = steady.lock().unwrap_or_else(PoisonError::into_inner);
-    Time(steady.advance(day().0, begun.elapsed()))
+    Time(steady.advance(wall_clock().0, begun.elapsed()))
 }
 
 /// Sets the clock of a new leader to at least the latest time in the log.
-pub fn begin_at(stamped: Time) {
+pub fn advance_to_at_least(stamped: Time) {
     let _ = now();
     let mut steady = CLOCK.1.lock().unwrap_or_else(PoisonError::into_inner);
-    steady.last = steady.last.max(stamped.0);
+    steady.last_returned_ns = steady.last_returned_ns.max(stamped.0);
 }
 
 #[cfg(test)]
@@ -84,7 +90,11 @@ mod tests {
 
     /// Returns the clock's time for each second. `off` is the error of the time of day at a second.
     fn ages(begin: i64, off: impl Fn(i64) -> i64) -> Vec<i64> {
-        let mut clock = SteadyClock { last: begin, at: Duration::ZERO, ahead_since: None };
+        let mut clock = SteadyClock {
+            last_returned_ns: begin,
+            last_read_at: Duration::ZERO,
+            wall_clock_ahead_since: None,
+        };
         let advance = |s: i64| clock.advance(s * S + off(s), Duration::from_secs(s as u64)) / S;
         (0..20_000).map(advance).collect()
     }

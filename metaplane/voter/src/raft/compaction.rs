@@ -4,8 +4,8 @@
 //! entries when the namespace is large. So a snapshot is due when the log has grown by the size of
 //! the last one; that amount of log is an *interval*. Then log and snapshots together write at most
 //! twice as much as the log alone, for any size of the state. (Redis rewrites its append-only file
-//! at 100 % growth in the same way.) I9: for any size, the interval is limited by [`LOG_BYTES_MAX`]
-//! and [`LOG_ENTRIES_MAX`].
+//! at 100 % growth in the same way.) I9: for any size, the interval is limited by
+//! [`LOG_BYTES_PER_SNAPSHOT_MAX`] and [`LOG_ENTRIES_PER_SNAPSHOT_MAX`].
 //!
 //! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps
 //! those that a follower lacks, up to two intervals. That is enough for a follower that is faster
@@ -16,9 +16,9 @@
 //! rewritten.
 
 use super::Raft;
-use super::log::{Amount, LogStore};
+use super::log::{LogSize, LogStore};
 use super::state::{StateReader, StateSize};
-use crate::raft::environment::Pace;
+use crate::raft::environment::RaftTuning;
 use ebb_dataplane_protocol::disk::reserve_bytes;
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::WatchReceiver;
@@ -28,73 +28,75 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum number of bytes of Raft log between two snapshots. A restart replays that much in some
 /// seconds.
-const LOG_BYTES_MAX: u64 = 2 << 30;
+const LOG_BYTES_PER_SNAPSHOT_MAX: u64 = 2 << 30;
 /// Maximum number of Raft log entries between two snapshots. The log's in-memory index takes some
 /// 70 MB for that many.
-const LOG_ENTRIES_MAX: u64 = 1_000_000;
+const LOG_ENTRIES_PER_SNAPSHOT_MAX: u64 = 1_000_000;
 /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the log
 /// between two snapshots.
-pub(crate) const LAG_INTERVALS_MAX: u64 = 2;
+pub(crate) const FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX: u64 = 2;
 /// After a snapshot, every voter keeps the configured minimum of log between snapshots, divided by
 /// this number. So a follower that lags a little needs no snapshot from a new leader.
-const KEPT_SHARE: u64 = 4;
+const SNAPSHOT_INTERVAL_PER_RETAINED_LOG: u64 = 4;
 /// Maximum pause between two checks whether a snapshot or a purge is due. While the Raft log grows,
 /// checks are more frequent.
-const ROUND_EVERY: Duration = Duration::from_secs(1);
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After measuring the state's size, which reads the whole state, the next measurement waits for
 /// this multiple of the time that it took.
-const MEASURE_PAUSE_FACTOR: u32 = 10;
+const PAUSE_PER_MEASURING_TIME: u32 = 10;
 /// Pause between two checks whether the disk has space for a snapshot.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the number of bytes of Raft log between two snapshots: `wanted`, but at least `least`,
-/// and otherwise at most [`LOG_BYTES_MAX`].
-fn interval(wanted: u64, least: u64) -> u64 {
-    wanted.clamp(least, LOG_BYTES_MAX.max(least))
+/// and otherwise at most [`LOG_BYTES_PER_SNAPSHOT_MAX`].
+fn snapshot_interval_bytes(wanted: u64, least: u64) -> u64 {
+    wanted.clamp(least, LOG_BYTES_PER_SNAPSHOT_MAX.max(least))
 }
 
 /// Whether a snapshot is due after the log has grown by `log`.
-fn is_due(log: Amount, interval: u64) -> bool {
-    log.bytes >= interval || log.entries >= LOG_ENTRIES_MAX
+fn is_snapshot_due(log: LogSize, interval: u64) -> bool {
+    log.bytes >= interval || log.entries >= LOG_ENTRIES_PER_SNAPSHOT_MAX
 }
 
 /// Whether rewriting the state's database file would shrink it by at least `gain` bytes. A new file
 /// may be twice as large as its used pages. `last` is the size after the last rewrite; no rewrite
 /// is tried again until the sizes have changed much since.
 fn is_worth_rewriting(size: StateSize, last: Option<StateSize>, gain: u64) -> bool {
-    let has_changed = |last: StateSize| size.pages < last.pages / 2 || size.file > last.file + gain;
-    size.file > 2 * size.pages + gain && last.is_none_or(has_changed)
+    let has_changed = |last: StateSize| {
+        size.used_page_bytes < last.used_page_bytes / 2 || size.file_bytes > last.file_bytes + gain
+    };
+    size.file_bytes > 2 * size.used_page_bytes + gain && last.is_none_or(has_changed)
 }
 
 /// The free bytes on a voter's disk, and the bytes that should stay free as a reserve.
 #[derive(Clone, Copy, Debug)]
-struct Space {
-    free: u64,
-    reserve: u64,
+struct DiskSpace {
+    free_bytes: u64,
+    reserve_bytes: u64,
 }
 
-impl Space {
+impl DiskSpace {
     /// Whether the disk is low on space. The threshold is above the reserve, so that compaction
     /// frees space before the leader has to refuse new files.
     fn is_low(self) -> bool {
-        self.free < self.reserve + self.reserve / 4
+        self.free_bytes < self.reserve_bytes + self.reserve_bytes / 4
     }
 
     /// Whether a new file of this size fits, with a margin. The log grows while the file is
     /// written, and a voter that can't write its log or its snapshot stops.
-    fn fits(self, bytes: u64) -> bool {
-        self.free >= bytes + bytes / 8 + bytes.min(self.reserve / 4)
+    fn has_room_for_file(self, bytes: u64) -> bool {
+        self.free_bytes >= bytes + bytes / 8 + bytes.min(self.reserve_bytes / 4)
     }
 }
 
 /// How far the last snapshot, the state machine and the followers have come in the Raft log. Each
 /// field is the index of the first entry that isn't covered yet.
-struct Progress {
-    snapshot: u64,
-    applied: u64,
+struct LogProgress {
+    snapshot_end_index: u64,
+    applied_end_index: u64,
     /// The first log index that some follower isn't known to have. `u64::MAX` if this voter has no
     /// followers.
-    replicated: u64,
+    replicated_end_index: u64,
 }
 
 /// The task that builds snapshots and purges the log.
@@ -103,16 +105,16 @@ pub(crate) struct Compaction {
     log: LogStore,
     state: StateReader,
     /// Minimum number of bytes of Raft log between two snapshots.
-    least: u64,
-    pace: Pace,
+    snapshot_interval_bytes_min: u64,
+    tuning: RaftTuning,
     /// The log index up to which entries were applied when the last snapshot was requested.
-    requested: u64,
+    snapshot_requested_index: u64,
     /// The last measurement of the state's size, with the log index up to which entries were
     /// applied then.
-    measured: Option<(u64, StateSize)>,
-    measure_at: Instant,
+    last_measurement: Option<(u64, StateSize)>,
+    next_measurement_at: Instant,
     /// The size of the state after its file was rewritten last.
-    rewritten: Option<StateSize>,
+    size_after_last_rewrite: Option<StateSize>,
 }
 
 impl Compaction {
@@ -123,10 +125,20 @@ impl Compaction {
         log: LogStore,
         state: StateReader,
         least: u64,
-        pace: Pace,
+        pace: RaftTuning,
     ) -> Self {
         let (requested, measured, measure_at, rewritten) = (0, None, Instant::now(), None);
-        Self { raft, log, state, least, pace, requested, measured, measure_at, rewritten }
+        Self {
+            raft,
+            log,
+            state,
+            snapshot_interval_bytes_min: least,
+            tuning: pace,
+            snapshot_requested_index: requested,
+            last_measurement: measured,
+            next_measurement_at: measure_at,
+            size_after_last_rewrite: rewritten,
+        }
     }
 
     /// Builds snapshots and purges the Raft log as they become due, until the state store is
@@ -137,17 +149,17 @@ impl Compaction {
         loop {
             // Registers for the notification before checking `is_closed`, so that a close in
             // between isn't missed.
-            let applied = state.applied().notified();
+            let applied = state.applied_notifier().notified();
             if state.is_closed() {
                 return;
             }
             let appended = self.log.appended_bytes();
-            if appended.abs_diff(seen) <= self.step() && Instant::now() < next {
+            if appended.abs_diff(seen) <= self.log_bytes_between_checks() && Instant::now() < next {
                 let _ = timeout_at(next, applied).await;
                 continue;
             }
-            (seen, next) = (appended, Instant::now() + ROUND_EVERY);
-            if let Err(error) = self.round().await {
+            (seen, next) = (appended, Instant::now() + COMPACTION_CHECK_INTERVAL);
+            if let Err(error) = self.compact_if_due().await {
                 if state.is_closed() || self.raft.is_initialized().await.is_err() {
                     return;
                 }
@@ -160,53 +172,63 @@ impl Compaction {
     /// Returns how many bytes of the newest Raft log every voter keeps, even if a snapshot covers
     /// them.
     fn retained_bytes(&self) -> u64 {
-        self.least / KEPT_SHARE
+        self.snapshot_interval_bytes_min / SNAPSHOT_INTERVAL_PER_RETAINED_LOG
     }
 
     /// Returns by how many bytes the Raft log must grow before another check, or another purge, is
     /// worthwhile.
-    fn step(&self) -> u64 {
+    fn log_bytes_between_checks(&self) -> u64 {
         self.retained_bytes() / 4
     }
 
-    fn progress(&self) -> Progress {
+    fn progress(&self) -> LogProgress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
-        Progress {
-            snapshot: metrics.snapshot.next_index(),
-            applied: metrics.last_applied.next_index(),
-            replicated: followers.map(|(_, has)| has.next_index()).min().unwrap_or(u64::MAX),
+        LogProgress {
+            snapshot_end_index: metrics.snapshot.next_index(),
+            applied_end_index: metrics.last_applied.next_index(),
+            replicated_end_index: followers
+                .map(|(_, has)| has.next_index())
+                .min()
+                .unwrap_or(u64::MAX),
         }
     }
 
-    async fn round(&mut self) -> io::Result<()> {
+    async fn compact_if_due(&mut self) -> io::Result<()> {
         let (free, total) = self.state.space()?;
-        let space = Space { free, reserve: reserve_bytes(total) };
-        let (snapshot_bytes, is_building) = self.state.snapshot();
+        let space = DiskSpace { free_bytes: free, reserve_bytes: reserve_bytes(total) };
+        let (snapshot_bytes, is_building) = self.state.snapshot_bytes_and_is_building();
         let at = self.progress();
-        let interval = interval(snapshot_bytes * self.pace.log_growth / 100, self.least);
-        let lag = if space.is_low() { 0 } else { interval * self.pace.lag_intervals };
+        let interval = snapshot_interval_bytes(
+            snapshot_bytes * self.tuning.log_growth_percent / 100,
+            self.snapshot_interval_bytes_min,
+        );
+        let lag =
+            if space.is_low() { 0 } else { interval * self.tuning.follower_lag_snapshot_intervals };
         self.purge(&at, lag).await?;
         if is_building {
             return Ok(());
         }
-        let grown = self.log.between(at.snapshot.max(self.requested), at.applied);
-        let is_due = is_due(grown, interval);
-        if is_due && space.fits(self.state.bytes_at_most()?) {
+        let grown = self.log.size_between(
+            at.snapshot_end_index.max(self.snapshot_requested_index),
+            at.applied_end_index,
+        );
+        let is_due = is_snapshot_due(grown, interval);
+        if is_due && space.has_room_for_file(self.state.snapshot_bytes_upper_bound()?) {
             return self.request_snapshot(&at).await;
         }
-        if !(is_due || space.is_low()) || Instant::now() < self.measure_at {
+        if !(is_due || space.is_low()) || Instant::now() < self.next_measurement_at {
             return Ok(());
         }
         let size = self.measure(&at).await?;
-        if is_worth_rewriting(size, self.rewritten, self.retained_bytes())
-            && space.fits(2 * size.pages)
+        if is_worth_rewriting(size, self.size_after_last_rewrite, self.retained_bytes())
+            && space.has_room_for_file(2 * size.used_page_bytes)
         {
-            self.measured = None;
+            self.last_measurement = None;
             if let Some(bytes) = self.state.rewrite().await? {
-                tracing::info!(before = size.file, bytes, "the state file was rewritten");
-                self.rewritten = Some(StateSize { file: bytes, ..size });
+                tracing::info!(before = size.file_bytes, bytes, "the state file was rewritten");
+                self.size_after_last_rewrite = Some(StateSize { file_bytes: bytes, ..size });
                 return Ok(());
             }
         }
@@ -214,47 +236,54 @@ impl Compaction {
         if !is_due && (grown.entries == 0 || freed < self.retained_bytes().max(size.snapshot / 4)) {
             return Ok(());
         }
-        if space.fits(size.snapshot) {
+        if space.has_room_for_file(size.snapshot) {
             return self.request_snapshot(&at).await;
         }
         tracing::error!(free, size.snapshot, "no space for a metadata snapshot: the log grows");
-        self.measure_at = self.measure_at.max(Instant::now() + SPACE_CHECK_INTERVAL);
+        self.next_measurement_at =
+            self.next_measurement_at.max(Instant::now() + SPACE_CHECK_INTERVAL);
         Ok(())
     }
 
     /// Purges the Raft log entries that the snapshot covers, but keeps up to `lag` bytes of entries
     /// that followers still lack.
-    async fn purge(&self, at: &Progress, lag: u64) -> io::Result<()> {
-        let newest =
-            |bytes| self.log.newest(Amount { bytes, entries: LAG_INTERVALS_MAX * LOG_ENTRIES_MAX });
-        let wanted = newest(self.retained_bytes()).min(at.replicated);
-        let until = wanted.max(newest(lag.max(self.retained_bytes()))).min(at.snapshot);
-        let freed = self.log.between(self.log.kept_from(), until);
-        if freed.entries == 0 || freed.bytes < self.step() && until < at.snapshot {
+    async fn purge(&self, at: &LogProgress, lag: u64) -> io::Result<()> {
+        let newest = |bytes| {
+            self.log.start_of_newest(LogSize {
+                bytes,
+                entries: FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX * LOG_ENTRIES_PER_SNAPSHOT_MAX,
+            })
+        };
+        let wanted = newest(self.retained_bytes()).min(at.replicated_end_index);
+        let until = wanted.max(newest(lag.max(self.retained_bytes()))).min(at.snapshot_end_index);
+        let freed = self.log.size_between(self.log.first_kept_index(), until);
+        if freed.entries == 0
+            || freed.bytes < self.log_bytes_between_checks() && until < at.snapshot_end_index
+        {
             return Ok(());
         }
         self.raft.trigger().purge_log(until - 1).await.map_err(io::Error::other)?;
-        // `keep_from` aborts any replication stream that still sends the purged entries. It must
-        // come after the purge is triggered, or Raft would restart that stream from the same
-        // entries.
-        self.log.keep_from(until);
+        // `set_first_kept_index` aborts any replication stream that still sends the purged entries.
+        // It must come after the purge is triggered, or Raft would restart that stream from the
+        // same entries.
+        self.log.set_first_kept_index(until);
         Ok(())
     }
 
-    async fn request_snapshot(&mut self, at: &Progress) -> io::Result<()> {
-        self.requested = at.applied;
+    async fn request_snapshot(&mut self, at: &LogProgress) -> io::Result<()> {
+        self.snapshot_requested_index = at.applied_end_index;
         self.raft.trigger().snapshot().await.map_err(io::Error::other)
     }
 
-    async fn measure(&mut self, at: &Progress) -> io::Result<StateSize> {
+    async fn measure(&mut self, at: &LogProgress) -> io::Result<StateSize> {
         let begun = Instant::now();
-        let size = match self.measured {
-            Some((applied, size)) if applied == at.applied => size,
+        let size = match self.last_measurement {
+            Some((applied, size)) if applied == at.applied_end_index => size,
             _ => self.state.measure().await?,
         };
-        self.measured = Some((at.applied, size));
-        self.measure_at =
-            Instant::now() + (begun.elapsed() * MEASURE_PAUSE_FACTOR).max(ROUND_EVERY / 2);
+        self.last_measurement = Some((at.applied_end_index, size));
+        self.next_measurement_at = Instant::now()
+            + (begun.elapsed() * PAUSE_PER_MEASURING_TIME).max(COMPACTION_CHECK_INTERVAL / 2);
         Ok(size)
     }
 }
@@ -267,7 +296,7 @@ mod tests {
     fn a_snapshot_is_due_when_the_log_is_as_large() {
         let (mib, gib) = (1 << 20, 1 << 30);
         let due = |bytes, entries, snapshot| {
-            is_due(Amount { bytes, entries }, interval(snapshot, 64 * mib))
+            is_snapshot_due(LogSize { bytes, entries }, snapshot_interval_bytes(snapshot, 64 * mib))
         };
         assert!(!due(64 * mib - 1, 1, 0) && due(64 * mib, 1, 0), "no snapshot for a few entries");
         assert!(!due(900 * mib, 1, gib) && due(gib, 1, gib));
@@ -277,7 +306,8 @@ mod tests {
 
     #[test]
     fn a_state_file_is_rewritten_again_only_after_it_has_grown_or_emptied() {
-        let size = |pages, file| StateSize { snapshot: pages, pages, file };
+        let size =
+            |pages, file| StateSize { snapshot: pages, used_page_bytes: pages, file_bytes: file };
         assert!(!is_worth_rewriting(size(100, 210), None, 16));
         assert!(is_worth_rewriting(size(100, 900), None, 16));
         let again = |now| is_worth_rewriting(now, Some(size(100, 256)), 16);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Opens connections to other voters, over the real network or a simulated one.
-pub trait Dial: Send + Sync {
+pub trait Dialer: Send + Sync {
     /// Connects to host:port, with a timeout.
     fn connect<'a>(
         &'a self,
@@ -32,7 +32,7 @@ pub trait VoterLink: Send + Sync {
     fn is_closed(&self) -> bool;
 }
 
-impl Dial for Identity {
+impl Dialer for Identity {
     fn connect<'a>(
         &'a self,
         address: &'a str,

@@ -18,7 +18,7 @@ use nix::sys::statvfs::statvfs;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Open {
+pub enum OpenMode {
     /// Opens the file for reading only.
     Read,
     /// Opens an existing file for reading and writing.
@@ -47,7 +47,7 @@ pub trait DiskFile: Debug + Send + Sync {
 /// The file system operations that a voter needs, on a real or a simulated disk.
 pub trait Disk: Debug + Send + Sync {
     /// Opens a file.
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
     /// Makes a directory and its parents.
     fn create_dirs(&self, dir: &Path) -> io::Result<()>;
     /// The paths in a directory, ordered by name.
@@ -59,9 +59,9 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes the creation, removal and renaming of files in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Opens the redb database at `path`, and creates it if it doesn't exist.
-    fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
+    fn open_database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
     /// The free and the total bytes of the disk that has a directory.
-    fn space(&self, dir: &Path) -> io::Result<(u64, u64)>;
+    fn free_and_total_bytes(&self, dir: &Path) -> io::Result<(u64, u64)>;
     /// How long the next operation takes on a simulated disk. Such a disk never blocks: its caller
     /// sleeps for this time on the runtime's clock. `None`: a real disk, whose work runs on a
     /// thread that may block.
@@ -72,7 +72,7 @@ pub trait Disk: Debug + Send + Sync {
 
 /// The host's real file system, as opposed to the simulated [`Disk`] of tests.
 #[derive(Debug)]
-pub struct Machine;
+pub struct HostDisk;
 
 impl DiskFile for File {
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<()> {
@@ -92,14 +92,14 @@ impl DiskFile for File {
     }
 }
 
-impl Disk for Machine {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
+impl Disk for HostDisk {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         match how {
-            Open::Read => options.read(true),
-            Open::Write => options.read(true).write(true),
-            Open::Create => options.read(true).write(true).create(true).truncate(true),
-            Open::Stable => {
+            OpenMode::Read => options.read(true),
+            OpenMode::Write => options.read(true).write(true),
+            OpenMode::Create => options.read(true).write(true).create(true).truncate(true),
+            OpenMode::Stable => {
                 options.write(true).custom_flags((OFlag::O_DIRECT | OFlag::O_DSYNC).bits())
             }
         };
@@ -125,10 +125,10 @@ impl Disk for Machine {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
     }
-    fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
+    fn open_database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
         Database::builder().set_cache_size(cache_bytes).create(path)
     }
-    fn space(&self, dir: &Path) -> io::Result<(u64, u64)> {
+    fn free_and_total_bytes(&self, dir: &Path) -> io::Result<(u64, u64)> {
         let s = statvfs(dir)?;
         let bytes = |blocks| blocks * s.fragment_size();
         Ok((bytes(s.blocks_available()), bytes(s.blocks())))
@@ -136,7 +136,7 @@ impl Disk for Machine {
 }
 
 /// Removes a file. No error if it doesn't exist.
-pub(super) fn discard(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub(super) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     match disk.remove(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
@@ -145,7 +145,7 @@ pub(super) fn discard(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 
 /// Reads a whole file.
 pub(super) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
-    let file = disk.open(path, Open::Read)?;
+    let file = disk.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; file.bytes()? as usize];
     file.read_at(&mut bytes, 0)?;
     Ok(bytes)
@@ -153,7 +153,7 @@ pub(super) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 
 /// Replaces a small file atomically, and returns when it is stable: writes a temporary file, syncs
 /// and renames it, and syncs the directory.
-pub(super) fn replace(
+pub(super) fn replace_atomically(
     disk: &dyn Disk,
     dir: &Path,
     temporary: &str,
@@ -161,7 +161,7 @@ pub(super) fn replace(
     bytes: &[u8],
 ) -> io::Result<()> {
     let from = dir.join(temporary);
-    let file = disk.open(&from, Open::Create)?;
+    let file = disk.open(&from, OpenMode::Create)?;
     file.write_at(bytes, 0)?;
     file.sync()?;
     disk.rename(&from, &dir.join(name))?;
@@ -169,7 +169,7 @@ pub(super) fn replace(
 }
 
 /// Runs work that blocks on the disk, outside of the async tasks.
-pub(crate) async fn work<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {

@@ -3,47 +3,48 @@
 //! environment with faults.
 
 use crate::raft::clock;
-use crate::raft::dial::Dial;
-use crate::raft::disk::{Disk, Machine};
+use crate::raft::dial::Dialer;
+use crate::raft::disk::{Disk, HostDisk};
 use crate::raft::propose::Clock;
 use ebb_rpc::Identity;
 use std::sync::Arc;
 
 /// A connection between voters is replaced if a small message gets no reply in this time.
-const REPLY_MS: u64 = 1_000;
+const VOTER_REPLY_TIMEOUT_MS: u64 = 1_000;
 
 /// Timing of Raft, and sizes of its log.
 #[derive(Clone, Debug)]
-pub struct Pace {
+pub struct RaftTuning {
     /// The interval of a leader's heartbeats.
-    pub heartbeat_ms: u64,
+    pub heartbeat_interval_ms: u64,
     /// A follower without a heartbeat for a random time in this range stands for election.
-    pub election_ms: (u64, u64),
+    pub election_timeout_range_ms: (u64, u64),
     /// Longest time until changes of the state are durable.
-    pub persist_ms: u64,
+    pub persist_interval_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
-    pub log_growth: u64,
+    pub log_growth_percent: u64,
     /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the
     /// log between two snapshots.
-    pub lag_intervals: u64,
+    pub follower_lag_snapshot_intervals: u64,
     /// The timeout of a reply to a small message, after which its connection is replaced.
-    pub reply_ms: u64,
+    pub reply_timeout_ms: u64,
     /// Minimum size in bytes of the pieces into which large messages between voters are split.
-    pub piece_bytes: usize,
+    pub message_piece_bytes_min: usize,
     /// The size in bytes of one segment file of the Raft log.
     pub segment_bytes: u64,
 }
 
-impl Default for Pace {
+impl Default for RaftTuning {
     fn default() -> Self {
         Self {
-            heartbeat_ms: 100,
-            election_ms: (400, 800),
-            persist_ms: 5_000,
-            log_growth: 100,
-            lag_intervals: crate::raft::compaction::LAG_INTERVALS_MAX,
-            reply_ms: REPLY_MS,
-            piece_bytes: crate::raft::pieces::PIECE_BYTES_MIN,
+            heartbeat_interval_ms: 100,
+            election_timeout_range_ms: (400, 800),
+            persist_interval_ms: 5_000,
+            log_growth_percent: 100,
+            follower_lag_snapshot_intervals:
+                crate::raft::compaction::FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX,
+            reply_timeout_ms: VOTER_REPLY_TIMEOUT_MS,
+            message_piece_bytes_min: crate::raft::pieces::PIECE_BYTES_MIN,
             segment_bytes: crate::raft::log::LogOptions::default().segment_bytes,
         }
     }
@@ -54,20 +55,20 @@ impl Default for Pace {
 #[derive(Clone)]
 pub struct Environment {
     pub disk: Arc<dyn Disk>,
-    pub dial: Arc<dyn Dial>,
+    pub dial: Arc<dyn Dialer>,
     pub clock: Clock,
-    pub pace: Pace,
+    pub tuning: RaftTuning,
 }
 
 impl Environment {
     /// Returns the production environment: the host's file system, TCP connections and clock.
     /// Connections authenticate with `identity`.
-    pub fn machine(identity: Identity) -> Self {
+    pub fn production(identity: Identity) -> Self {
         Self {
-            disk: Arc::new(Machine),
+            disk: Arc::new(HostDisk),
             dial: Arc::new(identity),
             clock: Arc::new(clock::now),
-            pace: Pace::default(),
+            tuning: RaftTuning::default(),
         }
     }
 }

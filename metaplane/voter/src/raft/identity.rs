@@ -24,14 +24,14 @@ pub struct VoterIdentity {
     pub joined: bool,
 }
 
-const NAME: &str = "voter.json";
-const TEMPORARY: &str = "voter.tmp";
+const IDENTITY_FILE_NAME: &str = "voter.json";
+const IDENTITY_TEMP_FILE_NAME: &str = "voter.tmp";
 
 impl VoterIdentity {
     /// Reads the voter identity from a data directory, or creates and saves a new identity with
     /// `id` and the directory name `random`. Does blocking disk I/O.
     pub fn open(disk: &dyn Disk, dir: &Path, id: u64, random: u128) -> io::Result<Self> {
-        match disk::read(disk, &dir.join(NAME)) {
+        match disk::read(disk, &dir.join(IDENTITY_FILE_NAME)) {
             Ok(json) => serde_json::from_slice(&json).map_err(io::Error::other),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let new = Self { id, store: format!("{random:032x}"), joined: false };
@@ -45,6 +45,6 @@ impl VoterIdentity {
     /// Saves the identity durably. Blocks on disk.
     pub fn save(&self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let json = serde_json::to_vec(self).map_err(io::Error::other)?;
-        disk::replace(disk, dir, TEMPORARY, NAME, &json)
+        disk::replace_atomically(disk, dir, IDENTITY_TEMP_FILE_NAME, IDENTITY_FILE_NAME, &json)
     }
 }

@@ -5,8 +5,8 @@
 //! returns nothing. The owner must call [`Reader::check`] or [`Writer::finish`] before it uses or
 //! sends any result.
 
-use super::layers::{Layers, Pair};
-use super::state::failed;
+use super::layers::{KeyValuePair, Layers};
+use super::state::store_error;
 use crate::leases::{SharedLeases, Waits};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// The redb table on disk, as of one read transaction. The in-memory layers of changes lie over
 /// this table.
-pub(super) type Base = ReadOnlyTable<&'static [u8], &'static [u8]>;
+pub(super) type DiskTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// Remembers the first storage error, for callers whose trait methods can't return errors.
 #[derive(Default)]
@@ -28,7 +28,7 @@ struct FirstError(RefCell<Option<io::Error>>);
 impl FirstError {
     fn ok<T: Default>(&self, result: Result<T, StorageError>) -> T {
         result.unwrap_or_else(|e| {
-            self.0.borrow_mut().get_or_insert(failed(e));
+            self.0.borrow_mut().get_or_insert(store_error(e));
             T::default()
         })
     }
@@ -43,27 +43,27 @@ pub struct Reader<'s> {
     error: FirstError,
     /// The inodes that were read through this view. They are recorded only while some change to
     /// cached metadata has unconfirmed recalls.
-    seen: Option<RefCell<Vec<InodeId>>>,
+    inodes_read: Option<RefCell<Vec<InodeId>>>,
 }
 
 impl<'s> Reader<'s> {
     pub(super) fn new(layers: impl Deref<Target = Layers> + 's) -> Self {
-        Self { layers: Box::new(layers), error: FirstError::default(), seen: None }
+        Self { layers: Box::new(layers), error: FirstError::default(), inodes_read: None }
     }
 
     /// Makes this view record the inodes that are read.
     pub(super) fn recording_reads(mut self) -> Self {
-        self.seen = Some(RefCell::default());
+        self.inodes_read = Some(RefCell::default());
         self
     }
 
     /// The inodes that were read, if they were recorded.
-    pub(crate) fn seen(&self) -> Vec<InodeId> {
-        self.seen.as_ref().map(|seen| seen.borrow().clone()).unwrap_or_default()
+    pub(crate) fn inodes_read(&self) -> Vec<InodeId> {
+        self.inodes_read.as_ref().map(|seen| seen.borrow().clone()).unwrap_or_default()
     }
 
     fn record_read(&self, key: &[u8]) {
-        if let (Some(seen), Some(inode)) = (&self.seen, footprint::inode_of(key)) {
+        if let (Some(seen), Some(inode)) = (&self.inodes_read, footprint::inode_of(key)) {
             seen.borrow_mut().push(inode);
         }
     }
@@ -80,12 +80,12 @@ impl<'s> Reader<'s> {
 pub struct FrozenState {
     layers: Layers,
     /// A reference count that keeps the database file from being rewritten while this view exists.
-    _reader: Arc<()>,
+    _rewrite_guard: Arc<()>,
 }
 
 impl FrozenState {
-    pub(super) fn new(base: Base, reader: Arc<()>) -> Self {
-        Self { layers: Layers::new(base), _reader: reader }
+    pub(super) fn new(base: DiskTable, reader: Arc<()>) -> Self {
+        Self { layers: Layers::new(base), _rewrite_guard: reader }
     }
 
     /// A view of the frozen state.
@@ -99,7 +99,7 @@ impl KvRead for Reader<'_> {
         self.record_read(key);
         self.error.ok(self.layers.get(key))
     }
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
         self.record_read(start);
         self.error.ok(self.layers.scan(start, end, limit, reverse))
     }
@@ -107,14 +107,14 @@ impl KvRead for Reader<'_> {
 
 /// The inodes that a command read and changed.
 #[derive(Default)]
-struct Footprint {
-    read: RefCell<Vec<InodeId>>,
-    written: Vec<InodeId>,
+struct CommandFootprint {
+    inodes_read: RefCell<Vec<InodeId>>,
+    inodes_written: Vec<InodeId>,
 }
 
-impl Footprint {
+impl CommandFootprint {
     fn record_read(&self, key: &[u8]) {
-        self.read.borrow_mut().extend(footprint::inode_of(key));
+        self.inodes_read.borrow_mut().extend(footprint::inode_of(key));
     }
 }
 
@@ -125,14 +125,14 @@ pub(super) struct Writer<'s> {
     leases: &'s SharedLeases,
     /// The inodes that the current command has read and written. They are recorded only if some
     /// client has a lease.
-    footprint: Option<Footprint>,
+    footprint: Option<CommandFootprint>,
     /// For each command of the Raft entry, the session and sequence number of its request, if a
     /// client sent the command.
-    senders: Vec<Option<(SessionId, Sequence)>>,
-    waits: Vec<Waits>,
+    client_requests: Vec<Option<(SessionId, Sequence)>>,
+    recall_waits: Vec<Waits>,
 }
 
-fn sender(command: &Command) -> Option<(SessionId, Sequence)> {
+fn client_request_of(command: &Command) -> Option<(SessionId, Sequence)> {
     match command {
         Command::Client { session, sequence, .. } => Some((*session, *sequence)),
         _ => None,
@@ -141,19 +141,26 @@ fn sender(command: &Command) -> Option<(SessionId, Sequence)> {
 
 impl<'s> Writer<'s> {
     pub(super) fn new(layers: &'s mut Layers, leases: &'s SharedLeases) -> Self {
-        let footprint = (!leases.is_idle()).then(Footprint::default);
+        let footprint = (!leases.is_idle()).then(CommandFootprint::default);
         let (senders, waits) = (Vec::new(), Vec::new());
-        Self { layers, error: FirstError::default(), leases, footprint, senders, waits }
+        Self {
+            layers,
+            error: FirstError::default(),
+            leases,
+            footprint,
+            client_requests: senders,
+            recall_waits: waits,
+        }
     }
 
     /// Applies a Raft entry. Returns each command's reply, and for each reply the changes whose
     /// recalls it must wait for. The second list is empty if no client has a lease.
     pub(super) fn apply(&mut self, entry: &LogEntry) -> (Vec<CommandReply>, Vec<Waits>) {
         if self.footprint.is_some() {
-            self.senders = entry.commands.iter().map(sender).collect();
+            self.client_requests = entry.commands.iter().map(client_request_of).collect();
         }
         let replies = Machine::apply(self, entry);
-        (replies, std::mem::take(&mut self.waits))
+        (replies, std::mem::take(&mut self.recall_waits))
     }
 
     /// Returns the first storage error that occurred while entries were applied. After an error,
@@ -170,7 +177,7 @@ impl KvRead for Writer<'_> {
         }
         self.error.ok(self.layers.get(key))
     }
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
         if let Some(footprint) = &self.footprint {
             footprint.record_read(start);
         }
@@ -193,7 +200,7 @@ impl Writer<'_> {
                 false => None,
             };
         if before.is_none_or(|before| !footprint::is_shown_alike(key, &before, value)) {
-            footprint.written.push(inode);
+            footprint.inodes_written.push(inode);
         }
     }
 }
@@ -209,14 +216,14 @@ impl Kv for Writer<'_> {
     }
     fn delete(&mut self, key: &[u8]) {
         if let (Some(footprint), Some(inode)) = (&mut self.footprint, footprint::inode_of(key)) {
-            footprint.written.push(inode);
+            footprint.inodes_written.push(inode);
         }
         let done = self.layers.delete(key);
         self.error.ok(done);
     }
     fn recall(&mut self, inode: InodeId) {
         if let Some(footprint) = &mut self.footprint {
-            footprint.written.push(inode);
+            footprint.inodes_written.push(inode);
         }
     }
     fn set_apart(&mut self, dir: InodeId) {
@@ -224,9 +231,13 @@ impl Kv for Writer<'_> {
     }
     fn command_done(&mut self) {
         if let Some(footprint) = self.footprint.take() {
-            let by = self.senders.get(self.waits.len()).copied().flatten();
-            self.waits.push(self.leases.applied(&footprint.read.take(), &footprint.written, by));
-            self.footprint = Some(Footprint::default());
+            let by = self.client_requests.get(self.recall_waits.len()).copied().flatten();
+            self.recall_waits.push(self.leases.applied(
+                &footprint.inodes_read.take(),
+                &footprint.inodes_written,
+                by,
+            ));
+            self.footprint = Some(CommandFootprint::default());
         }
     }
 }

@@ -5,71 +5,71 @@
 //! newest down to the table. A removed key is kept as a tombstone until the table has dropped the
 //! key.
 
-use super::changes::{Changes, Key, Known, Sorted};
-use super::kv::Base;
-use super::rows::Rows;
-use super::skips::Skips;
+use super::changes::{ChangeLayer, Key, LayerEntryState, SortedKey};
+use super::kv::DiskTable;
+use super::rows::RowCache;
+use super::skips::TombstoneRanges;
 use redb::StorageError;
 use std::collections::btree_set;
 use std::sync::Arc;
 
 /// A key of the state's key-value store, and its value.
-pub(super) type Pair = (Vec<u8>, Vec<u8>);
+pub(super) type KeyValuePair = (Vec<u8>, Vec<u8>);
 
 /// The state's key-value store: two in-memory layers of changes over the table on disk. The fields
 /// are ordered from newest to oldest.
 #[derive(Default)]
 pub(super) struct Layers {
-    recent: Changes,
+    recent_changes: ChangeLayer,
     /// The bytes of all changes made to the `recent` layer, including those that were overwritten
     /// since. A replay of the Raft log after a crash would repeat all of them.
-    changed_bytes: usize,
+    replay_bytes: usize,
     /// The older layer of changes, which is being written to the table on disk.
-    frozen: Option<Arc<Changes>>,
+    frozen_changes: Option<Arc<ChangeLayer>>,
     /// The table on disk. `None` after the store is closed.
-    table: Option<Table>,
-    skips: Skips,
+    table: Option<CachedTable>,
+    tombstone_ranges: TombstoneRanges,
 }
 
 /// The redb table on disk, with a cache of its frequently read rows.
-struct Table {
-    base: Base,
-    rows: Rows,
+struct CachedTable {
+    disk_table: DiskTable,
+    row_cache: RowCache,
 }
 
-impl Table {
+impl CachedTable {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        self.rows.get(key, || Ok(self.base.get(key)?.map(|v| v.value().to_vec())))
+        self.row_cache.get(key, || Ok(self.disk_table.get(key)?.map(|v| v.value().to_vec())))
     }
 }
 
 /// An iterator over one layer's changed keys in a key range, forwards or backwards.
-struct Cursor<'a> {
+struct LayerCursor<'a> {
     /// The layer, and its remaining keys in the range. `None` if the layer doesn't exist.
-    changes: Option<(&'a Changes, btree_set::Range<'a, Sorted>)>,
+    changes: Option<(&'a ChangeLayer, btree_set::Range<'a, SortedKey>)>,
     reverse: bool,
-    head: Option<&'a Key>,
+    next_key: Option<&'a Key>,
 }
 
-impl<'a> Cursor<'a> {
-    fn new(changes: Option<&'a Changes>, start: &[u8], end: &[u8], reverse: bool) -> Self {
+impl<'a> LayerCursor<'a> {
+    fn new(changes: Option<&'a ChangeLayer>, start: &[u8], end: &[u8], reverse: bool) -> Self {
         let changes = changes.map(|c| (c, c.range(start, end)));
-        let mut walk = Self { changes, reverse, head: None };
+        let mut walk = Self { changes, reverse, next_key: None };
         walk.step();
         walk
     }
 
     fn step(&mut self) {
-        let next = |(_, range): &mut (_, btree_set::Range<'a, Sorted>)| {
+        let next = |(_, range): &mut (_, btree_set::Range<'a, SortedKey>)| {
             let next = if self.reverse { range.next_back() } else { range.next() };
             next.map(|sorted| &sorted.key)
         };
-        self.head = self.changes.as_mut().and_then(next);
+        self.next_key = self.changes.as_mut().and_then(next);
     }
 
     /// If `key` is the cursor's next key, advances past it and returns the key's change.
     fn take(&mut self, key: &[u8]) -> Option<Option<&'a [u8]>> {
-        let head = self.head.filter(|head| head.as_slice() == key)?;
+        let head = self.next_key.filter(|head| head.as_slice() == key)?;
         let change = self.changes.as_ref().and_then(|(changes, _)| changes.get(head));
         self.step();
         change
@@ -77,8 +77,11 @@ impl<'a> Cursor<'a> {
 }
 
 impl Layers {
-    pub(super) fn new(base: Base) -> Self {
-        Self { table: Some(Table { base, rows: Rows::default() }), ..Self::default() }
+    pub(super) fn new(base: DiskTable) -> Self {
+        Self {
+            table: Some(CachedTable { disk_table: base, row_cache: RowCache::default() }),
+            ..Self::default()
+        }
     }
 
     /// Whether the table is still open.
@@ -89,73 +92,73 @@ impl Layers {
     /// Returns two sizes in bytes of the newest layer of changes: what it holds now, and all that
     /// was written to it, including overwritten values.
     pub(super) fn recent_bytes(&self) -> (usize, usize) {
-        (self.recent.bytes(), self.changed_bytes)
+        (self.recent_changes.bytes(), self.replay_bytes)
     }
 
     /// Sets the value of a key, in the newest in-memory layer.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.changed(key, value.len());
-        self.recent.set(key, Some(value), false);
+        self.record_write(key, value.len());
+        self.recent_changes.set(key, Some(value), false);
     }
 
     /// Sets the value of a key that the caller knows not to exist.
     pub(super) fn put_new(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(matches!(self.get(key), Ok(None) | Err(_)), "there is {key:?} already");
-        self.changed(key, value.len());
+        self.record_write(key, value.len());
         // Passing `is_new` is safe even if the key was removed only recently and the disk still has
         // it: `set` then keeps the flag of the key's tombstone.
-        self.recent.set(key, Some(value), true);
+        self.recent_changes.set(key, Some(value), true);
     }
 
-    fn changed(&mut self, key: &[u8], value: usize) {
-        self.changed_bytes += key.len() + value;
-        self.skips.set(key);
+    fn record_write(&mut self, key: &[u8], value: usize) {
+        self.replay_bytes += key.len() + value;
+        self.tombstone_ranges.record_live_key(key);
     }
 
     /// Removes a key. A key that was added and removed between two transactions leaves no
     /// tombstone. So a scan of a queue doesn't walk over all its old entries.
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), StorageError> {
-        self.changed_bytes += key.len();
-        let leaves_nothing = match self.recent.known(key) {
-            Known::New => true,
-            Known::Value => self.get_below(key)?.is_none(),
-            Known::Nothing => false,
+        self.replay_bytes += key.len();
+        let leaves_nothing = match self.recent_changes.entry_state(key) {
+            LayerEntryState::New => true,
+            LayerEntryState::Value => self.get_from_older_layers(key)?.is_none(),
+            LayerEntryState::Nothing => false,
         };
         match leaves_nothing {
-            true => self.recent.forget(key),
-            false => self.recent.set(key, None, false),
+            true => self.recent_changes.forget(key),
+            false => self.recent_changes.set(key, None, false),
         }
         Ok(())
     }
 
     /// Makes the newest layer of changes immutable, so that it can be written to disk, and starts
     /// an empty layer. The previously frozen layer must already be on disk ([`Self::replace`]).
-    pub(super) fn freeze(&mut self) -> Arc<Changes> {
-        self.changed_bytes = 0;
-        let next = Changes::with_capacity(self.recent.len());
-        let frozen = Arc::new(std::mem::replace(&mut self.recent, next));
-        self.frozen = Some(Arc::clone(&frozen));
+    pub(super) fn freeze(&mut self) -> Arc<ChangeLayer> {
+        self.replay_bytes = 0;
+        let next = ChangeLayer::with_capacity(self.recent_changes.len());
+        let frozen = Arc::new(std::mem::replace(&mut self.recent_changes, next));
+        self.frozen_changes = Some(Arc::clone(&frozen));
         frozen
     }
 
     /// Switches to a new version of the table on disk, which includes the frozen layer's changes,
     /// and drops that layer.
-    pub(super) fn replace(&mut self, base: Base) {
-        self.table = Some(Table { base, rows: Rows::default() });
-        self.frozen = None;
+    pub(super) fn replace(&mut self, base: DiskTable) {
+        self.table = Some(CachedTable { disk_table: base, row_cache: RowCache::default() });
+        self.frozen_changes = None;
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        match self.recent.get(key) {
+        match self.recent_changes.get(key) {
             Some(change) => Ok(change.map(<[u8]>::to_vec)),
-            None => self.get_below(key),
+            None => self.get_from_older_layers(key),
         }
     }
 
     /// Returns a key's value from the frozen layer or from the table on disk, ignoring the newest
     /// layer.
-    fn get_below(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        match (self.frozen.as_ref().and_then(|f| f.get(key)), &self.table) {
+    fn get_from_older_layers(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        match (self.frozen_changes.as_ref().and_then(|f| f.get(key)), &self.table) {
             (Some(change), _) => Ok(change.map(<[u8]>::to_vec)),
             (None, Some(table)) => table.get(key),
             (None, None) => Ok(None),
@@ -169,25 +172,25 @@ impl Layers {
         end: &[u8],
         limit: usize,
         reverse: bool,
-    ) -> Result<Vec<Pair>, StorageError> {
+    ) -> Result<Vec<KeyValuePair>, StorageError> {
         let mut out = Vec::new();
         let asked = start;
-        let jumped = (!reverse).then(|| self.skips.skip_to(start)).flatten();
+        let jumped = (!reverse).then(|| self.tombstone_ranges.skip_to(start)).flatten();
         let start = jumped.as_deref().unwrap_or(start);
         let Some(table) = self.table.as_ref().filter(|_| start < end) else { return Ok(out) };
-        let mut newer = Cursor::new(Some(&self.recent), start, end, reverse);
-        let mut older = Cursor::new(self.frozen.as_deref(), start, end, reverse);
-        let mut range = table.base.range::<&[u8]>(start..end)?;
+        let mut newer = LayerCursor::new(Some(&self.recent_changes), start, end, reverse);
+        let mut older = LayerCursor::new(self.frozen_changes.as_deref(), start, end, reverse);
+        let mut range = table.disk_table.range::<&[u8]>(start..end)?;
         let mut step = || if reverse { range.next_back() } else { range.next() }.transpose();
         let mut stored = step()?;
         let mut dead = 0;
         while out.len() < limit {
-            let heads = [newer.head.map(Key::as_slice), older.head.map(Key::as_slice)];
+            let heads = [newer.next_key.map(Key::as_slice), older.next_key.map(Key::as_slice)];
             let heads = heads.into_iter().chain([stored.as_ref().map(|(k, _)| k.value())]);
             let first = if reverse { heads.flatten().max() } else { heads.flatten().min() };
             let Some(first) = first else {
                 if out.is_empty() && !reverse {
-                    self.skips.record_scan(asked, jumped.as_deref(), dead, end);
+                    self.tombstone_ranges.record_scan(asked, jumped.as_deref(), dead, end);
                 }
                 break;
             };
@@ -201,7 +204,7 @@ impl Layers {
             };
             match value {
                 Some(_) if out.is_empty() && !reverse => {
-                    self.skips.record_scan(asked, jumped.as_deref(), dead, first);
+                    self.tombstone_ranges.record_scan(asked, jumped.as_deref(), dead, first);
                 }
                 Some(_) => {}
                 None => dead += 1,
@@ -217,7 +220,7 @@ impl Layers {
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::PAIRS;
+    use super::super::state::NAMESPACE_TABLE;
     use super::*;
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
@@ -225,18 +228,18 @@ mod tests {
     use redb::{Database, ReadableDatabase};
     use std::collections::BTreeMap;
 
-    fn table(database: &Database) -> Base {
-        database.begin_read().expect("reads").open_table(PAIRS).expect("there")
+    fn table(database: &Database) -> DiskTable {
+        database.begin_read().expect("reads").open_table(NAMESPACE_TABLE).expect("there")
     }
 
     fn database() -> Database {
         Database::builder().create_with_backend(InMemoryBackend::new()).expect("creates")
     }
 
-    fn write_out(database: &Database, changes: &Changes) {
+    fn write_out(database: &Database, changes: &ChangeLayer) {
         let txn = database.begin_write().expect("writes");
         {
-            let mut pairs = txn.open_table(PAIRS).expect("table");
+            let mut pairs = txn.open_table(NAMESPACE_TABLE).expect("table");
             for (key, value) in changes.iter() {
                 match value {
                     Some(v) => drop(pairs.insert(key.as_slice(), v).expect("inserts")),
@@ -250,7 +253,7 @@ mod tests {
     #[test]
     fn a_queue_leaves_nothing_behind() {
         let database = database();
-        let mut old = Changes::default();
+        let mut old = ChangeLayer::default();
         old.set(b"old", Some(&[1]), false);
         write_out(&database, &old);
         let mut layers = Layers::new(table(&database));
@@ -258,7 +261,7 @@ mod tests {
             layers.put(&i.to_be_bytes(), b"entry");
             layers.delete(&i.to_be_bytes()).expect("removes");
         }
-        assert_eq!(layers.recent.len(), 0);
+        assert_eq!(layers.recent_changes.len(), 0);
         layers.delete(b"old").expect("removes");
         assert_eq!(layers.get(b"old").expect("reads"), None);
     }
@@ -271,10 +274,10 @@ mod tests {
         for seed in seeds {
             let mut random = StdRng::seed_from_u64(seed);
             let database = database();
-            write_out(&database, &Changes::default());
+            write_out(&database, &ChangeLayer::default());
             let mut layers = Layers::new(table(&database));
             let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-            let mut under_way: Option<Arc<Changes>> = None;
+            let mut under_way: Option<Arc<ChangeLayer>> = None;
             let mut key = {
                 let mut random = StdRng::seed_from_u64(seed + 1_000_000);
                 move || -> Vec<u8> { vec![b'k', random.random_range(0..40u8)] }
@@ -311,7 +314,7 @@ mod tests {
                         let (limit, reverse) = (random.random_range(0..12), random.random());
                         let have = layers.scan(&start, &end, limit, reverse).expect("scans");
                         let within = model.iter().filter(|(k, _)| **k >= start && **k < end);
-                        let mut want: Vec<Pair> =
+                        let mut want: Vec<KeyValuePair> =
                             within.map(|(k, v)| (k.clone(), v.clone())).collect();
                         if reverse {
                             want.reverse();

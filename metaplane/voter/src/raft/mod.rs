@@ -94,15 +94,15 @@ impl<'de> Deserialize<'de> for Proposal {
 /// The result of applying an entry: one reply per command, in order. Empty for entries that
 /// openraft itself makes.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// The state machine's reply to each command of the entry, in order.
     pub replies: Vec<CommandReply>,
     /// For each reply, the changes whose lease recalls the reply must wait for. Empty if no reply
     /// waits. This field is local to the leader and isn't serialized.
-    pub waits: Vec<crate::leases::Waits>,
+    pub recall_waits: Vec<crate::leases::Waits>,
 }
 
-impl Serialize for Applied {
+impl Serialize for AppliedEntry {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         if self.replies.len() > u32::MAX as usize {
             return Err(ser::Error::custom("too many replies"));
@@ -110,11 +110,11 @@ impl Serialize for Applied {
         s.serialize_bytes(&codec::encode(&self.replies))
     }
 }
-impl<'de> Deserialize<'de> for Applied {
+impl<'de> Deserialize<'de> for AppliedEntry {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let bytes = Vec::<u8>::deserialize(d)?;
         let replies = codec::decode(&bytes).map_err(de::Error::custom)?;
-        Ok(Self { replies, waits: Vec::new() })
+        Ok(Self { replies, recall_waits: Vec::new() })
     }
 }
 
@@ -144,7 +144,7 @@ pub struct TypeConfig {}
 // responder.
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Proposal;
-    type R = Applied;
+    type R = AppliedEntry;
     type NodeId = u64;
     type Node = VoterNode;
     type Term = u64;
@@ -154,7 +154,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Entry =
         openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
     type Responder<T>
-        = Callback<T>
+        = OutcomeCallback<T>
     where
         T: openraft::OptionalSend + 'static;
     type Batch<T>
@@ -171,9 +171,9 @@ impl openraft::RaftTypeConfig for TypeConfig {
 
 /// A closure that Raft calls with an entry's outcome, on the task that applied the entry. This is
 /// cheaper than sending the outcome through a channel.
-pub struct Callback<T>(Box<dyn FnOnce(T) + Send>);
+pub struct OutcomeCallback<T>(Box<dyn FnOnce(T) + Send>);
 
-impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
+impl<T: Send + 'static> Responder<TypeConfig, T> for OutcomeCallback<T> {
     fn on_complete(self, result: T) {
         (self.0)(result);
     }

@@ -6,14 +6,14 @@
 //! whose id or directory differs from the membership gets no messages and doesn't count for a
 //! majority.
 
-use super::dial::{Dial, VoterLink};
+use super::dial::{Dialer, VoterLink};
 use super::identity::VoterIdentity;
 use super::log::LogStore;
-use super::pieces::{PieceSize, travel_time};
+use super::pieces::{PieceSize, transfer_time_allowance};
 use super::snapshot::SnapshotFile;
 use super::wire::{self, Greeting, Message, Piece};
 use super::{Raft, SnapshotMeta, TypeConfig, Vote, VoterNode};
-use crate::raft::environment::Pace;
+use crate::raft::environment::RaftTuning;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Header, Opcode, crc32c};
 use ebb_rpc::{Frame, RpcError};
@@ -37,32 +37,32 @@ use tokio::time::Instant;
 
 /// The extra timeout for each piece of a snapshot, which allows the receiving voter to write the
 /// piece to disk.
-const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(10);
+const SNAPSHOT_PIECE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The assumed speed, in bytes per second, at which a voter installs a snapshot. The timeout of a
 /// snapshot's last piece grows accordingly, because its reply comes only after the installation.
-const INSTALL_BYTES_PER_S: u64 = 8 << 20;
+const SNAPSHOT_INSTALL_BYTES_PER_S: u64 = 8 << 20;
 /// The timeout for connecting to a voter and for asking its identity, in calls that don't come from
 /// Raft.
 const GREET_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RaftRpcError = RPCError<TypeConfig>;
 
-fn refused(e: &RpcError) -> RaftRpcError {
+fn to_raft_rpc_error(e: &RpcError) -> RaftRpcError {
     match e {
         RpcError::Connect { .. }
         | RpcError::WrongKey { .. }
         | RpcError::WireVersion { .. }
         | RpcError::Handshake { .. } => RPCError::Unreachable(Unreachable::from_string(e)),
-        e => failed(e),
+        e => network_error(e),
     }
 }
 
-fn failed(why: impl ToString) -> RaftRpcError {
+fn network_error(why: impl ToString) -> RaftRpcError {
     RPCError::Network(NetworkError::from_string(why.to_string()))
 }
 
 fn parse<T: DeserializeOwned>(reply: &Frame) -> Result<T, RaftRpcError> {
-    serde_json::from_slice(&reply.body).map_err(failed)
+    serde_json::from_slice(&reply.body).map_err(network_error)
 }
 
 fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -71,11 +71,11 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A connection to a voter of the membership.
 struct VoterConnection {
-    line: Arc<dyn VoterLink>,
+    link: Arc<dyn VoterLink>,
     /// The round-trip time, as measured by the first message on this connection.
     round_trip: Duration,
     /// When the last reply arrived on this connection.
-    heard: Mutex<Instant>,
+    last_reply_at: Mutex<Instant>,
 }
 
 impl VoterConnection {
@@ -86,8 +86,8 @@ impl VoterConnection {
         timeout: Duration,
     ) -> Result<Frame, RpcError> {
         let header = Header::request(Opcode::Raft, 0);
-        let reply = self.line.call(header, Bytes::from(body), payload, timeout).await?;
-        *lock(&self.heard) = Instant::now();
+        let reply = self.link.call(header, Bytes::from(body), payload, timeout).await?;
+        *lock(&self.last_reply_at) = Instant::now();
         Ok(reply)
     }
 }
@@ -95,14 +95,14 @@ impl VoterConnection {
 /// Makes connections to voters.
 #[derive(Clone)]
 pub struct Network {
-    dial: Arc<dyn Dial>,
-    own: VoterIdentity,
+    dial: Arc<dyn Dialer>,
+    own_identity: VoterIdentity,
 }
 
 impl Network {
     /// Creates the connector. `own` is the identity that this voter presents to other voters.
-    pub fn new(dial: Arc<dyn Dial>, own: VoterIdentity) -> Self {
-        Self { dial, own }
+    pub fn new(dial: Arc<dyn Dialer>, own: VoterIdentity) -> Self {
+        Self { dial, own_identity: own }
     }
 
     /// Asks for the identity of the voter at an address.
@@ -113,7 +113,8 @@ impl Network {
     }
 
     async fn greet_on(&self, on: &dyn VoterLink, timeout: Duration) -> Result<Greeting, String> {
-        let hello = Message::Greet { id: self.own.id, store: self.own.store.clone() };
+        let hello =
+            Message::Greet { id: self.own_identity.id, store: self.own_identity.store.clone() };
         let body = Bytes::from(wire::encode(&hello, &[]));
         let header = Header::request(Opcode::Raft, 0);
         let reply = on.call(header, body, Bytes::new(), timeout).await;
@@ -132,7 +133,8 @@ impl Network {
     ) -> Result<Arc<VoterConnection>, RaftRpcError> {
         let other = |why: String| RPCError::Unreachable(Unreachable::from_string(why));
         let address = &node.addr;
-        let line = self.dial.connect(address, timeout * 2).await.map_err(|e| refused(&e))?;
+        let line =
+            self.dial.connect(address, timeout * 2).await.map_err(|e| to_raft_rpc_error(&e))?;
         let begun = Instant::now();
         let there = self.greet_on(&*line, timeout).await.map_err(other)?;
         if there.id != target {
@@ -144,7 +146,7 @@ impl Network {
             return Err(other(why));
         }
         let (round_trip, heard) = (begun.elapsed(), Mutex::new(Instant::now()));
-        Ok(Arc::new(VoterConnection { line, round_trip, heard }))
+        Ok(Arc::new(VoterConnection { link: line, round_trip, last_reply_at: heard }))
     }
 }
 
@@ -160,7 +162,9 @@ impl ControlConnection {
     fn is_usable(&self, timeout: Duration) -> bool {
         match self.connection.peek() {
             None => true,
-            Some(Ok(open)) => !open.line.is_closed() && lock(&open.heard).elapsed() < timeout,
+            Some(Ok(open)) => {
+                !open.link.is_closed() && lock(&open.last_reply_at).elapsed() < timeout
+            }
             Some(Err(_)) => false,
         }
     }
@@ -169,32 +173,46 @@ impl ControlConnection {
 /// Creates openraft's clients for the other voters, and holds the connections that those clients
 /// share.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub(crate) struct PeerClientFactory {
     network: Network,
     log: LogStore,
     /// The timeout of a reply to a small message.
-    timeout: Duration,
+    reply_timeout: Duration,
     piece_bytes_min: usize,
-    controls: Arc<Mutex<BTreeMap<u64, ControlConnection>>>,
+    control_connections: Arc<Mutex<BTreeMap<u64, ControlConnection>>>,
 }
 
-impl Peers {
-    pub(crate) fn new(network: Network, log: LogStore, pace: &Pace) -> Self {
-        let (timeout, piece_bytes_min) = (Duration::from_millis(pace.reply_ms), pace.piece_bytes);
-        Self { network, log, timeout, piece_bytes_min, controls: Arc::default() }
+impl PeerClientFactory {
+    pub(crate) fn new(network: Network, log: LogStore, pace: &RaftTuning) -> Self {
+        let (timeout, piece_bytes_min) =
+            (Duration::from_millis(pace.reply_timeout_ms), pace.message_piece_bytes_min);
+        Self {
+            network,
+            log,
+            reply_timeout: timeout,
+            piece_bytes_min,
+            control_connections: Arc::default(),
+        }
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Peers {
-    type Network = Peer;
+impl RaftNetworkFactory<TypeConfig> for PeerClientFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &VoterNode) -> Peer {
+    async fn new_client(&mut self, target: u64, node: &VoterNode) -> PeerClient {
         let (peers, node) = (self.clone(), node.clone());
-        Peer { target, node, peers, is_for_heartbeats: false, bulk: None, snapshot: None }
+        PeerClient {
+            target_voter_id: target,
+            node,
+            peers,
+            is_for_heartbeats: false,
+            bulk_connection: None,
+            snapshot: None,
+        }
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &VoterNode) -> Peer {
-        Peer { is_for_heartbeats: true, ..self.new_client(target, node).await }
+    async fn new_heartbeat_client(&mut self, target: u64, node: &VoterNode) -> PeerClient {
+        PeerClient { is_for_heartbeats: true, ..self.new_client(target, node).await }
     }
 }
 
@@ -224,7 +242,7 @@ pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
 /// A connection to a voter for large messages: log entries or a snapshot.
 struct BulkConnection {
     connection: Arc<VoterConnection>,
-    size: PieceSize,
+    piece_size: PieceSize,
 }
 
 impl BulkConnection {
@@ -237,19 +255,20 @@ impl BulkConnection {
         time: Duration,
     ) -> Result<Frame, RpcError> {
         let (bytes, begun) = (body.len() + payload.len(), Instant::now());
-        let reply = self.connection.call(body, payload, time + travel_time(bytes)).await?;
-        self.size.record(bytes, begun.elapsed());
+        let reply =
+            self.connection.call(body, payload, time + transfer_time_allowance(bytes)).await?;
+        self.piece_size.record(bytes, begun.elapsed());
         Ok(reply)
     }
 
     /// Sends a message of any size. Returns the reply to its last piece.
     async fn send(&mut self, body: Vec<u8>, time: Duration) -> Result<Frame, RpcError> {
-        if body.len() <= self.size.bytes() {
+        if body.len() <= self.piece_size.bytes() {
             return self.call(body, Bytes::new(), time).await;
         }
         let mut piece = Piece { crc: crc32c(&body), offset: 0, total: body.len() };
         loop {
-            let end = body.len().min(piece.offset + self.size.bytes());
+            let end = body.len().min(piece.offset + self.piece_size.bytes());
             let part = wire::encode(&Message::Piece(piece), &body[piece.offset..end]);
             let reply = self.call(part, Bytes::new(), time).await?;
             if end == body.len() {
@@ -263,48 +282,57 @@ impl BulkConnection {
 /// The part of a snapshot that a voter has confirmed.
 struct SnapshotProgress {
     meta: SnapshotMeta,
-    bytes: u64,
+    confirmed_bytes: u64,
 }
 
 /// The client with which one of openraft's tasks sends messages to one voter.
-pub(crate) struct Peer {
-    target: u64,
+pub(crate) struct PeerClient {
+    target_voter_id: u64,
     node: VoterNode,
-    peers: Peers,
+    peers: PeerClientFactory,
     is_for_heartbeats: bool,
-    bulk: Option<BulkConnection>,
+    bulk_connection: Option<BulkConnection>,
     /// How much of a snapshot the voter had confirmed when the connection broke. The next attempt
     /// to send the same snapshot continues from there.
     snapshot: Option<SnapshotProgress>,
 }
 
-impl Peer {
+impl PeerClient {
     fn connect(&self) -> impl Future<Output = Result<Arc<VoterConnection>, RaftRpcError>> + use<> {
-        self.peers.network.clone().connect(self.target, self.node.clone(), self.peers.timeout)
+        self.peers.network.clone().connect(
+            self.target_voter_id,
+            self.node.clone(),
+            self.peers.reply_timeout,
+        )
     }
 
     /// Sends a heartbeat or a vote. If Raft's timeout ends first, a spawned task finishes the call.
     /// So the next message finds a connection, even if the handshake takes longer than Raft waits
     /// for a message.
-    async fn control<T: DeserializeOwned>(
+    async fn send_control_message<T: DeserializeOwned>(
         &self,
         body: Vec<u8>,
         option: &RPCOption,
     ) -> Result<T, RaftRpcError> {
-        let timeout = self.peers.timeout;
+        let timeout = self.peers.reply_timeout;
         let connection = {
-            let mut controls = lock(&self.peers.controls);
+            let mut controls = lock(&self.peers.control_connections);
             controls.retain(|id, control| {
-                control.is_usable(timeout) && (*id != self.target || control.node == self.node)
+                control.is_usable(timeout)
+                    && (*id != self.target_voter_id || control.node == self.node)
             });
             let connect = || ControlConnection {
                 node: self.node.clone(),
                 connection: self.connect().boxed().shared(),
             };
-            controls.entry(self.target).or_insert_with(connect).connection.clone()
+            controls.entry(self.target_voter_id).or_insert_with(connect).connection.clone()
         };
         let mut call = Box::pin(async move {
-            connection.await?.call(body, Bytes::new(), timeout).await.map_err(|e| refused(&e))
+            connection
+                .await?
+                .call(body, Bytes::new(), timeout)
+                .await
+                .map_err(|e| to_raft_rpc_error(&e))
         });
         // Times out slightly before openraft's hard limit, at which openraft would drop this
         // future, so that the call can still be handed to a spawned task.
@@ -312,29 +340,31 @@ impl Peer {
             Ok(reply) => parse(&reply?),
             Err(late) => {
                 tokio::spawn(call);
-                Err(failed(late))
+                Err(network_error(late))
             }
         }
     }
 
     /// Takes the connection for large messages. The caller puts it back, unless a call fails.
-    async fn take_bulk(&mut self) -> Result<BulkConnection, RaftRpcError> {
-        if let Some(bulk) = self.bulk.take().filter(|bulk| !bulk.connection.line.is_closed()) {
+    async fn take_bulk_connection(&mut self) -> Result<BulkConnection, RaftRpcError> {
+        if let Some(bulk) =
+            self.bulk_connection.take().filter(|bulk| !bulk.connection.link.is_closed())
+        {
             return Ok(bulk);
         }
         let connection = self.connect().await?;
         let size = PieceSize::new(self.peers.piece_bytes_min, connection.round_trip);
-        Ok(BulkConnection { connection, size })
+        Ok(BulkConnection { connection, piece_size: size })
     }
 
     async fn send_append(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RaftRpcError> {
-        let mut bulk = self.take_bulk().await?;
-        let reply = bulk.send(wire::encode_append(request), self.peers.timeout).await;
-        let reply = reply.map_err(|e| refused(&e))?;
-        self.bulk = Some(bulk);
+        let mut bulk = self.take_bulk_connection().await?;
+        let reply = bulk.send(wire::encode_append(request), self.peers.reply_timeout).await;
+        let reply = reply.map_err(|e| to_raft_rpc_error(&e))?;
+        self.bulk_connection = Some(bulk);
         parse(&reply)
     }
 
@@ -344,36 +374,38 @@ impl Peer {
         snapshot: &SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> Result<SnapshotResponse<TypeConfig>, RaftRpcError> {
         let (meta, total) = (&snapshot.meta, snapshot.snapshot.bytes());
-        let mut bulk = self.take_bulk().await?;
+        let mut bulk = self.take_bulk_connection().await?;
         let confirmed = self.snapshot.take().filter(|confirmed| confirmed.meta == *meta);
-        let mut offset = confirmed.map_or(0, |confirmed| confirmed.bytes);
+        let mut offset = confirmed.map_or(0, |confirmed| confirmed.confirmed_bytes);
         while offset < total {
-            let bytes = (total - offset).min(bulk.size.bytes() as u64);
+            let bytes = (total - offset).min(bulk.piece_size.bytes() as u64);
             let piece = snapshot.snapshot.read_piece(offset, bytes as usize).await;
             let message = Message::Snapshot { vote, meta: meta.clone(), offset, total };
-            let mut time = self.peers.timeout + SNAPSHOT_WRITE_TIME;
+            let mut time = self.peers.reply_timeout + SNAPSHOT_PIECE_WRITE_TIMEOUT;
             if offset + bytes == total {
-                time += Duration::from_secs(total / INSTALL_BYTES_PER_S);
+                time += Duration::from_secs(total / SNAPSHOT_INSTALL_BYTES_PER_S);
             }
-            let reply = bulk.call(wire::encode(&message, &[]), piece.map_err(failed)?, time).await;
+            let reply =
+                bulk.call(wire::encode(&message, &[]), piece.map_err(network_error)?, time).await;
             let reply = reply.map_err(|e| {
                 // The progress is kept after a network error, but not after a refusal: a voter that
                 // refuses a piece has lost the earlier pieces.
                 if !matches!(e, RpcError::Status { .. }) {
-                    self.snapshot = Some(SnapshotProgress { meta: meta.clone(), bytes: offset });
+                    self.snapshot =
+                        Some(SnapshotProgress { meta: meta.clone(), confirmed_bytes: offset });
                 }
-                refused(&e)
+                to_raft_rpc_error(&e)
             })?;
             if let Some(answer) = parse(&reply)? {
                 return Ok(answer);
             }
             offset += bytes;
         }
-        Err(failed("the voter got the whole snapshot but didn't confirm it"))
+        Err(network_error("the voter got the whole snapshot but didn't confirm it"))
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Peer {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -382,7 +414,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RaftRpcError> {
         if self.is_for_heartbeats {
-            return self.control(wire::encode_append(&rpc), &option).await;
+            return self.send_control_message(wire::encode_append(&rpc), &option).await;
         }
         let Some(first) = rpc.entries.first() else { return self.send_append(&rpc).await };
         // Fails the call as soon as its entries are to be purged, because Raft purges no entry that
@@ -391,8 +423,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let log = self.peers.log.clone();
         tokio::select! {
             biased;
-            () = log.until_dropped(first.log_id.index) => {
-                Err(failed("the voter lacks more entries than the log keeps"))
+            () = log.wait_until_purged(first.log_id.index) => {
+                Err(network_error("the voter lacks more entries than the log keeps"))
             }
             reply = self.send_append(&rpc) => reply,
         }
@@ -403,7 +435,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RaftRpcError> {
-        self.control(wire::encode(&Message::Vote(rpc), &[]), &option).await
+        self.send_control_message(wire::encode(&Message::Vote(rpc), &[]), &option).await
     }
 
     async fn pre_vote(
@@ -411,7 +443,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RaftRpcError> {
-        self.control(wire::encode(&Message::PreVote(rpc), &[]), &option).await
+        self.send_control_message(wire::encode(&Message::PreVote(rpc), &[]), &option).await
     }
 
     async fn transfer_leader(
@@ -421,7 +453,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<TransferLeaderResponse<TypeConfig>, RaftRpcError> {
         let (vote, to) = (*rpc.from_leader(), *rpc.to_node_id());
         let message = Message::Transfer { vote, to, last: rpc.last_log_id().copied() };
-        self.control(wire::encode(&message, &[]), &option).await
+        self.send_control_message(wire::encode(&message, &[]), &option).await
     }
 
     async fn full_snapshot(

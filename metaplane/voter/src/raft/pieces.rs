@@ -3,7 +3,8 @@
 //!
 //! Heartbeats have a connection of their own, but they share the network link, and wait in its
 //! queue behind all bytes that were sent earlier. So [`PieceSize`] keeps a piece as small as the
-//! link carries in [`QUEUE_TIME`]. [`Assembly`] joins the pieces of an append.
+//! link carries in [`PIECE_SEND_TIME_TARGET`]. [`MessageReassembler`] joins the pieces of an
+//! append.
 
 use super::wire::Piece;
 use ebb_dataplane_protocol::crc32c;
@@ -14,19 +15,19 @@ use std::time::Duration;
 pub(crate) const PIECE_BYTES_MIN: usize = 64 << 10;
 /// Maximum size of a message piece, as a multiple of the minimum size. The limit is low, because a
 /// fast link may become slow at any time.
-const GROWTH_MAX: usize = 8;
+const PIECE_MAX_TO_MIN_RATIO: usize = 8;
 /// The target for how long sending one message piece takes, beyond a round trip. Heartbeats may be
 /// delayed by this much.
-const QUEUE_TIME: Duration = Duration::from_millis(60);
+const PIECE_SEND_TIME_TARGET: Duration = Duration::from_millis(60);
 /// The lowest link speed, in bytes per second, that the timeout of a message piece allows for.
-const BYTES_PER_S_MIN: u64 = 256 << 10;
+const LINK_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// Maximum size in bytes of a Raft message that is sent in pieces. The limit is generous, because
 /// the message's last entry may be larger than an RPC frame.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// The extra time that a timeout allows for sending this many bytes.
-pub(super) fn travel_time(bytes: usize) -> Duration {
-    Duration::from_millis(bytes as u64 * 1_000 / BYTES_PER_S_MIN)
+pub(super) fn transfer_time_allowance(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1_000 / LINK_BYTES_PER_S_MIN)
 }
 
 /// Adapts the size of message pieces to the measured speed of one connection.
@@ -56,22 +57,22 @@ impl PieceSize {
             return;
         }
         let queued_us = (took - self.round_trip).as_micros().max(1);
-        let fitting = sent as u128 * QUEUE_TIME.as_micros() / queued_us;
+        let fitting = sent as u128 * PIECE_SEND_TIME_TARGET.as_micros() / queued_us;
         let next = fitting.clamp(self.bytes as u128 / 2, self.bytes as u128 * 2) as usize;
-        self.bytes = next.clamp(self.bytes_min, self.bytes_min * GROWTH_MAX);
+        self.bytes = next.clamp(self.bytes_min, self.bytes_min * PIECE_MAX_TO_MIN_RATIO);
     }
 }
 
 /// Reassembles a large Raft message from its pieces. Only a leader sends pieces, so a voter
 /// reassembles one message at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Assembly {
+pub(crate) struct MessageReassembler {
     crc: u32,
-    total: usize,
+    message_bytes: usize,
     bytes: Vec<u8>,
 }
 
-impl Assembly {
+impl MessageReassembler {
     /// Adds a piece. Returns the message if it is complete. A first piece replaces an incomplete
     /// message.
     pub(crate) fn add(&mut self, piece: Piece, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
@@ -80,9 +81,9 @@ impl Assembly {
             return Err(format!("a piece at {offset} of a message of {total} bytes"));
         }
         if offset == 0 {
-            *self = Self { crc, total, bytes: Vec::with_capacity(total) };
+            *self = Self { crc, message_bytes: total, bytes: Vec::with_capacity(total) };
         }
-        if (self.crc, self.total, self.bytes.len()) != (crc, total, offset) {
+        if (self.crc, self.message_bytes, self.bytes.len()) != (crc, total, offset) {
             return Err("a piece whose predecessor is missing".into());
         }
         self.bytes.extend_from_slice(bytes);
@@ -115,9 +116,12 @@ mod tests {
         for round_trip in [0, 30, 200].map(Duration::from_millis) {
             let mut size = PieceSize::new(PIECE_BYTES_MIN, round_trip);
             send(&mut size, round_trip, 125_000);
-            assert_eq!(size.bytes(), PIECE_BYTES_MIN * GROWTH_MAX);
+            assert_eq!(size.bytes(), PIECE_BYTES_MIN * PIECE_MAX_TO_MIN_RATIO);
             let queued = send(&mut size, round_trip, 2_500);
-            assert!(queued.abs_diff(QUEUE_TIME) < QUEUE_TIME / 10, "{queued:?}");
+            assert!(
+                queued.abs_diff(PIECE_SEND_TIME_TARGET) < PIECE_SEND_TIME_TARGET / 10,
+                "{queued:?}"
+            );
             let before = size.bytes();
             size.record(100, Duration::from_secs(1));
             assert_eq!(size.bytes(), before, "a slow sync of a small entry is no slow link");
@@ -127,7 +131,7 @@ mod tests {
     #[test]
     fn only_all_pieces_of_one_message_in_order_are_a_message() {
         let piece = |of: &[u8], offset| Piece { crc: crc32c(of), offset, total: of.len() };
-        let mut assembly = Assembly::default();
+        let mut assembly = MessageReassembler::default();
         assert_eq!(assembly.add(piece(b"abcdef", 0), b"ab"), Ok(None));
         assert!(assembly.add(piece(b"abcdef", 4), b"ef").is_err(), "a gap");
         assert!(assembly.add(piece(b"uvwxyz", 2), b"wxyz").is_err(), "another message");

@@ -8,7 +8,7 @@
 //! queue has few bytes. So a small command doesn't wait for all clients' files (PROTOCOL R144).
 
 use super::write_gate::{GatePermit, WriteGate};
-use super::{Applied, Callback, Proposal, Raft, TypeConfig};
+use super::{AppliedEntry, OutcomeCallback, Proposal, Raft, TypeConfig};
 use crate::leases::Waits;
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::batch::Change;
@@ -31,18 +31,18 @@ const BATCH_COMMANDS_MAX: usize = 256;
 /// Maximum size in bytes of a Raft log entry that batches several commands.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of commands that are queued to be proposed. Further callers wait (I9).
-const QUEUE_MAX: usize = 8192;
+const QUEUED_COMMANDS_MAX: usize = 8192;
 /// Maximum number of Raft log entries that are proposed and not yet applied.
 const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum size in bytes of a small command. A client's command with more bytes is *large*, and
 /// subject to the byte limits below.
-const SMALL_BYTES_MAX: usize = 4 << 10;
+const SMALL_COMMAND_BYTES_MAX: usize = 4 << 10;
 /// Maximum total bytes of large commands that are queued or in flight. Further large commands wait.
-const LARGE_BYTES_MAX: usize = 2 << 20;
+const ADMITTED_LARGE_COMMAND_BYTES_MAX: usize = 2 << 20;
 /// Maximum total bytes of large commands, including those that wait for the queue. Further large
 /// commands are refused (I9). Even a slow link commits this much before the clients time out and
 /// send their commands again.
-const WAITING_BYTES_MAX: usize = 32 << 20;
+const TOTAL_LARGE_COMMAND_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -64,28 +64,28 @@ pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
 /// The outcome of a proposal. `Ok` has the command's reply, and the changes whose lease recalls
 /// must end before the caller passes the reply on. `Err` gives the command back, which is not in
 /// the log: this voter leads, but no majority has replied lately.
-pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
+pub type ProposalOutcome = Result<(CommandReply, Waits), Box<Command>>;
 
 /// The channel for a command's reply.
 struct ReplyChannel {
-    caller: oneshot::Sender<Result<Outcome, ProposeError>>,
+    caller: oneshot::Sender<Result<ProposalOutcome, ProposeError>>,
     /// Keeps a large command's bytes counted against the limits until the command has an outcome,
     /// even if the caller is gone.
-    _bytes: Option<Admitted>,
+    _bytes: Option<LargeCommandPermit>,
 }
 
 /// The guards that count a large command against the byte limits. A command with an S3 listing has
-/// no `ByteCount`, so it is never refused.
-type Admitted = (Option<ByteCount>, OwnedSemaphorePermit);
+/// no `CountedBytesGuard`, so it is never refused.
+type LargeCommandPermit = (Option<CountedBytesGuard>, OwnedSemaphorePermit);
 
 /// A guard that keeps a large command's bytes in the total of waiting bytes until the guard is
 /// dropped.
-struct ByteCount {
+struct CountedBytesGuard {
     total: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Drop for ByteCount {
+impl Drop for CountedBytesGuard {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -94,19 +94,19 @@ impl Drop for ByteCount {
 impl ReplyChannel {
     /// Sends the outcome to the caller. It is fine if the caller is gone: a client repeats its
     /// request with the same sequence number.
-    fn send(self, outcome: Result<Outcome, ProposeError>) {
+    fn send(self, outcome: Result<ProposalOutcome, ProposeError>) {
         drop(self.caller.send(outcome));
     }
 }
 
 /// Whether a command is large, and so subject to the limits in bytes.
 pub fn is_large(command: &Command) -> bool {
-    client_bytes(command) > SMALL_BYTES_MAX
+    client_controlled_bytes(command) > SMALL_COMMAND_BYTES_MAX
 }
 
 /// Returns the size in bytes of a command whose size depends on clients: file data, S3 listings,
 /// and subtrees that move between metadata shards. Other commands count as 0.
-fn client_bytes(command: &Command) -> usize {
+fn client_controlled_bytes(command: &Command) -> usize {
     match command {
         Command::Client { op: Op::Batch(batch), .. } => {
             batch.changes.iter().map(Change::bytes).sum()
@@ -125,7 +125,7 @@ fn client_bytes(command: &Command) -> usize {
 struct EntrySender {
     raft: Raft,
     clock: Clock,
-    slots: Arc<Semaphore>,
+    in_flight_permits: Arc<Semaphore>,
     gate: WriteGate,
 }
 
@@ -135,60 +135,80 @@ pub struct Proposer {
     sender: EntrySender,
     queue: mpsc::Sender<(Command, ReplyChannel)>,
     /// The total bytes of all large commands that are waiting, queued or in flight.
-    waiting_bytes: Arc<AtomicUsize>,
-    /// One permit for each byte of [`LARGE_BYTES_MAX`] that no queued or in-flight large command
-    /// uses.
-    large_bytes: Arc<Semaphore>,
-    /// A separate byte budget like `large_bytes` for commands with S3 listings, so that listings
-    /// don't wait behind all clients' files.
-    listing_bytes: Arc<Semaphore>,
+    total_large_command_bytes: Arc<AtomicUsize>,
+    /// One permit for each byte of [`ADMITTED_LARGE_COMMAND_BYTES_MAX`] that no queued or in-flight
+    /// large command uses.
+    large_command_byte_permits: Arc<Semaphore>,
+    /// A separate byte budget like `large_command_byte_permits` for commands with S3 listings, so
+    /// that listings don't wait behind all clients' files.
+    listing_byte_permits: Arc<Semaphore>,
 }
 
 impl Proposer {
     /// Starts the task that batches queued commands into Raft log entries. `gate` must be the write
     /// gate of this voter's log.
     pub fn start(raft: Raft, clock: Clock, gate: WriteGate) -> Self {
-        let (queue, waiting) = mpsc::channel(QUEUE_MAX);
+        let (queue, waiting) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        let sender = EntrySender { raft, clock, slots, gate };
+        let sender = EntrySender { raft, clock, in_flight_permits: slots, gate };
         tokio::spawn(sender.clone().propose(waiting));
         let [large_bytes, listing_bytes] =
-            [(); 2].map(|()| Arc::new(Semaphore::new(LARGE_BYTES_MAX)));
-        Self { sender, queue, waiting_bytes: Arc::default(), large_bytes, listing_bytes }
+            [(); 2].map(|()| Arc::new(Semaphore::new(ADMITTED_LARGE_COMMAND_BYTES_MAX)));
+        Self {
+            sender,
+            queue,
+            total_large_command_bytes: Arc::default(),
+            large_command_byte_permits: large_bytes,
+            listing_byte_permits: listing_bytes,
+        }
     }
 
     /// Waits until the byte limits let a large command join the queue. Returns `None` if too many
     /// bytes of large commands are already waiting.
-    async fn admit(&self, command: &Command, bytes: usize) -> Option<Admitted> {
-        let permits = bytes.min(LARGE_BYTES_MAX) as u32;
+    async fn admit_large_command(
+        &self,
+        command: &Command,
+        bytes: usize,
+    ) -> Option<LargeCommandPermit> {
+        let permits = bytes.min(ADMITTED_LARGE_COMMAND_BYTES_MAX) as u32;
         if matches!(command, Command::Ingest { .. }) {
             return Some((
                 None,
-                Arc::clone(&self.listing_bytes).acquire_many_owned(permits).await.ok()?,
+                Arc::clone(&self.listing_byte_permits).acquire_many_owned(permits).await.ok()?,
             ));
         }
-        let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let counted = ByteCount { total: Arc::clone(&self.waiting_bytes), bytes };
+        let before = self.total_large_command_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let counted =
+            CountedBytesGuard { total: Arc::clone(&self.total_large_command_bytes), bytes };
         // The limit is compared with the total before this command. If the command's own size
         // counted, a stream of smaller commands could keep a big one out for ever.
-        if before >= WAITING_BYTES_MAX {
+        if before >= TOTAL_LARGE_COMMAND_BYTES_MAX {
             return None;
         }
-        Some((Some(counted), Arc::clone(&self.large_bytes).acquire_many_owned(permits).await.ok()?))
+        Some((
+            Some(counted),
+            Arc::clone(&self.large_command_byte_permits).acquire_many_owned(permits).await.ok()?,
+        ))
     }
 
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping
     /// the future cancels the command only if it isn't in the queue yet.
-    pub async fn submit(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let bytes = match client_bytes(&command) {
-            ..=SMALL_BYTES_MAX => None,
-            bytes => Some(Box::pin(self.admit(&command, bytes)).await.ok_or(ProposeError::Busy)?),
+    pub async fn submit(&self, command: Command) -> Result<ProposalOutcome, ProposeError> {
+        let bytes = match client_controlled_bytes(&command) {
+            ..=SMALL_COMMAND_BYTES_MAX => None,
+            bytes => Some(
+                Box::pin(self.admit_large_command(&command, bytes))
+                    .await
+                    .ok_or(ProposeError::Busy)?,
+            ),
         };
         let (caller, reply) = oneshot::channel();
         let answer = ReplyChannel { caller, _bytes: bytes };
         let stopped = || ProposeError::Stopped("shutting down".into());
         // If the queue is empty and an entry may be sent, the command skips the queue.
-        let slot = (self.queue.capacity() == QUEUE_MAX).then(|| self.sender.try_slot()).flatten();
+        let slot = (self.queue.capacity() == QUEUED_COMMANDS_MAX)
+            .then(|| self.sender.try_acquire_entry_permits())
+            .flatten();
         match slot {
             Some(slot) => self.sender.send(slot, vec![command], vec![answer]).await,
             None => self.queue.send((command, answer)).await.map_err(|_| stopped())?,
@@ -198,11 +218,11 @@ impl Proposer {
 }
 
 /// The permits that an entry holds until it is applied or refused.
-type Slot = (OwnedSemaphorePermit, GatePermit);
+type EntryPermits = (OwnedSemaphorePermit, GatePermit);
 
 impl EntrySender {
-    fn try_slot(&self) -> Option<Slot> {
-        Some((Arc::clone(&self.slots).try_acquire_owned().ok()?, self.gate.try_take()?))
+    fn try_acquire_entry_permits(&self) -> Option<EntryPermits> {
+        Some((Arc::clone(&self.in_flight_permits).try_acquire_owned().ok()?, self.gate.try_take()?))
     }
 
     async fn propose(self, mut waiting: mpsc::Receiver<(Command, ReplyChannel)>) {
@@ -213,7 +233,9 @@ impl EntrySender {
             let Some(first) = first else { return };
             // Waits until another entry may be in flight. Meanwhile more commands gather in the
             // queue, and join this entry.
-            let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else { return };
+            let Ok(slot) = Arc::clone(&self.in_flight_permits).acquire_owned().await else {
+                return;
+            };
             let gate = self.gate.take().await;
             let mut commands = Vec::with_capacity(1);
             let mut answers = Vec::with_capacity(1);
@@ -236,13 +258,13 @@ impl EntrySender {
 
     /// Proposes commands to Raft as one log entry. The callers get their replies when the entry is
     /// applied. If Raft drops the entry without an outcome, the callers' channels close.
-    async fn send(&self, slot: Slot, commands: Vec<Command>, answers: Vec<ReplyChannel>) {
+    async fn send(&self, slot: EntryPermits, commands: Vec<Command>, answers: Vec<ReplyChannel>) {
         let proposal = Proposal::new(LogEntry { now: (self.clock)(), commands });
         let sent = proposal.clone();
-        let done = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
+        let done = OutcomeCallback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
             drop(slot);
             match result {
-                Ok(written) => distribute(answers, written.data),
+                Ok(written) => send_replies(answers, written.data),
                 Err(ClientWriteError::ForwardToLeader(f))
                     if f.reason == ForwardReason::LeaseExpired =>
                 {
@@ -250,7 +272,7 @@ impl EntrySender {
                         answer.send(Ok(Err(Box::new(command.clone()))));
                     }
                 }
-                Err(e) => fail_all(answers, &refusal(&e)),
+                Err(e) => fail_all(answers, &to_propose_error(&e)),
             }
         }));
         if let Err(e) = self.raft.client_write_ff(proposal, Some(done)).await {
@@ -259,9 +281,9 @@ impl EntrySender {
     }
 }
 
-fn distribute(answers: Vec<ReplyChannel>, applied: Applied) {
+fn send_replies(answers: Vec<ReplyChannel>, applied: AppliedEntry) {
     let mut replies = applied.replies.into_iter();
-    let mut waits = applied.waits.into_iter();
+    let mut waits = applied.recall_waits.into_iter();
     for answer in answers {
         let reply = replies.next().map(|reply| (reply, waits.next().unwrap_or_default()));
         let reply = reply.ok_or_else(|| {
@@ -277,7 +299,7 @@ fn fail_all(answers: Vec<ReplyChannel>, why: &ProposeError) {
     }
 }
 
-fn refusal(e: &ClientWriteError<TypeConfig>) -> ProposeError {
+fn to_propose_error(e: &ClientWriteError<TypeConfig>) -> ProposeError {
     match e {
         ClientWriteError::ForwardToLeader(f) | ClientWriteError::LogEntryDiscarded(f) => {
             ProposeError::NotLeader(f.leader_node.as_ref().map(|n| n.addr.clone()))
@@ -295,32 +317,32 @@ fn refusal(e: &ClientWriteError<TypeConfig>) -> ProposeError {
 /// can be elected only with this node's vote, and then its state isn't `Leader`.)
 #[derive(Clone)]
 pub struct ReadIndex {
-    inner: Arc<ReadInner>,
+    inner: Arc<ReadIndexState>,
 }
 
-struct ReadInner {
+struct ReadIndexState {
     raft: Raft,
     /// How Raft confirms that this node leads.
-    proof: LinearizerOption,
+    linearizer_option: LinearizerOption,
     /// Raft's role and membership, as it last published them.
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     /// The number of leadership confirmation rounds that have begun.
-    begun: AtomicU64,
+    rounds_begun: AtomicU64,
     /// The number of the last completed confirmation round. The mutex lets one round run at a time.
-    round: Mutex<u64>,
+    last_completed_round: Mutex<u64>,
     /// The Raft term in which the last round confirmed this voter's leadership.
     confirmed_term: AtomicU64,
 }
 
 impl ReadIndex {
     pub fn new(raft: Raft) -> Self {
-        let inner = ReadInner {
+        let inner = ReadIndexState {
             // No earlier confirmation counts, however recent: each round asks a majority.
-            proof: LinearizerOption::new(Some(Duration::ZERO), true),
+            linearizer_option: LinearizerOption::new(Some(Duration::ZERO), true),
             metrics: raft.server_metrics(),
             raft,
-            begun: AtomicU64::new(0),
-            round: Mutex::new(0),
+            rounds_begun: AtomicU64::new(0),
+            last_completed_round: Mutex::new(0),
             confirmed_term: AtomicU64::new(0),
         };
         Self { inner: Arc::new(inner) }
@@ -333,12 +355,12 @@ impl ReadIndex {
     }
 
     /// Whether this node leads and is the only voter: no other node can lead or commit.
-    pub fn is_sole(&self) -> bool {
-        self.sole_leader_of().is_some()
+    pub fn is_sole_leader(&self) -> bool {
+        self.sole_leader_term().is_some()
     }
 
     /// The term in which this node leads and is the only voter.
-    fn sole_leader_of(&self) -> Option<u64> {
+    fn sole_leader_term(&self) -> Option<u64> {
         let metrics = self.inner.metrics.borrow_watched();
         let voters = metrics.membership_config.membership();
         let alone = voters.voter_ids().eq([metrics.id]) && voters.get_joint_config().len() == 1;
@@ -355,18 +377,19 @@ impl ReadIndex {
     /// Whether a read can skip the confirmation round: this is the sole voter, and a round has
     /// already succeeded in this term.
     fn is_confirmed(&self) -> bool {
-        let sole = self.sole_leader_of();
+        let sole = self.sole_leader_term();
         sole.is_some_and(|t| t == self.inner.confirmed_term.load(Ordering::Acquire))
     }
 
     async fn confirm_by_round(&self) -> Result<(), ProposeError> {
-        let seen = self.inner.begun.load(Ordering::SeqCst);
-        let mut completed = self.inner.round.lock().await;
+        let seen = self.inner.rounds_begun.load(Ordering::SeqCst);
+        let mut completed = self.inner.last_completed_round.lock().await;
         if *completed > seen {
             return Ok(());
         }
-        let mine = self.inner.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let confirmed = self.inner.raft.ensure_linearizable(self.inner.proof.clone()).await;
+        let mine = self.inner.rounds_begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let confirmed =
+            self.inner.raft.ensure_linearizable(self.inner.linearizer_option.clone()).await;
         match confirmed {
             Ok(read) => {
                 *completed = mine;

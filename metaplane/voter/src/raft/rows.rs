@@ -10,13 +10,13 @@ use std::hash::BuildHasher;
 use std::sync::{Mutex, PoisonError};
 
 /// Maximum size in bytes of the row cache. A full cache is cleared.
-const BYTES_MAX: usize = 4 << 20;
+const ROW_CACHE_BYTES_MAX: usize = 4 << 20;
 /// The number of slots for key fingerprints, with which the cache detects a row's second read.
-const FINGERPRINTS: usize = 1 << 13;
+const FINGERPRINT_SLOTS: usize = 1 << 13;
 /// The approximate memory overhead in bytes of one cached row, besides its key and value.
-const ROW_BYTES: usize = 96;
+const ROW_OVERHEAD_BYTES: usize = 96;
 
-struct Inner {
+struct RowCacheState {
     /// The cached rows by key. A value of `None` records that the table has no such row.
     rows: RandomMap<Box<[u8]>, Option<Box<[u8]>>>,
     bytes: usize,
@@ -25,39 +25,41 @@ struct Inner {
 }
 
 /// A cache of the frequently read rows of the state's table on disk.
-pub(super) struct Rows(Mutex<Inner>);
+pub(super) struct RowCache(Mutex<RowCacheState>);
 
-impl Default for Rows {
+impl Default for RowCache {
     fn default() -> Self {
-        Self(Mutex::new(Inner {
+        Self(Mutex::new(RowCacheState {
             rows: RandomMap::default(),
             bytes: 0,
-            fingerprints: vec![0; FINGERPRINTS],
+            fingerprints: vec![0; FINGERPRINT_SLOTS],
         }))
     }
 }
 
-impl Inner {
+impl RowCacheState {
     /// Records a read of a row. Returns whether it was read before, according to the fingerprints.
-    fn is_second_read(&mut self, key: &[u8]) -> bool {
+    fn record_read_and_check_repeat(&mut self, key: &[u8]) -> bool {
         let hash = self.rows.hasher().hash_one(key);
-        let (place, fingerprint) = ((hash as usize) % FINGERPRINTS, (hash >> 32) as u32 | 1);
+        let (place, fingerprint) = ((hash as usize) % FINGERPRINT_SLOTS, (hash >> 32) as u32 | 1);
         std::mem::replace(&mut self.fingerprints[place], fingerprint) == fingerprint
     }
 
-    fn keep(&mut self, key: &[u8], value: Option<&[u8]>) {
-        let bytes = ROW_BYTES + key.len() + value.map_or(0, <[u8]>::len);
-        if self.bytes + bytes > BYTES_MAX {
+    fn insert_row(&mut self, key: &[u8], value: Option<&[u8]>) {
+        let bytes = ROW_OVERHEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len);
+        if self.bytes + bytes > ROW_CACHE_BYTES_MAX {
             self.rows.clear();
             self.bytes = 0;
         }
-        if bytes <= BYTES_MAX && self.rows.insert(key.into(), value.map(Into::into)).is_none() {
+        if bytes <= ROW_CACHE_BYTES_MAX
+            && self.rows.insert(key.into(), value.map(Into::into)).is_none()
+        {
             self.bytes += bytes;
         }
     }
 }
 
-impl Rows {
+impl RowCache {
     /// Returns a row from the cache, or else from the table with `read`.
     pub(super) fn get<E>(
         &self,
@@ -70,11 +72,11 @@ impl Rows {
             if let Some(row) = inner.rows.get(key) {
                 return Ok(row.as_deref().map(<[u8]>::to_vec));
             }
-            inner.is_second_read(key)
+            inner.record_read_and_check_repeat(key)
         };
         let found = read()?;
         if second {
-            lock().keep(key, found.as_deref());
+            lock().insert_row(key, found.as_deref());
         }
         Ok(found)
     }
@@ -87,7 +89,7 @@ mod tests {
 
     #[test]
     fn a_row_is_looked_up_twice_and_a_scan_of_many_pushes_nothing_out() {
-        let rows = Rows::default();
+        let rows = RowCache::default();
         let reads = Cell::new(0);
         let get = |key: &[u8], value: Option<&[u8]>| {
             let read = || {
@@ -112,7 +114,7 @@ mod tests {
 
     #[test]
     fn the_cache_is_bounded_and_a_failed_read_is_not_cached() {
-        let rows = Rows::default();
+        let rows = RowCache::default();
         for n in 0..40_000u32 {
             for _ in 0..2 {
                 let found: Result<_, ()> = rows.get(&n.to_be_bytes(), || Ok(Some(vec![1; 1000])));
@@ -120,7 +122,9 @@ mod tests {
             }
         }
         let inner = rows.0.lock().expect("whole");
-        assert!(inner.bytes <= BYTES_MAX && inner.rows.len() * 1000 <= BYTES_MAX);
+        assert!(
+            inner.bytes <= ROW_CACHE_BYTES_MAX && inner.rows.len() * 1000 <= ROW_CACHE_BYTES_MAX
+        );
         assert!(inner.rows.len() > 1000);
         drop(inner);
         for _ in 0..3 {

@@ -9,32 +9,32 @@ use std::sync::{Mutex, PoisonError};
 
 /// Maximum number of ranges of removed keys that are remembered. One range for each queue in the
 /// state is enough, and there are few queues.
-const SKIPS_MAX: usize = 16;
+const TOMBSTONE_RANGES_MAX: usize = 16;
 /// Minimum number of tombstones that a scan must step over before their key range is remembered.
-const DEAD_MIN: usize = if cfg!(test) { 2 } else { 32 };
+const RANGE_TOMBSTONES_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
 /// A range of keys that holds only tombstones: no key `k` with `start <= k < first` exists.
-struct Skip {
+struct TombstoneRange {
     start: Vec<u8>,
-    first: Vec<u8>,
+    end: Vec<u8>,
 }
 
 /// The key ranges that are known to hold only tombstones, which scans can skip.
 #[derive(Default)]
-pub(super) struct Skips(Mutex<Vec<Skip>>);
+pub(super) struct TombstoneRanges(Mutex<Vec<TombstoneRange>>);
 
-impl Skips {
+impl TombstoneRanges {
     /// If `start` lies in a range of removed keys, returns the end of that range, where a scan may
     /// begin instead.
     pub(super) fn skip_to(&self, start: &[u8]) -> Option<Vec<u8>> {
         let skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let over = |s: &&Skip| s.start.as_slice() <= start && start < s.first.as_slice();
-        skips.iter().find(over).map(|s| s.first.clone())
+        let over = |s: &&TombstoneRange| s.start.as_slice() <= start && start < s.end.as_slice();
+        skips.iter().find(over).map(|s| s.end.clone())
     }
 
     /// Records that a scan from `start` stepped over `dead` tombstones before `first`, which is the
-    /// first live key or the scan's end. `jumped` is the key at which [`Skips::skip_to`] let the
-    /// scan begin, if any.
+    /// first live key or the scan's end. `jumped` is the key at which [`TombstoneRanges::skip_to`]
+    /// let the scan begin, if any.
     pub(super) fn record_scan(
         &self,
         start: &[u8],
@@ -42,29 +42,29 @@ impl Skips {
         dead: usize,
         first: &[u8],
     ) {
-        if dead < if jumped.is_some() { 1 } else { DEAD_MIN } {
+        if dead < if jumped.is_some() { 1 } else { RANGE_TOMBSTONES_MIN } {
             return;
         }
         let mut skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = jumped.and_then(|j| skips.iter_mut().find(|s| s.first == j)) {
-            known.first = first.to_vec();
+        if let Some(known) = jumped.and_then(|j| skips.iter_mut().find(|s| s.end == j)) {
+            known.end = first.to_vec();
             return;
         }
         // Drops the oldest range.
-        if skips.len() == SKIPS_MAX {
+        if skips.len() == TOMBSTONE_RANGES_MAX {
             skips.remove(0);
         }
-        skips.push(Skip { start: start.to_vec(), first: first.to_vec() });
+        skips.push(TombstoneRange { start: start.to_vec(), end: first.to_vec() });
     }
 
     /// Records that a key was written, and shortens any range of removed keys that includes it.
-    pub(super) fn set(&mut self, key: &[u8]) {
+    pub(super) fn record_live_key(&mut self, key: &[u8]) {
         for s in self.0.get_mut().unwrap_or_else(PoisonError::into_inner) {
             // A cheap first test: a key's first byte identifies its table, and most written keys
             // are in another table than the range.
-            let may_be_in = s.start.first() <= key.first() && key.first() <= s.first.first();
-            if may_be_in && s.start.as_slice() <= key && key < s.first.as_slice() {
-                s.first = key.to_vec();
+            let may_be_in = s.start.first() <= key.first() && key.first() <= s.end.first();
+            if may_be_in && s.start.as_slice() <= key && key < s.end.as_slice() {
+                s.end = key.to_vec();
             }
         }
     }

@@ -7,7 +7,7 @@
 //! then the end: u32 0xffff_ffff, u32 CRC-32C of all pairs, u64 number of pairs
 //! ```
 
-use super::disk::{self, Disk, DiskFile, Open};
+use super::disk::{self, Disk, DiskFile, OpenMode};
 use super::{SnapshotMeta, Vote};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{crc32c, crc32c_append};
@@ -17,11 +17,11 @@ use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"EBBSNAP2";
 /// The file name under which a snapshot from the leader is stored while it is being received.
-const INCOMING: &str = "incoming.tmp";
-const END: u32 = u32::MAX;
+const INCOMING_SNAPSHOT_FILE_NAME: &str = "incoming.tmp";
+const END_OF_PAIRS_MARKER: u32 = u32::MAX;
 /// Maximum length in bytes of a key or a value in a snapshot. A greater length means that the file
 /// is damaged.
-const FIELD_BYTES_MAX: u32 = 64 << 20;
+const KEY_OR_VALUE_BYTES_MAX: u32 = 64 << 20;
 
 /// A complete snapshot file. It stays readable as long as this handle exists, even after a newer
 /// snapshot replaced it.
@@ -33,14 +33,14 @@ pub struct SnapshotFile {
     bytes: u64,
 }
 
-fn damaged(what: impl std::fmt::Display) -> io::Error {
+fn damaged_snapshot_error(what: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot is damaged: {what}"))
 }
 
 impl SnapshotFile {
     /// Opens a file. Its content is checked when it is read.
     pub fn open(disk: &Arc<dyn Disk>, path: PathBuf) -> io::Result<Self> {
-        let file = disk.open(&path, Open::Read)?;
+        let file = disk.open(&path, OpenMode::Read)?;
         let bytes = file.bytes()?;
         Ok(Self { disk: Arc::clone(disk), path, file, bytes })
     }
@@ -60,26 +60,26 @@ impl SnapshotFile {
             let mut piece = vec![0; bytes];
             file.read_at(&mut piece, offset).map(|()| Bytes::from(piece))
         };
-        disk::work(&*self.disk, read).await?
+        disk::run_blocking(&*self.disk, read).await?
     }
     /// The log position and membership of the snapshot.
     pub fn meta(&self) -> io::Result<SnapshotMeta> {
         let mut head = [0u8; 16];
         self.file.read_at(&mut head, 0)?;
         if &head[..8] != MAGIC {
-            return Err(damaged("not a snapshot"));
+            return Err(damaged_snapshot_error("not a snapshot"));
         }
         let length = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
         let crc = u32::from_le_bytes([head[12], head[13], head[14], head[15]]);
         if u64::from(length) > self.bytes {
-            return Err(damaged("its description is cut off"));
+            return Err(damaged_snapshot_error("its description is cut off"));
         }
         let mut json = vec![0; length as usize];
         self.file.read_at(&mut json, 16)?;
         if crc32c(&json) != crc {
-            return Err(damaged("its description does not match its checksum"));
+            return Err(damaged_snapshot_error("its description does not match its checksum"));
         }
-        serde_json::from_slice(&json).map_err(damaged)
+        serde_json::from_slice(&json).map_err(damaged_snapshot_error)
     }
     /// Calls `take` with every key and value of the snapshot. The checksum is verified only at the
     /// end, so the caller must not commit any of the data before this returns `Ok`.
@@ -103,16 +103,16 @@ impl SnapshotFile {
                 u32::from_le_bytes([lengths[i], lengths[i + 1], lengths[i + 2], lengths[i + 3]])
             };
             let (k, v) = (word(0), word(4));
-            if k == END {
+            if k == END_OF_PAIRS_MARKER {
                 let mut tail = [0u8; 8];
                 from.read_exact(&mut tail)?;
                 if crc != v || u64::from_le_bytes(tail) != count {
-                    return Err(damaged("its content does not match its checksum"));
+                    return Err(damaged_snapshot_error("its content does not match its checksum"));
                 }
                 return Ok(());
             }
-            if k > FIELD_BYTES_MAX || v > FIELD_BYTES_MAX {
-                return Err(damaged("an absurd length"));
+            if k > KEY_OR_VALUE_BYTES_MAX || v > KEY_OR_VALUE_BYTES_MAX {
+                return Err(damaged_snapshot_error("an absurd length"));
             }
             key.resize(k as usize, 0);
             value.resize(v as usize, 0);
@@ -167,10 +167,10 @@ pub(super) struct SnapshotWriter {
     name: String,
     out: BufWriter<FileWriter>,
     crc: u32,
-    count: u64,
+    pair_count: u64,
 }
 
-fn temporary(dir: &Path) -> PathBuf {
+fn temporary_path(dir: &Path) -> PathBuf {
     dir.join("building.tmp")
 }
 
@@ -181,17 +181,17 @@ impl SnapshotWriter {
         meta: &SnapshotMeta,
     ) -> io::Result<Self> {
         let json = serde_json::to_vec(meta).map_err(io::Error::other)?;
-        let file = disk.open(&temporary(dir), Open::Create)?;
+        let file = disk.open(&temporary_path(dir), OpenMode::Create)?;
         let mut out = BufWriter::with_capacity(1 << 20, FileWriter { file, offset: 0 });
         out.write_all(MAGIC)?;
         out.write_all(&(json.len() as u32).to_le_bytes())?;
         out.write_all(&crc32c(&json).to_le_bytes())?;
         out.write_all(&json)?;
-        let (disk, dir, name) = (Arc::clone(disk), dir.to_owned(), name(meta));
-        Ok(Self { disk, dir, name, out, crc: 0, count: 0 })
+        let (disk, dir, name) = (Arc::clone(disk), dir.to_owned(), snapshot_file_name(meta));
+        Ok(Self { disk, dir, name, out, crc: 0, pair_count: 0 })
     }
 
-    pub(super) fn pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+    pub(super) fn write_pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         let mut lengths = [0u8; 8];
         lengths[..4].copy_from_slice(&(key.len() as u32).to_le_bytes());
         lengths[4..].copy_from_slice(&(value.len() as u32).to_le_bytes());
@@ -199,28 +199,33 @@ impl SnapshotWriter {
             self.crc = crc32c_append(self.crc, part);
             self.out.write_all(part)?;
         }
-        self.count += 1;
+        self.pair_count += 1;
         Ok(())
     }
 
     /// Completes the snapshot file, makes it durable under its final name, and deletes older
     /// snapshots.
     pub(super) fn finish(mut self) -> io::Result<SnapshotFile> {
-        self.out.write_all(&END.to_le_bytes())?;
+        self.out.write_all(&END_OF_PAIRS_MARKER.to_le_bytes())?;
         self.out.write_all(&self.crc.to_le_bytes())?;
-        self.out.write_all(&self.count.to_le_bytes())?;
+        self.out.write_all(&self.pair_count.to_le_bytes())?;
         let file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.file.sync()?;
-        publish(&self.disk, &self.dir, &temporary(&self.dir), &self.name)
+        make_current_snapshot(&self.disk, &self.dir, &temporary_path(&self.dir), &self.name)
     }
 }
 
-fn name(meta: &SnapshotMeta) -> String {
+fn snapshot_file_name(meta: &SnapshotMeta) -> String {
     let (index, term) = meta.last_log_id.map_or((0, 0), |id| (id.index, id.leader_id.term));
     format!("{index:016x}-{term:016x}.snapshot")
 }
 
-fn publish(disk: &Arc<dyn Disk>, dir: &Path, from: &Path, name: &str) -> io::Result<SnapshotFile> {
+fn make_current_snapshot(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    from: &Path,
+    name: &str,
+) -> io::Result<SnapshotFile> {
     let path = dir.join(name);
     disk.rename(from, &path)?;
     disk.sync_dir(dir)?;
@@ -228,25 +233,29 @@ fn publish(disk: &Arc<dyn Disk>, dir: &Path, from: &Path, name: &str) -> io::Res
     // Deletes all snapshots but the newest. The newest may not be this one: the leader may have
     // sent a newer snapshot while this one was being built.
     for old in list(&**disk, dir)?.iter().rev().skip(1) {
-        disk::discard(&**disk, old)?;
+        disk::remove_if_exists(&**disk, old)?;
     }
     Ok(file)
 }
 
 /// Removes the incomplete snapshots of an earlier process.
 pub(super) fn discard_incomplete(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    disk::discard(disk, &temporary(dir))?;
-    disk::discard(disk, &dir.join(INCOMING))
+    disk::remove_if_exists(disk, &temporary_path(dir))?;
+    disk::remove_if_exists(disk, &dir.join(INCOMING_SNAPSHOT_FILE_NAME))
 }
 
 /// Makes a received file the current snapshot.
-pub(super) fn adopt(dir: &Path, from: &SnapshotFile, meta: &SnapshotMeta) -> io::Result<()> {
-    let target = dir.join(name(meta));
+pub(super) fn adopt_received_file(
+    dir: &Path,
+    from: &SnapshotFile,
+    meta: &SnapshotMeta,
+) -> io::Result<()> {
+    let target = dir.join(snapshot_file_name(meta));
     if from.path() == target {
         return Ok(());
     }
     from.file.sync()?;
-    publish(&from.disk, dir, from.path(), &name(meta)).map(drop)
+    make_current_snapshot(&from.disk, dir, from.path(), &snapshot_file_name(meta)).map(drop)
 }
 
 /// The snapshots of a directory, the newest last.
@@ -257,7 +266,7 @@ fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The newest snapshot of a directory.
-pub(super) fn current(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Option<SnapshotFile>> {
+pub(super) fn open_newest(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Option<SnapshotFile>> {
     list(&**disk, dir)?.pop().map(|path| SnapshotFile::open(disk, path)).transpose()
 }
 
@@ -272,24 +281,28 @@ pub(crate) struct SnapshotPiece {
 }
 
 /// The state of a snapshot that is being received from the leader.
-struct Arriving {
+struct PartialSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
     file: Arc<dyn DiskFile>,
-    received: u64,
+    received_bytes: u64,
     total: u64,
 }
 
 /// Receives snapshots in pieces, under a temporary name.
-pub(crate) struct Incoming {
+pub(crate) struct SnapshotReceiver {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    current: Option<Arriving>,
+    partial_snapshot: Option<PartialSnapshot>,
 }
 
-impl Incoming {
+impl SnapshotReceiver {
     pub(crate) fn new(disk: &Arc<dyn Disk>, dir: &Path) -> Self {
-        Self { disk: Arc::clone(disk), path: dir.join(INCOMING), current: None }
+        Self {
+            disk: Arc::clone(disk),
+            path: dir.join(INCOMING_SNAPSHOT_FILE_NAME),
+            partial_snapshot: None,
+        }
     }
 
     /// Writes a piece. Returns the complete file, synced, after the last one. A first piece
@@ -298,32 +311,39 @@ impl Incoming {
     pub(crate) fn add(&mut self, piece: SnapshotPiece) -> io::Result<Option<SnapshotFile>> {
         let SnapshotPiece { vote, meta, offset, total, bytes } = piece;
         if offset == 0 {
-            self.current = None;
-            let file = self.disk.open(&self.path, Open::Create)?;
-            self.current = Some(Arriving { vote, meta: meta.clone(), file, received: 0, total });
+            self.partial_snapshot = None;
+            let file = self.disk.open(&self.path, OpenMode::Create)?;
+            self.partial_snapshot =
+                Some(PartialSnapshot { vote, meta: meta.clone(), file, received_bytes: 0, total });
         }
-        let is_same = |c: &&mut Arriving| c.vote == vote && c.meta == meta && c.total == total;
-        let Some(current) = self.current.as_mut().filter(is_same) else {
+        let is_same =
+            |c: &&mut PartialSnapshot| c.vote == vote && c.meta == meta && c.total == total;
+        let Some(current) = self.partial_snapshot.as_mut().filter(is_same) else {
             return Err(io::Error::other("a piece of a snapshot whose start is missing"));
         };
-        if offset > current.received || bytes.len() as u64 > total - offset {
-            return Err(damaged(format!("a piece at {offset}, expected {}", current.received)));
+        if offset > current.received_bytes || bytes.len() as u64 > total - offset {
+            return Err(damaged_snapshot_error(format!(
+                "a piece at {offset}, expected {}",
+                current.received_bytes
+            )));
         }
         if let Err(e) = current.file.write_at(&bytes, offset) {
             // Deletes the partial snapshot, because the disk may be full and the Raft log needs the
             // space.
-            return self.discard().and(Err(e));
+            return self.delete_temporary_file().and(Err(e));
         }
-        current.received = current.received.max(offset + bytes.len() as u64);
-        let Some(whole) = self.current.take_if(|c| c.received == total) else { return Ok(None) };
+        current.received_bytes = current.received_bytes.max(offset + bytes.len() as u64);
+        let Some(whole) = self.partial_snapshot.take_if(|c| c.received_bytes == total) else {
+            return Ok(None);
+        };
         whole.file.sync()?;
         SnapshotFile::open(&self.disk, self.path.clone()).map(Some)
     }
 
     /// Deletes the temporary file of a received snapshot, unless installing the snapshot has
     /// already renamed it. Does blocking disk I/O.
-    pub(crate) fn discard(&mut self) -> io::Result<()> {
-        self.current = None;
-        disk::discard(&*self.disk, &self.path)
+    pub(crate) fn delete_temporary_file(&mut self) -> io::Result<()> {
+        self.partial_snapshot = None;
+        disk::remove_if_exists(&*self.disk, &self.path)
     }
 }

@@ -6,15 +6,16 @@
 //! of an entry. This also happens before each snapshot, because the log before a snapshot may be
 //! deleted. After a crash, openraft applies the log from redb's last transaction on.
 //!
-//! Bounded (I9): past [`CHANGES_SOFT_BYTES`], [`REPLAY_SOFT_BYTES`] or [`ENTRIES_SOFT`] the changes
-//! are written in the background. Past [`CHANGES_HARD_BYTES`], applying waits for that.
+//! Bounded (I9): past [`UNPERSISTED_BYTES_SOFT_MAX`], [`REPLAY_BYTES_SOFT_MAX`] or
+//! [`UNPERSISTED_ENTRIES_SOFT_MAX`] the changes are written in the background. Past
+//! [`UNPERSISTED_BYTES_HARD_MAX`], applying waits for that.
 
-use super::disk::{self, Disk, Open};
-use super::kv::{Base, FrozenState, Reader, Writer};
+use super::disk::{self, Disk, OpenMode};
+use super::kv::{DiskTable, FrozenState, Reader, Writer};
 use super::layers::Layers;
 use super::log::entry_bytes;
 use super::snapshot::{self, SnapshotFile, SnapshotWriter};
-use super::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::leases::SharedLeases;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
@@ -32,71 +33,73 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use tokio::sync::Notify;
 
 /// The redb table with all key-value pairs of the namespace.
-pub(super) const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("namespace");
+pub(super) const NAMESPACE_TABLE: TableDefinition<'static, &[u8], &[u8]> =
+    TableDefinition::new("namespace");
 /// The redb table with the last applied Raft log id, the membership, and the format version.
-const RAFT: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("raft");
-const APPLIED: &str = "applied";
-const FORMAT: &str = "format";
+const RAFT_TABLE: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("raft");
+const APPLIED_POSITION_KEY: &str = "applied";
+const FORMAT_VERSION_KEY: &str = "format";
 /// The version of the encoding of the state's key-value pairs and of the Raft log's commands. It
 /// must be raised when an encoded type changes. State with any other version is refused.
 const FORMAT_VERSION: u32 = 30;
 
 /// The name of the state's database file, and its temporary name while it is created or rewritten.
-const FILE: &str = "state.redb";
-const TEMPORARY: &str = "state.tmp";
+const STATE_FILE_NAME: &str = "state.redb";
+const STATE_TEMP_FILE_NAME: &str = "state.tmp";
 
 /// Maximum number of Raft log entries that are applied under one hold of the state's write lock.
-const BATCH_ENTRIES_MAX: usize = 512;
+const APPLY_BATCH_ENTRIES_MAX: usize = 512;
 /// A batch of Raft log entries is applied as soon as it has this many bytes, even if more entries
 /// are ready.
-const BATCH_BYTES: usize = 1 << 20;
+const APPLY_BATCH_BYTES_SOFT_MAX: usize = 1 << 20;
 /// When the state's in-memory changes reach this many bytes, they are written to disk in the
 /// background.
-const CHANGES_SOFT_BYTES: usize = 16 << 20;
-/// Like [`CHANGES_SOFT_BYTES`], but also counts changes that later changes have overwritten.
-/// Together with `ENTRIES_SOFT`, this bounds the replay of the Raft log after a crash.
-const REPLAY_SOFT_BYTES: usize = 64 << 20;
+const UNPERSISTED_BYTES_SOFT_MAX: usize = 16 << 20;
+/// Like [`UNPERSISTED_BYTES_SOFT_MAX`], but also counts changes that later changes have
+/// overwritten. Together with `UNPERSISTED_ENTRIES_SOFT_MAX`, this bounds the replay of the Raft
+/// log after a crash.
+const REPLAY_BYTES_SOFT_MAX: usize = 64 << 20;
 /// After this many Raft log entries were applied, the state's in-memory changes are written to disk
 /// in the background.
-const ENTRIES_SOFT: u64 = 10_000;
+const UNPERSISTED_ENTRIES_SOFT_MAX: u64 = 10_000;
 /// When the state's in-memory changes reach this many bytes, no more entries are applied until the
 /// changes are on disk.
-const CHANGES_HARD_BYTES: usize = 64 << 20;
+const UNPERSISTED_BYTES_HARD_MAX: usize = 64 << 20;
 
 /// The last Raft log entry that the state includes, and the membership as of that entry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Position {
+struct AppliedPosition {
     last: Option<LogId>,
     membership: StoredMembership,
 }
 
 /// Converts an error of the store for openraft, which then stops the node.
-pub(super) fn failed(e: impl Into<redb::Error>) -> io::Error {
+pub(super) fn store_error(e: impl Into<redb::Error>) -> io::Error {
     io::Error::other(format!("metadata store: {}", e.into()))
 }
 
 /// The state machine's data, with its position in the Raft log.
 struct AppliedState {
     layers: Layers,
-    position: Position,
+    position: AppliedPosition,
     /// The number of Raft log entries applied since the in-memory changes last began to be written
     /// to disk.
-    entries: u64,
+    unpersisted_entries: u64,
     /// The error text, if a write or read of the store has failed. No entry is applied after that.
-    broken: Option<String>,
+    fatal_error: Option<String>,
 }
 
 impl AppliedState {
-    fn usable(&self) -> io::Result<()> {
-        match &self.broken {
+    fn check_usable(&self) -> io::Result<()> {
+        match &self.fatal_error {
             Some(why) => Err(io::Error::other(why.clone())),
-            None if !self.layers.is_open() => Err(closed()),
+            None if !self.layers.is_open() => Err(store_closed_error()),
             None => Ok(()),
         }
     }
 }
 
-struct Shared {
+struct SharedStore {
     disk: Arc<dyn Disk>,
     state: RwLock<AppliedState>,
     /// The redb database, or `None` after it is closed. The mutex is held while changes are written
@@ -104,24 +107,24 @@ struct Shared {
     database: Mutex<Option<Database>>,
     /// A reference count of the long read transactions, which keep the database file from being
     /// rewritten. Each takes a clone while `database` is locked.
-    readers: Arc<()>,
+    long_read_guard: Arc<()>,
     dir: PathBuf,
     cache_bytes: usize,
     /// Whether a background write of the in-memory changes to disk is scheduled or running.
     is_persist_scheduled: AtomicBool,
-    snapshots: PathBuf,
+    snapshot_dir: PathBuf,
     /// Bytes of the last snapshot. 0: there is none.
     snapshot_bytes: AtomicU64,
     /// A snapshot is being built.
-    building: AtomicBool,
+    is_building_snapshot: AtomicBool,
     /// Wakes the leader's tasks after entries were applied.
-    applied: Notify,
+    entries_applied: Notify,
     /// Signalled when a write to the store has failed, so that the server can stop.
-    failed: Notify,
+    store_failed: Notify,
     leases: SharedLeases,
 }
 
-impl Shared {
+impl SharedStore {
     fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -134,37 +137,37 @@ impl Shared {
 
     /// Writes all applied changes to redb, if there are any. Blocks on disk.
     fn persist(&self) -> io::Result<()> {
-        self.persist_into(self.database().as_ref().ok_or_else(closed)?)
+        self.persist_into(self.database().as_ref().ok_or_else(store_closed_error)?)
     }
 
     fn persist_into(&self, database: &Database) -> io::Result<()> {
         let (changes, position) = {
             let mut state = self.write();
-            state.usable()?;
-            if state.entries == 0 {
+            state.check_usable()?;
+            if state.unpersisted_entries == 0 {
                 return Ok(());
             }
-            state.entries = 0;
+            state.unpersisted_entries = 0;
             (state.layers.freeze(), state.position.clone())
         };
         let written = (|| {
-            let txn = begin(database)?;
+            let txn = begin_durable_write(database)?;
             {
-                let mut pairs = txn.open_table(PAIRS).map_err(failed)?;
+                let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
                 for (key, value) in changes.iter() {
                     match value {
                         Some(value) => {
-                            pairs.insert(key.as_slice(), value).map_err(failed)?;
+                            pairs.insert(key.as_slice(), value).map_err(store_error)?;
                         }
                         None => {
-                            pairs.remove(key.as_slice()).map_err(failed)?;
+                            pairs.remove(key.as_slice()).map_err(store_error)?;
                         }
                     }
                 }
             }
             set_position(&txn, &position)?;
-            txn.commit().map_err(failed)?;
-            base(database)
+            txn.commit().map_err(store_error)?;
+            open_disk_table(database)
         })();
         let mut state = self.write();
         match written {
@@ -172,8 +175,8 @@ impl Shared {
             Err(e) => {
                 // The changes can't be made durable, so the store is marked as failed. That stops
                 // the voter.
-                state.broken = Some(e.to_string());
-                self.failed.notify_one();
+                state.fatal_error = Some(e.to_string());
+                self.store_failed.notify_one();
                 return Err(e);
             }
         }
@@ -183,24 +186,26 @@ impl Shared {
     /// Persists all changes, and begins a long read of the file. Blocks on disk.
     fn begin_read(&self) -> io::Result<(ReadTransaction, Arc<()>)> {
         let database = self.database();
-        let database = database.as_ref().ok_or_else(closed)?;
+        let database = database.as_ref().ok_or_else(store_closed_error)?;
         self.persist_into(database)?;
-        Ok((database.begin_read().map_err(failed)?, Arc::clone(&self.readers)))
+        Ok((database.begin_read().map_err(store_error)?, Arc::clone(&self.long_read_guard)))
     }
 
     fn file_bytes(&self) -> io::Result<u64> {
-        self.disk.open(&self.dir.join(FILE), Open::Read)?.bytes()
+        self.disk.open(&self.dir.join(STATE_FILE_NAME), OpenMode::Read)?.bytes()
     }
 
     /// Measures the state's sizes on disk. Reads the whole state, with blocking disk I/O.
     fn measure(&self) -> io::Result<StateSize> {
         let (txn, _reader) = self.begin_read()?;
-        let pairs = txn.open_table(PAIRS).map_err(failed)?;
-        let stats = pairs.stats().map_err(failed)?;
+        let pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
+        let stats = pairs.stats().map_err(store_error)?;
         Ok(StateSize {
-            snapshot: stats.stored_bytes() + 8 * pairs.len().map_err(failed)?,
-            pages: stats.stored_bytes() + stats.metadata_bytes() + stats.fragmented_bytes(),
-            file: self.file_bytes()?,
+            snapshot: stats.stored_bytes() + 8 * pairs.len().map_err(store_error)?,
+            used_page_bytes: stats.stored_bytes()
+                + stats.metadata_bytes()
+                + stats.fragmented_bytes(),
+            file_bytes: self.file_bytes()?,
         })
     }
 
@@ -209,28 +214,29 @@ impl Shared {
     /// which they couldn't during redb's own compaction. Does blocking disk I/O.
     fn rewrite(&self) -> io::Result<Option<u64>> {
         let mut database = self.database();
-        let old = database.as_ref().ok_or_else(closed)?;
-        self.read().usable()?;
-        if Arc::strong_count(&self.readers) > 1 {
+        let old = database.as_ref().ok_or_else(store_closed_error)?;
+        self.read().check_usable()?;
+        if Arc::strong_count(&self.long_read_guard) > 1 {
             return Ok(None);
         }
-        let temporary = self.dir.join(TEMPORARY);
+        let temporary = self.dir.join(STATE_TEMP_FILE_NAME);
         let copied = (|| {
-            disk::discard(&*self.disk, &temporary)?;
-            let new = self.disk.database(&temporary, self.cache_bytes).map_err(failed)?;
-            let (from, to) = (old.begin_read().map_err(failed)?, begin(&new)?);
-            copy_table(&from, &to, PAIRS)?;
-            copy_table(&from, &to, RAFT)?;
-            to.commit().map_err(failed)?;
-            let base = base(&new)?;
-            self.disk.rename(&temporary, &self.dir.join(FILE)).map(|()| (new, base))
+            disk::remove_if_exists(&*self.disk, &temporary)?;
+            let new = self.disk.open_database(&temporary, self.cache_bytes).map_err(store_error)?;
+            let (from, to) = (old.begin_read().map_err(store_error)?, begin_durable_write(&new)?);
+            copy_table(&from, &to, NAMESPACE_TABLE)?;
+            copy_table(&from, &to, RAFT_TABLE)?;
+            to.commit().map_err(store_error)?;
+            let base = open_disk_table(&new)?;
+            self.disk.rename(&temporary, &self.dir.join(STATE_FILE_NAME)).map(|()| (new, base))
         })();
-        let (new, base) = copied.inspect_err(|_| drop(disk::discard(&*self.disk, &temporary)))?;
+        let (new, base) =
+            copied.inspect_err(|_| drop(disk::remove_if_exists(&*self.disk, &temporary)))?;
         // The rename must be durable before anything new is written to the new file. Until then
         // both files have the same state, so a crash may leave either.
         if let Err(e) = self.disk.sync_dir(&self.dir) {
-            self.write().broken = Some(e.to_string());
-            self.failed.notify_one();
+            self.write().fatal_error = Some(e.to_string());
+            self.store_failed.notify_one();
             return Err(e);
         }
         self.write().layers.replace(base);
@@ -245,9 +251,9 @@ pub(crate) struct StateSize {
     /// The size that a snapshot of the state would have.
     pub(crate) snapshot: u64,
     /// The bytes of the database file's pages that are in use.
-    pub(crate) pages: u64,
+    pub(crate) used_page_bytes: u64,
     /// The size of the whole database file, including free pages.
-    pub(crate) file: u64,
+    pub(crate) file_bytes: u64,
 }
 
 fn copy_table<K: redb::Key + 'static>(
@@ -255,43 +261,43 @@ fn copy_table<K: redb::Key + 'static>(
     to: &WriteTransaction,
     table: TableDefinition<'_, K, &'static [u8]>,
 ) -> io::Result<()> {
-    let mut to = to.open_table(table).map_err(failed)?;
-    for pair in from.open_table(table).map_err(failed)?.iter().map_err(failed)? {
-        let (key, value) = pair.map_err(failed)?;
-        to.insert(key.value(), value.value()).map_err(failed)?;
+    let mut to = to.open_table(table).map_err(store_error)?;
+    for pair in from.open_table(table).map_err(store_error)?.iter().map_err(store_error)? {
+        let (key, value) = pair.map_err(store_error)?;
+        to.insert(key.value(), value.value()).map_err(store_error)?;
     }
     Ok(())
 }
 
 /// Begins a durable transaction that also saves redb's allocator state. Without that, opening the
 /// file after a crash would read all of it: minutes for ten million inodes.
-fn begin(database: &Database) -> io::Result<WriteTransaction> {
-    let mut txn = database.begin_write().map_err(failed)?;
-    txn.set_durability(Durability::Immediate).map_err(failed)?;
+fn begin_durable_write(database: &Database) -> io::Result<WriteTransaction> {
+    let mut txn = database.begin_write().map_err(store_error)?;
+    txn.set_durability(Durability::Immediate).map_err(store_error)?;
     txn.set_quick_repair(true);
     Ok(txn)
 }
 
 /// Makes an empty database. It is renamed when it is complete: an incomplete one can't be opened.
 fn create_database(disk: &dyn Disk, dir: &Path, path: &Path) -> io::Result<()> {
-    let temporary = dir.join(TEMPORARY);
-    drop(disk.database(&temporary, 1 << 20).map_err(failed)?);
+    let temporary = dir.join(STATE_TEMP_FILE_NAME);
+    drop(disk.open_database(&temporary, 1 << 20).map_err(store_error)?);
     disk.rename(&temporary, path)?;
     disk.sync_dir(dir)
 }
 
-fn base(database: &Database) -> io::Result<Base> {
-    database.begin_read().map_err(failed)?.open_table(PAIRS).map_err(failed)
+fn open_disk_table(database: &Database) -> io::Result<DiskTable> {
+    database.begin_read().map_err(store_error)?.open_table(NAMESPACE_TABLE).map_err(store_error)
 }
 
-fn set_position(txn: &WriteTransaction, position: &Position) -> io::Result<()> {
+fn set_position(txn: &WriteTransaction, position: &AppliedPosition) -> io::Result<()> {
     let json = serde_json::to_vec(position).map_err(io::Error::other)?;
-    let mut raft = txn.open_table(RAFT).map_err(failed)?;
-    raft.insert(APPLIED, json.as_slice()).map_err(failed)?;
+    let mut raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
+    raft.insert(APPLIED_POSITION_KEY, json.as_slice()).map_err(store_error)?;
     Ok(())
 }
 
-fn another_format(dir: &Path) -> io::Error {
+fn wrong_format_error(dir: &Path) -> io::Error {
     let text = format!(
         "the metadata in {} is of another format than {FORMAT_VERSION}, the one this version of ebb \
          writes: flush and stop the cluster with the version that wrote it, then start it anew from \
@@ -301,7 +307,7 @@ fn another_format(dir: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-fn closed() -> io::Error {
+fn store_closed_error() -> io::Error {
     io::Error::other("the metadata store is closed")
 }
 
@@ -311,7 +317,7 @@ pub type Raft = openraft::Raft<TypeConfig, StateStore>;
 /// The Raft state machine, stored in redb. Clones share the same state.
 #[derive(Clone)]
 pub struct StateStore {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
 }
 
 impl std::fmt::Debug for StateStore {
@@ -324,7 +330,7 @@ impl std::fmt::Debug for StateStore {
 /// Reads the applied state, from any task.
 #[derive(Clone)]
 pub struct StateReader {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
 }
 
 /// A read lock on the state, which dereferences to the state's key-value layers.
@@ -341,7 +347,7 @@ impl StateReader {
     /// held. The same task must not request a second view meanwhile, which could deadlock.
     pub fn view(&self) -> io::Result<Reader<'_>> {
         let state = self.shared.read();
-        state.usable()?;
+        state.check_usable()?;
         let reader = Reader::new(LockedLayers(state));
         Ok(if self.shared.leases.has_changes() { reader.recording_reads() } else { reader })
     }
@@ -355,48 +361,48 @@ impl StateReader {
     /// commands are applied. Does blocking disk I/O.
     pub fn frozen_state(&self) -> io::Result<FrozenState> {
         let (txn, reader) = self.shared.begin_read()?;
-        Ok(FrozenState::new(txn.open_table(PAIRS).map_err(failed)?, reader))
+        Ok(FrozenState::new(txn.open_table(NAMESPACE_TABLE).map_err(store_error)?, reader))
     }
 
     /// Bytes of the last snapshot, and whether one is being built.
-    pub(crate) fn snapshot(&self) -> (u64, bool) {
+    pub(crate) fn snapshot_bytes_and_is_building(&self) -> (u64, bool) {
         let bytes = self.shared.snapshot_bytes.load(Ordering::Relaxed);
-        (bytes, self.shared.building.load(Ordering::Acquire))
+        (bytes, self.shared.is_building_snapshot.load(Ordering::Acquire))
     }
 
     /// The free and the total bytes of the disk.
     pub(crate) fn space(&self) -> io::Result<(u64, u64)> {
-        self.shared.disk.space(&self.shared.snapshots)
+        self.shared.disk.free_and_total_bytes(&self.shared.snapshot_dir)
     }
 
     /// Returns an upper bound in bytes for the size of a snapshot, without reading the state.
-    pub(crate) fn bytes_at_most(&self) -> io::Result<u64> {
-        Ok(self.shared.file_bytes()? + 2 * CHANGES_HARD_BYTES as u64)
+    pub(crate) fn snapshot_bytes_upper_bound(&self) -> io::Result<u64> {
+        Ok(self.shared.file_bytes()? + 2 * UNPERSISTED_BYTES_HARD_MAX as u64)
     }
 
     /// Measures the state's exact sizes on disk, which reads the whole state.
     pub(crate) async fn measure(&self) -> io::Result<StateSize> {
         let shared = Arc::clone(&self.shared);
-        disk::work(&*self.shared.disk, move || shared.measure()).await?
+        disk::run_blocking(&*self.shared.disk, move || shared.measure()).await?
     }
 
     /// Shrinks the database file by rewriting it without its free pages, and returns its new size.
     /// Returns `None`, and does nothing, if a long scan still reads the file.
     pub(crate) async fn rewrite(&self) -> io::Result<Option<u64>> {
         let shared = Arc::clone(&self.shared);
-        disk::work(&*self.shared.disk, move || shared.rewrite()).await?
+        disk::run_blocking(&*self.shared.disk, move || shared.rewrite()).await?
     }
 
     /// Returns the notification that is signalled after Raft entries were applied.
-    pub fn applied(&self) -> &Notify {
-        &self.shared.applied
+    pub fn applied_notifier(&self) -> &Notify {
+        &self.shared.entries_applied
     }
 
     /// Waits until the store has failed and can't apply or read any more, and returns the reason.
     /// Only one task may wait here.
     pub(crate) async fn failed(&self) -> String {
-        self.shared.failed.notified().await;
-        self.shared.read().broken.clone().unwrap_or_default()
+        self.shared.store_failed.notified().await;
+        self.shared.read().fatal_error.clone().unwrap_or_default()
     }
 
     /// Makes all applied changes durable. Blocks on disk.
@@ -414,7 +420,7 @@ impl StateReader {
         // The layers are dropped, too, because their open redb table would keep the file open.
         self.shared.write().layers = Layers::default();
         drop(database.take());
-        self.shared.applied.notify_waiters();
+        self.shared.entries_applied.notify_waiters();
         persisted
     }
 
@@ -429,50 +435,54 @@ impl StateStore {
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, cache_bytes: usize) -> io::Result<Self> {
         let snapshots = dir.join("snapshots");
         disk.create_dirs(&snapshots)?;
-        let path = dir.join(FILE);
-        disk::discard(&**disk, &dir.join(TEMPORARY))?;
-        if disk.open(&path, Open::Read).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
+        let path = dir.join(STATE_FILE_NAME);
+        disk::remove_if_exists(&**disk, &dir.join(STATE_TEMP_FILE_NAME))?;
+        if disk.open(&path, OpenMode::Read).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             create_database(&**disk, dir, &path)?;
         }
-        let database = disk.database(&path, cache_bytes).map_err(failed)?;
+        let database = disk.open_database(&path, cache_bytes).map_err(store_error)?;
         // Deleting incomplete snapshots is safe now: redb has locked the database, so no other
         // process is writing snapshots in this directory.
         snapshot::discard_incomplete(&**disk, &snapshots)?;
-        let txn = begin(&database)?;
+        let txn = begin_durable_write(&database)?;
         let position = {
-            txn.open_table(PAIRS).map_err(failed)?;
-            let mut raft = txn.open_table(RAFT).map_err(failed)?;
-            let known = raft.get(APPLIED).map_err(failed)?.map(|json| json.value().to_vec());
-            let format = raft.get(FORMAT).map_err(failed)?.map(|f| f.value().to_vec());
+            txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
+            let mut raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
+            let known = raft
+                .get(APPLIED_POSITION_KEY)
+                .map_err(store_error)?
+                .map(|json| json.value().to_vec());
+            let format =
+                raft.get(FORMAT_VERSION_KEY).map_err(store_error)?.map(|f| f.value().to_vec());
             let current = FORMAT_VERSION.to_le_bytes();
             if format.as_deref().is_some_and(|f| f != current)
                 || known.is_some() && format.is_none()
             {
-                return Err(another_format(dir));
+                return Err(wrong_format_error(dir));
             }
-            raft.insert(FORMAT, current.as_slice()).map_err(failed)?;
+            raft.insert(FORMAT_VERSION_KEY, current.as_slice()).map_err(store_error)?;
             match known {
                 Some(json) => serde_json::from_slice(&json).map_err(io::Error::other)?,
-                None => Position::default(),
+                None => AppliedPosition::default(),
             }
         };
-        txn.commit().map_err(failed)?;
-        let layers = Layers::new(base(&database)?);
-        let state = AppliedState { layers, position, entries: 0, broken: None };
-        let snapshot = snapshot::current(disk, &snapshots)?.map_or(0, |file| file.bytes());
-        let shared = Shared {
+        txn.commit().map_err(store_error)?;
+        let layers = Layers::new(open_disk_table(&database)?);
+        let state = AppliedState { layers, position, unpersisted_entries: 0, fatal_error: None };
+        let snapshot = snapshot::open_newest(disk, &snapshots)?.map_or(0, |file| file.bytes());
+        let shared = SharedStore {
             disk: Arc::clone(disk),
             state: RwLock::new(state),
             database: Mutex::new(Some(database)),
-            readers: Arc::default(),
+            long_read_guard: Arc::default(),
             dir: dir.to_owned(),
             cache_bytes,
             is_persist_scheduled: AtomicBool::new(false),
-            snapshots,
+            snapshot_dir: snapshots,
             snapshot_bytes: AtomicU64::new(snapshot),
-            building: AtomicBool::new(false),
-            applied: Notify::new(),
-            failed: Notify::new(),
+            is_building_snapshot: AtomicBool::new(false),
+            entries_applied: Notify::new(),
+            store_failed: Notify::new(),
             leases: SharedLeases::new(),
         };
         Ok(Self { shared: Arc::new(shared) })
@@ -493,7 +503,7 @@ impl StateStore {
         if log >= applied {
             return Ok(());
         }
-        let current = snapshot::current(&self.shared.disk, &self.shared.snapshots)?;
+        let current = snapshot::open_newest(&self.shared.disk, &self.shared.snapshot_dir)?;
         let covered = current.map(|file| file.meta()).transpose()?.and_then(|m| m.last_log_id);
         if covered < applied {
             SnapshotBuilder { shared: Arc::clone(&self.shared) }.build()?;
@@ -503,7 +513,7 @@ impl StateStore {
 
     /// The directory of the snapshots, including arriving ones.
     pub fn snapshot_dir(&self) -> PathBuf {
-        self.shared.snapshots.clone()
+        self.shared.snapshot_dir.clone()
     }
 
     /// Applies a batch, then sends the replies.
@@ -512,47 +522,48 @@ impl StateStore {
         let ((bytes, replay), entries) = {
             let mut guard = self.shared.write();
             let state = &mut *guard;
-            state.usable()?;
+            state.check_usable()?;
             let mut writer = Writer::new(&mut state.layers, &self.shared.leases);
             for (entry, responder) in batch {
                 let Entry { log_id, payload } = entry;
                 let applied = match payload {
-                    EntryPayload::Blank => Applied::default(),
+                    EntryPayload::Blank => AppliedEntry::default(),
                     EntryPayload::Membership(m) => {
                         state.position.membership = StoredMembership::new(Some(log_id), m);
-                        Applied::default()
+                        AppliedEntry::default()
                     }
                     EntryPayload::Normal(p) => {
                         let (replies, waits) = writer.apply(p.entry());
-                        Applied { replies, waits }
+                        AppliedEntry { replies, recall_waits: waits }
                     }
                 };
                 state.position.last = Some(log_id);
-                state.entries += 1;
+                state.unpersisted_entries += 1;
                 answers.push((responder, applied));
             }
             if let Err(e) = writer.finish() {
-                state.broken = Some(e.to_string());
+                state.fatal_error = Some(e.to_string());
                 return Err(e);
             }
-            (state.layers.recent_bytes(), state.entries)
+            (state.layers.recent_bytes(), state.unpersisted_entries)
         };
         for (responder, applied) in answers {
             if let Some(responder) = responder {
                 responder.send(applied);
             }
         }
-        self.shared.applied.notify_waiters();
+        self.shared.entries_applied.notify_waiters();
         self.persist_when_due(bytes, replay, entries).await
     }
 
     async fn persist_when_due(&self, bytes: usize, replay: usize, entries: u64) -> io::Result<()> {
-        if bytes >= CHANGES_HARD_BYTES {
+        if bytes >= UNPERSISTED_BYTES_HARD_MAX {
             let shared = Arc::clone(&self.shared);
-            return disk::work(&*self.shared.disk, move || shared.persist()).await?;
+            return disk::run_blocking(&*self.shared.disk, move || shared.persist()).await?;
         }
-        let due =
-            bytes >= CHANGES_SOFT_BYTES || replay >= REPLAY_SOFT_BYTES || entries >= ENTRIES_SOFT;
+        let due = bytes >= UNPERSISTED_BYTES_SOFT_MAX
+            || replay >= REPLAY_BYTES_SOFT_MAX
+            || entries >= UNPERSISTED_ENTRIES_SOFT_MAX;
         if due && !self.shared.is_persist_scheduled.swap(true, Ordering::AcqRel) {
             let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.shared.disk));
             let persist = move || {
@@ -563,36 +574,37 @@ impl StateStore {
                 }
                 shared.is_persist_scheduled.store(false, Ordering::Release);
             };
-            tokio::spawn(async move { disk::work(&*disk, persist).await });
+            tokio::spawn(async move { disk::run_blocking(&*disk, persist).await });
         }
         Ok(())
     }
 
     fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<()> {
         let position =
-            Position { last: meta.last_log_id, membership: meta.last_membership.clone() };
+            AppliedPosition { last: meta.last_log_id, membership: meta.last_membership.clone() };
         let guard = self.shared.database();
-        let database = guard.as_ref().ok_or_else(closed)?;
-        let txn = begin(database)?;
-        txn.delete_table(PAIRS).map_err(failed)?;
+        let database = guard.as_ref().ok_or_else(store_closed_error)?;
+        let txn = begin_durable_write(database)?;
+        txn.delete_table(NAMESPACE_TABLE).map_err(store_error)?;
         {
-            let mut pairs = txn.open_table(PAIRS).map_err(failed)?;
-            file.read_pairs(|key, value| pairs.insert(key, value).map(drop).map_err(failed))?;
+            let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
+            file.read_pairs(|key, value| pairs.insert(key, value).map(drop).map_err(store_error))?;
         }
         set_position(&txn, &position)?;
-        txn.commit().map_err(failed)?;
-        let layers = Layers::new(base(database)?);
-        *self.shared.write() = AppliedState { layers, position, entries: 0, broken: None };
-        snapshot::adopt(&self.shared.snapshots, file, meta)?;
+        txn.commit().map_err(store_error)?;
+        let layers = Layers::new(open_disk_table(database)?);
+        *self.shared.write() =
+            AppliedState { layers, position, unpersisted_entries: 0, fatal_error: None };
+        snapshot::adopt_received_file(&self.shared.snapshot_dir, file, meta)?;
         self.shared.snapshot_bytes.store(file.bytes(), Ordering::Relaxed);
-        self.shared.applied.notify_waiters();
+        self.shared.entries_applied.notify_waiters();
         Ok(())
     }
 }
 
 /// Builds a snapshot from a read transaction, outside of the task that applies entries.
 pub struct SnapshotBuilder {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
 }
 
 impl SnapshotBuilder {
@@ -600,20 +612,20 @@ impl SnapshotBuilder {
         // `begin_read` first makes the state durable. That is needed, because the Raft log up to
         // this point may be deleted as soon as the snapshot is reported.
         let (txn, _reader) = self.shared.begin_read()?;
-        let position: Position = {
-            let raft = txn.open_table(RAFT).map_err(failed)?;
-            match raft.get(APPLIED).map_err(failed)? {
+        let position: AppliedPosition = {
+            let raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
+            match raft.get(APPLIED_POSITION_KEY).map_err(store_error)? {
                 Some(json) => serde_json::from_slice(json.value()).map_err(io::Error::other)?,
-                None => Position::default(),
+                None => AppliedPosition::default(),
             }
         };
         let meta =
             SnapshotMeta { last_log_id: position.last, last_membership: position.membership };
-        let mut out = SnapshotWriter::create(&self.shared.disk, &self.shared.snapshots, &meta)?;
-        let pairs = txn.open_table(PAIRS).map_err(failed)?;
-        for pair in pairs.iter().map_err(failed)? {
-            let (key, value) = pair.map_err(failed)?;
-            out.pair(key.value(), value.value())?;
+        let mut out = SnapshotWriter::create(&self.shared.disk, &self.shared.snapshot_dir, &meta)?;
+        let pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
+        for pair in pairs.iter().map_err(store_error)? {
+            let (key, value) = pair.map_err(store_error)?;
+            out.write_pair(key.value(), value.value())?;
         }
         let file = out.finish()?;
         self.shared.snapshot_bytes.store(file.bytes(), Ordering::Relaxed);
@@ -628,9 +640,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         &mut self,
     ) -> Result<Snapshot<super::LeaderId, u64, super::VoterNode, SnapshotFile>, io::Error> {
         let builder = Self { shared: Arc::clone(&self.shared) };
-        self.shared.building.store(true, Ordering::Release);
-        let built = disk::work(&*self.shared.disk, move || builder.build()).await;
-        self.shared.building.store(false, Ordering::Release);
+        self.shared.is_building_snapshot.store(true, Ordering::Release);
+        let built = disk::run_blocking(&*self.shared.disk, move || builder.build()).await;
+        self.shared.is_building_snapshot.store(false, Ordering::Release);
         built?
     }
 }
@@ -653,7 +665,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
             let entry = entry?;
             bytes += entry_bytes(&entry.0);
             batch.push(entry);
-            if batch.len() >= BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES {
+            if batch.len() >= APPLY_BATCH_ENTRIES_MAX || bytes >= APPLY_BATCH_BYTES_SOFT_MAX {
                 self.apply_batch(std::mem::take(&mut batch)).await?;
                 bytes = 0;
                 // Yields, because heartbeats may be waiting for this thread.
@@ -675,14 +687,15 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         // The installation runs on a blocking thread, because it takes long for a large state, and
         // heartbeats need replies meanwhile.
         let (store, meta) = (Self { shared: Arc::clone(&self.shared) }, meta.clone());
-        disk::work(&*self.shared.disk, move || store.install(&meta, &snapshot)).await?
+        disk::run_blocking(&*self.shared.disk, move || store.install(&meta, &snapshot)).await?
     }
 
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<Snapshot<super::LeaderId, u64, super::VoterNode, SnapshotFile>>, io::Error>
     {
-        let Some(file) = snapshot::current(&self.shared.disk, &self.shared.snapshots)? else {
+        let Some(file) = snapshot::open_newest(&self.shared.disk, &self.shared.snapshot_dir)?
+        else {
             return Ok(None);
         };
         Ok(Some(Snapshot { meta: file.meta()?, snapshot: file }))
@@ -696,15 +709,16 @@ mod tests {
     #[test]
     fn a_directory_of_another_format_is_refused_with_the_reason() {
         let dir = tempfile::tempdir().expect("directory");
-        let disk: Arc<dyn Disk> = Arc::new(disk::Machine);
+        let disk: Arc<dyn Disk> = Arc::new(disk::HostDisk);
         let cache = 4 << 20;
         drop(StateStore::open(&disk, dir.path(), cache).expect("new"));
         drop(StateStore::open(&disk, dir.path(), cache).expect("its own"));
         let database = Database::create(dir.path().join("state.redb")).expect("opens");
         let txn = database.begin_write().expect("writes");
         {
-            let mut raft = txn.open_table(RAFT).expect("table");
-            raft.insert(FORMAT, (FORMAT_VERSION - 1).to_le_bytes().as_slice()).expect("sets");
+            let mut raft = txn.open_table(RAFT_TABLE).expect("table");
+            raft.insert(FORMAT_VERSION_KEY, (FORMAT_VERSION - 1).to_le_bytes().as_slice())
+                .expect("sets");
         }
         txn.commit().expect("commits");
         drop(database);

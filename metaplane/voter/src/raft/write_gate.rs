@@ -11,20 +11,20 @@ use tokio::sync::Notify;
 
 /// The Raft log counts as slow if a write takes at least this long, which is longer than the pause
 /// between two writes.
-const SLOW: Duration = Duration::from_micros(500);
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// A gate that each log entry passes before it is sent to Raft. While the disk is slow, it lets one
 /// entry through at a time. Clones share the same gate.
 #[derive(Clone, Debug, Default)]
-pub struct WriteGate(Arc<Inner>);
+pub struct WriteGate(Arc<GateState>);
 
 #[derive(Debug, Default)]
-struct Inner {
-    slow: AtomicBool,
+struct GateState {
+    is_disk_slow: AtomicBool,
     /// The number of the permit whose log entry is being written, or 0 if there is none.
-    current: AtomicU64,
-    last: AtomicU64,
-    free: Notify,
+    writing_permit_number: AtomicU64,
+    last_permit_number: AtomicU64,
+    gate_opened: Notify,
 }
 
 /// The permission for one log entry to be sent to Raft. It ends when the log has written the entry,
@@ -40,7 +40,7 @@ pub struct GatePermit {
 impl WriteGate {
     /// Whether the last write was slow.
     pub fn is_slow(&self) -> bool {
-        self.0.slow.load(Ordering::Relaxed)
+        self.0.is_disk_slow.load(Ordering::Relaxed)
     }
 
     /// Takes a permit, unless the log is slow and another entry has one.
@@ -49,15 +49,20 @@ impl WriteGate {
         if !self.is_slow() {
             return Some(GatePermit { gate: self.clone(), number: 0 });
         }
-        let number = inner.last.fetch_add(1, Ordering::Relaxed) + 1;
-        let free = inner.current.compare_exchange(0, number, Ordering::AcqRel, Ordering::Relaxed);
+        let number = inner.last_permit_number.fetch_add(1, Ordering::Relaxed) + 1;
+        let free = inner.writing_permit_number.compare_exchange(
+            0,
+            number,
+            Ordering::AcqRel,
+            Ordering::Relaxed,
+        );
         free.is_ok().then(|| GatePermit { gate: self.clone(), number })
     }
 
     /// Waits for a permit, and takes it.
     pub async fn take(&self) -> GatePermit {
         loop {
-            let freed = self.0.free.notified();
+            let freed = self.0.gate_opened.notified();
             if let Some(taken) = self.try_take() {
                 return taken;
             }
@@ -67,10 +72,10 @@ impl WriteGate {
 
     /// Tells the gate that the log has finished a write that took `took`, and lets the next entry
     /// through.
-    pub fn written(&self, took: Duration) {
-        self.0.slow.store(took >= SLOW, Ordering::Relaxed);
-        if self.0.current.swap(0, Ordering::AcqRel) != 0 {
-            self.0.free.notify_one();
+    pub fn record_write_done(&self, took: Duration) {
+        self.0.is_disk_slow.store(took >= SLOW_WRITE_THRESHOLD, Ordering::Relaxed);
+        if self.0.writing_permit_number.swap(0, Ordering::AcqRel) != 0 {
+            self.0.gate_opened.notify_one();
         }
     }
 }
@@ -78,9 +83,11 @@ impl WriteGate {
 impl Drop for GatePermit {
     fn drop(&mut self) {
         let Self { gate: WriteGate(inner), number } = self;
-        let ended = |n| inner.current.compare_exchange(n, 0, Ordering::AcqRel, Ordering::Relaxed);
+        let ended = |n| {
+            inner.writing_permit_number.compare_exchange(n, 0, Ordering::AcqRel, Ordering::Relaxed)
+        };
         if *number != 0 && ended(*number).is_ok() {
-            inner.free.notify_one();
+            inner.gate_opened.notify_one();
         }
     }
 }
@@ -94,7 +101,7 @@ mod tests {
         let gate = WriteGate::default();
         let (a, b) = (gate.try_take(), gate.try_take());
         assert!(a.is_some() && b.is_some(), "a log counts as fast until a slow write");
-        gate.written(SLOW);
+        gate.record_write_done(SLOW_WRITE_THRESHOLD);
         let first = gate.try_take().expect("free");
         drop((a, b));
         assert!(gate.try_take().is_none(), "dropping those doesn't end this permit");
@@ -103,14 +110,14 @@ mod tests {
             async move { gate.take().await }
         });
         tokio::task::yield_now().await;
-        gate.written(SLOW);
+        gate.record_write_done(SLOW_WRITE_THRESHOLD);
         let second = waiting.await.expect("no panic");
         drop(first);
         assert!(gate.try_take().is_none(), "the first had ended already");
         // Raft refused or dropped this entry, so it was never written.
         drop(second);
         let third = gate.take().await;
-        gate.written(Duration::ZERO);
+        gate.record_write_done(Duration::ZERO);
         assert!(gate.try_take().is_some() && gate.try_take().is_some(), "fast again");
         drop(third);
     }

@@ -6,7 +6,7 @@
 //! A [`DiskDefect`] breaks one of the disk's promises, to test whether the simulation detects that.
 
 use super::rng::SimRng;
-use crate::raft::disk::{Disk, DiskFile, Open};
+use crate::raft::disk::{Disk, DiskFile, OpenMode};
 use redb::{Database, DatabaseError, StorageBackend};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -368,20 +368,20 @@ fn dir_of(path: &Path) -> PathBuf {
 }
 
 impl SimDisk {
-    fn file(&self, path: &Path, how: Open) -> io::Result<SimFile> {
-        let stable = how == Open::Stable;
+    fn file(&self, path: &Path, how: OpenMode) -> io::Result<SimFile> {
+        let stable = how == OpenMode::Stable;
         if stable && !self.direct {
             return Err(io::Error::from_raw_os_error(nix::errno::Errno::EINVAL as i32));
         }
         let found = self.device.lock().names.get(path).copied();
         let file = match (how, found) {
-            (Open::Create, Some(file)) => self.operation(|p| {
+            (OpenMode::Create, Some(file)) => self.operation(|p| {
                 let content = p.files.entry(file).or_default();
                 content.now.clear();
                 content.since.push((0, Change::Length));
                 Ok(file)
             })?,
-            (Open::Create, None) => self.operation(|p| {
+            (OpenMode::Create, None) => self.operation(|p| {
                 p.next += 1;
                 let file = p.next;
                 p.files.insert(file, Content::default());
@@ -396,7 +396,7 @@ impl SimDisk {
 }
 
 impl Disk for SimDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         self.power.is_on().then_some(()).ok_or_else(gone)?;
         Ok(Arc::new(self.file(path, how)?))
     }
@@ -449,12 +449,12 @@ impl Disk for SimDisk {
             p.since = left;
         })
     }
-    fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
-        let file = self.file(path, Open::Write);
-        let file = SimFile { paged: true, ..file.or_else(|_| self.file(path, Open::Create))? };
+    fn open_database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
+        let file = self.file(path, OpenMode::Write);
+        let file = SimFile { paged: true, ..file.or_else(|_| self.file(path, OpenMode::Create))? };
         Database::builder().set_cache_size(cache_bytes).create_with_backend(file)
     }
-    fn space(&self, _dir: &Path) -> io::Result<(u64, u64)> {
+    fn free_and_total_bytes(&self, _dir: &Path) -> io::Result<(u64, u64)> {
         Ok((if self.is_short { 200 << 20 } else { 100 << 30 }, 100 << 30))
     }
     fn simulated_latency(&self) -> Option<Duration> {

@@ -4,7 +4,7 @@
 
 use super::rng::SimRng;
 use super::world::{Process, World};
-use crate::raft::dial::{Dial, VoterLink};
+use crate::raft::dial::{Dialer, VoterLink};
 use crate::raft::wire::{self, Message};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Header, Status};
@@ -199,7 +199,7 @@ fn no_way(address: &str) -> RpcError {
     RpcError::Connect { address: address.to_owned(), source }
 }
 
-impl Dial for SimDial {
+impl Dialer for SimDial {
     fn connect<'a>(
         &'a self,
         address: &'a str,
@@ -265,7 +265,7 @@ impl VoterLink for SimLine {
             }
             let answer = || {
                 let (process, frame) = (Arc::clone(&self.there), Arc::clone(&frame));
-                async move { process.voter.answer(&frame).await }
+                async move { process.voter.answer_raft_message(&frame).await }
             };
             let (from, to) = (self.from, self.there.id);
             let exchange = async {

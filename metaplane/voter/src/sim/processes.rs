@@ -49,7 +49,7 @@ impl World {
                 disk: Arc::new(disk),
                 dial: Arc::new(dial),
                 clock: Arc::new(clock),
-                pace: node.pace.clone(),
+                tuning: node.pace.clone(),
             };
             (node.config.clone(), env, power, slow_ms)
         };
@@ -98,7 +98,7 @@ impl World {
         self.trace(|| format!("voter {id} runs"));
         let world = Arc::clone(self);
         self.rng.spawn(async move {
-            if let Err(e) = process.voter.found(&config).await
+            if let Err(e) = process.voter.bootstrap_raft_group(&config).await
                 && world.process(id).is_some_and(|l| Arc::ptr_eq(&l, &process))
             {
                 world.trace(|| format!("voter {id} ends: {e}"));

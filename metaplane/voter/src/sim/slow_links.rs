@@ -4,7 +4,7 @@
 use super::net::Link;
 use super::runtime::Seeded;
 use super::world::{Process, World, address};
-use crate::raft::environment::Pace;
+use crate::raft::environment::RaftTuning;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
 use ebb_dataplane_protocol::{ClusterId, Incarnation, InlineData, InodeId, Sequence, SessionId};
@@ -55,7 +55,7 @@ async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
         world.net.faults().links.insert(id, link);
     }
     for node in world.nodes().values_mut() {
-        node.pace = Pace { segment_bytes: 1 << 20, ..Pace::default() };
+        node.pace = RaftTuning { segment_bytes: 1 << 20, ..RaftTuning::default() };
         (node.config.snapshot_log_bytes, node.is_short) = (INTERVAL, false);
     }
     (1..=3).for_each(|id| world.start(id));
@@ -154,7 +154,7 @@ fn a_leader_is_elected_over_slow_links_and_its_snapshot_arrives() {
         let away = follower_of(&first);
         world.crash(away);
         load(&first, 0..30, 5).await;
-        assert!(first.voter.log.kept_from() > 0, "the follower needs a snapshot");
+        assert!(first.voter.log.first_kept_index() > 0, "the follower needs a snapshot");
         world.net.faults().links.values_mut().for_each(|link| *link = SLOW);
         world.crash(first.id);
         world.start(away);
@@ -189,7 +189,7 @@ fn a_follower_that_is_slow_or_away_does_not_make_the_log_grow() {
                 false => drop(world.net.faults().narrow.insert(behind, SLOW.bytes_per_ms)),
             }
             let log_is_bounded = async || {
-                let bytes = leader.voter.log.between(0, u64::MAX).bytes;
+                let bytes = leader.voter.log.size_between(0, u64::MAX).bytes;
                 assert!(bytes < 4 * INTERVAL, "the log has {bytes} bytes");
             };
             beside(load(&leader, 0..4, 75), log_is_bounded).await;

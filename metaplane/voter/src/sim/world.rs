@@ -7,7 +7,7 @@ use super::rng::SimRng;
 use super::seen::Seen;
 use crate::VoterConfig;
 use crate::raft::Raft;
-use crate::raft::environment::Pace;
+use crate::raft::environment::RaftTuning;
 use crate::raft::kv::Reader as View;
 use crate::voter::Voter;
 use ebb_dataplane_protocol::ClusterId;
@@ -88,7 +88,7 @@ pub(super) struct Node {
     pub(super) direct: bool,
     /// Its disk is at its reserve.
     pub(super) is_short: bool,
-    pub(super) pace: Pace,
+    pub(super) pace: RaftTuning,
     /// Added to the time in its log entries.
     pub(super) skew_ns: i64,
     pub(super) process: Option<Arc<Process>>,
@@ -200,17 +200,17 @@ impl World {
     }
 
     /// The timing of a node whose clock takes `speed` ms to count 100 ms. A larger value is slower.
-    pub(super) fn pace(&self, speed: u64) -> Pace {
-        Pace {
-            heartbeat_ms: speed,
-            election_ms: (4 * speed, 8 * speed),
-            persist_ms: 2 * speed,
+    pub(super) fn pace(&self, speed: u64) -> RaftTuning {
+        RaftTuning {
+            heartbeat_interval_ms: speed,
+            election_timeout_range_ms: (4 * speed, 8 * speed),
+            persist_interval_ms: 2 * speed,
             // Makes many snapshots, for any size of the state.
-            log_growth: 0,
-            lag_intervals: self.lag_intervals,
+            log_growth_percent: 0,
+            follower_lag_snapshot_intervals: self.lag_intervals,
             // Messages are lost here, which TCP would send again. So the timeout is short.
-            reply_ms: 2 * speed,
-            piece_bytes: self.piece_bytes,
+            reply_timeout_ms: 2 * speed,
+            message_piece_bytes_min: self.piece_bytes,
             segment_bytes: self.segment_bytes,
         }
     }
@@ -281,7 +281,7 @@ impl World {
                 self.fail(format!("Raft of voter {} stopped: {e}", process.id));
             }
             if let Some(term) = process.leads() {
-                process.voter.serve_term(term);
+                process.voter.start_serving(term);
                 if self.seen().leads(term, process.id) {
                     self.count("leads");
                 }

@@ -79,7 +79,7 @@ fn log_id_fields(id: Option<&LogId>) -> [u64; 3] {
 pub(super) struct SegmentHeader {
     pub(super) number: u64,
     pub(super) first_sequence: u64,
-    pub(super) purged: Option<LogId>,
+    pub(super) last_purged: Option<LogId>,
 }
 
 impl SegmentHeader {
@@ -88,7 +88,7 @@ impl SegmentHeader {
         b[0..8].copy_from_slice(SEGMENT_MAGIC);
         b[8..16].copy_from_slice(&self.number.to_le_bytes());
         b[16..24].copy_from_slice(&self.first_sequence.to_le_bytes());
-        for (i, v) in log_id_fields(self.purged.as_ref()).into_iter().enumerate() {
+        for (i, v) in log_id_fields(self.last_purged.as_ref()).into_iter().enumerate() {
             b[24 + i * 8..32 + i * 8].copy_from_slice(&v.to_le_bytes());
         }
         let crc = crc32c(&b[0..60]);
@@ -111,7 +111,7 @@ impl SegmentHeader {
         Ok(Self {
             number: u64_at(b, 8),
             first_sequence: u64_at(b, 16),
-            purged: log_id(u64_at(b, 24), u64_at(b, 32), u64_at(b, 40)),
+            last_purged: log_id(u64_at(b, 24), u64_at(b, 32), u64_at(b, 40)),
         })
     }
 }
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn segment_headers_round_trip() {
         for purged in [None, Some(LogId::new(LeaderId { term: 1, node_id: 2 }, 0))] {
-            let h = SegmentHeader { number: 4, first_sequence: 11, purged };
+            let h = SegmentHeader { number: 4, first_sequence: 11, last_purged: purged };
             assert_eq!(SegmentHeader::decode(&h.encode()), Ok(h));
         }
     }

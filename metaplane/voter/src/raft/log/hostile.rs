@@ -2,7 +2,7 @@
 //! (`ebb_dataplane_protocol::hostile`). Checksums are corrected after every change, so that the
 //! code behind them is tested. Servers don't use this module.
 
-use super::super::pieces::Assembly;
+use super::super::pieces::MessageReassembler;
 use super::super::{Entry, LeaderId, LogId, Membership, Proposal, wire};
 use super::frame::{
     OP_HEADER_BYTES, Op, SEGMENT_HEADER_BYTES, SegmentHeader, decode_frame, decode_op,
@@ -69,7 +69,7 @@ pub fn message(bytes: &[u8]) {
             assert!(entries.len() * OP_HEADER_BYTES <= bytes.len(), "each took its bytes");
         }
         Ok((wire::Message::Piece(piece), rest)) => {
-            let whole = Assembly::default().add(piece, rest).ok().flatten();
+            let whole = MessageReassembler::default().add(piece, rest).ok().flatten();
             assert!(whole.is_none_or(|whole| whole == rest), "a message has only its own bytes");
         }
         _ => {}
@@ -104,7 +104,9 @@ fn operations_of() -> Vec<u8> {
 
 fn segments() -> Vec<Vec<u8>> {
     [None, Some(id(0))]
-        .map(|purged| SegmentHeader { number: 4, first_sequence: 11, purged }.encode().to_vec())
+        .map(|purged| {
+            SegmentHeader { number: 4, first_sequence: 11, last_purged: purged }.encode().to_vec()
+        })
         .into()
 }
 fn frames() -> Vec<Vec<u8>> {

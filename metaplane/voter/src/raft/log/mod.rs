@@ -29,7 +29,7 @@ use super::write_gate::WriteGate;
 use super::{Entry, LogId, TypeConfig, Vote};
 use futures::{Stream, TryStreamExt, stream};
 pub(super) use index::entry_bytes;
-use index::{Found, Index};
+use index::{FoundEntry, Index};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use std::fmt::Debug;
@@ -41,7 +41,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
-use writer::{Job, Syncs, Writer};
+use writer::{Job, SyncStats, Writer};
 
 /// Encodes an entry as in the log, and appends its bytes.
 pub(super) fn encode_entry(entry: &Entry, into: &mut Vec<u8>) {
@@ -68,22 +68,22 @@ pub struct LogOptions {
     /// The number of client requests in progress in this process. While there is only one, the
     /// appending task writes to disk itself, because handing over to the writer thread takes as
     /// long as a write to a fast device. With `None`, the writer thread always writes.
-    pub load: Option<Arc<AtomicUsize>>,
+    pub requests_in_progress: Option<Arc<AtomicUsize>>,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, cache_bytes_max: 32 << 20, load: None }
+        Self { segment_bytes: 16 << 20, cache_bytes_max: 32 << 20, requests_in_progress: None }
     }
 }
 
-fn ended() -> io::Error {
+fn writer_ended_error() -> io::Error {
     io::Error::other("the Raft log's thread has ended")
 }
 
 /// The size in bytes at which one read of log entries, for a follower or for the state machine,
 /// stops. The entry that reaches this size is included.
-const READ_BYTES: u64 = 1 << 20;
+const LOG_READ_BYTES_SOFT_MAX: u64 = 1 << 20;
 
 /// Converts a range of log indexes to its inclusive start and exclusive end.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
@@ -103,12 +103,12 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 /// The sending end of the log writer's job queue. The writer is a thread, or an async task in
 /// simulations.
 #[derive(Clone)]
-enum Jobs {
+enum JobSender {
     Thread(Sender<Job>),
     Task(UnboundedSender<Job>),
 }
 
-impl Jobs {
+impl JobSender {
     /// Queues a job for the log writer. Returns `false` if the writer has ended.
     fn send(&self, job: Job) -> bool {
         match self {
@@ -120,7 +120,7 @@ impl Jobs {
 
 /// The size of a part of the Raft log, in bytes and in entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Amount {
+pub(crate) struct LogSize {
     /// Bytes on disk, without frame headers.
     pub(crate) bytes: u64,
     pub(crate) entries: u64,
@@ -133,16 +133,16 @@ pub struct LogStore {
     dir: PathBuf,
     index: Arc<Mutex<Index>>,
     vote: Arc<Mutex<Option<Vote>>>,
-    jobs: Jobs,
+    jobs: JobSender,
     writer: Arc<Mutex<Writer>>,
     /// The number of jobs that were sent to the log's writer thread and aren't finished.
-    outstanding: Arc<AtomicUsize>,
-    load: Option<Arc<AtomicUsize>>,
+    unfinished_jobs: Arc<AtomicUsize>,
+    requests_in_progress: Option<Arc<AtomicUsize>>,
     gate: WriteGate,
-    syncs: Arc<Syncs>,
+    syncs: Arc<SyncStats>,
     /// The first log index that is kept. Earlier entries are purged, or will be as soon as Raft no
     /// longer uses them.
-    kept_from: watch::Sender<u64>,
+    first_kept_index: watch::Sender<u64>,
 }
 
 impl LogStore {
@@ -153,12 +153,13 @@ impl LogStore {
         let tail = match recovery::recover(&**disk, dir, &mut index)? {
             Some(tail) => tail,
             None => {
-                let header = frame::SegmentHeader { number: 1, first_sequence: 1, purged: None };
-                recovery::Tail {
+                let header =
+                    frame::SegmentHeader { number: 1, first_sequence: 1, last_purged: None };
+                recovery::LogTail {
                     file: segment::create(&**disk, dir, &header, options.segment_bytes)?,
-                    number: header.number,
-                    sequence: header.first_sequence,
-                    older: Vec::new(),
+                    segment_number: header.number,
+                    next_frame_sequence: header.first_sequence,
+                    older_segments: Vec::new(),
                     last_index: 0,
                 }
             }
@@ -166,7 +167,7 @@ impl LogStore {
         let vote = vote::load(&**disk, dir)?;
         let index = Arc::new(Mutex::new(index));
         let gate = WriteGate::default();
-        let syncs = Arc::new(Syncs::new());
+        let syncs = Arc::new(SyncStats::new());
         let writer = Writer {
             syncs: Arc::clone(&syncs),
             disk: Arc::clone(disk),
@@ -175,8 +176,8 @@ impl LogStore {
             segment_bytes: options.segment_bytes,
             tail,
             index: Arc::clone(&index),
-            spare: None,
-            broken: None,
+            spare_segment_thread: None,
+            fatal_error: None,
         };
         let writer = Arc::new(Mutex::new(writer));
         let outstanding = Arc::new(AtomicUsize::new(0));
@@ -184,23 +185,35 @@ impl LogStore {
         let jobs = if disk.simulated_latency().is_some() {
             let (jobs, queue) = unbounded_channel();
             tokio::spawn(writer::run_simulated(own, count, queue));
-            Jobs::Task(jobs)
+            JobSender::Task(jobs)
         } else {
             let (jobs, queue) = channel();
             std::thread::Builder::new()
                 .name("raft-log".into())
                 .spawn(move || writer::run(&own, &count, &queue))?;
-            Jobs::Thread(jobs)
+            JobSender::Thread(jobs)
         };
         let vote = Arc::new(Mutex::new(vote));
         let dir = dir.to_owned();
-        let (disk, load) = (Arc::clone(disk), options.load);
+        let (disk, load) = (Arc::clone(disk), options.requests_in_progress);
         let kept_from = watch::Sender::new(0);
-        Ok(Self { disk, dir, index, vote, jobs, writer, outstanding, load, gate, syncs, kept_from })
+        Ok(Self {
+            disk,
+            dir,
+            index,
+            vote,
+            jobs,
+            writer,
+            unfinished_jobs: outstanding,
+            requests_in_progress: load,
+            gate,
+            syncs,
+            first_kept_index: kept_from,
+        })
     }
 
     /// The number of the log's syncs, and their summed time in ms.
-    pub fn syncs(&self) -> (u64, u64) {
+    pub fn sync_count_and_total_ms(&self) -> (u64, u64) {
         self.syncs.with(|times, _| (times.count, times.total_ms))
     }
 
@@ -214,17 +227,17 @@ impl LogStore {
     }
 
     fn send(&self, job: Job) -> io::Result<()> {
-        self.outstanding.fetch_add(1, Ordering::AcqRel);
-        if self.jobs.send(job) { Ok(()) } else { Err(ended()) }
+        self.unfinished_jobs.fetch_add(1, Ordering::AcqRel);
+        if self.jobs.send(job) { Ok(()) } else { Err(writer_ended_error()) }
     }
 
-    async fn wait(
+    async fn send_and_wait(
         &self,
         job: impl FnOnce(oneshot::Sender<io::Result<()>>) -> Job,
     ) -> io::Result<()> {
         let (done, stable) = oneshot::channel();
         self.send(job(done))?;
-        stable.await.map_err(|_| ended())?
+        stable.await.map_err(|_| writer_ended_error())?
     }
 
     /// Returns the gate that limits a slow disk to one log entry in flight. The log's writer opens
@@ -235,7 +248,7 @@ impl LogStore {
 
     /// Waits until everything appended before is stable.
     pub async fn flush(&self) -> io::Result<()> {
-        self.wait(|done| Job::Barrier { done }).await
+        self.send_and_wait(|done| Job::Barrier { done }).await
     }
 
     /// Returns the id of the last log entry, or of the last purged entry if the log is empty.
@@ -249,31 +262,31 @@ impl LogStore {
     }
 
     /// Returns the total bytes and the number of the log's entries with an index in `[start, end)`.
-    pub(crate) fn between(&self, start: u64, end: u64) -> Amount {
-        self.index().between(start, end)
+    pub(crate) fn size_between(&self, start: u64, end: u64) -> LogSize {
+        self.index().size_between(start, end)
     }
 
     /// Returns the first log index of the longest suffix of the log that has at most `most` bytes
     /// and entries.
-    pub(crate) fn newest(&self, most: Amount) -> u64 {
-        self.index().newest(most)
+    pub(crate) fn start_of_newest(&self, most: LogSize) -> u64 {
+        self.index().start_of_newest(most)
     }
 
     /// Records that Raft was told to purge the entries before an index.
-    pub(crate) fn keep_from(&self, index: u64) {
-        self.kept_from.send_replace(index);
+    pub(crate) fn set_first_kept_index(&self, index: u64) {
+        self.first_kept_index.send_replace(index);
     }
 
     /// The first index that is still sent to followers. Earlier entries are about to be purged.
-    pub(crate) fn kept_from(&self) -> u64 {
-        *self.kept_from.borrow()
+    pub(crate) fn first_kept_index(&self) -> u64 {
+        *self.first_kept_index.borrow()
     }
 
     /// Returns when the entry at `index` is about to be purged.
-    pub(crate) async fn until_dropped(&self, index: u64) {
+    pub(crate) async fn wait_until_purged(&self, index: u64) {
         // `wait_for` fails only if the channel's sender is dropped. That can't happen, because
         // `self` owns the sender.
-        let _ = self.kept_from.subscribe().wait_for(|from| index < *from).await;
+        let _ = self.first_kept_index.subscribe().wait_for(|from| index < *from).await;
     }
 
     /// Whether a Raft vote is saved on disk: this voter has voted, or has followed a leader.
@@ -283,36 +296,39 @@ impl LogStore {
 
     /// Ends the log's threads. No thread uses its files after this returns.
     pub async fn close(&self) -> io::Result<()> {
-        self.wait(|done| Job::Close { done }).await
+        self.send_and_wait(|done| Job::Close { done }).await
     }
 
     /// Returns the entries that `found` describes, and reads from disk those that aren't cached.
     /// That read blocks.
-    fn load(&self, found: Vec<Found>) -> io::Result<Vec<Entry>> {
+    fn load(&self, found: Vec<FoundEntry>) -> io::Result<Vec<Entry>> {
         found
             .into_iter()
             .map(|f| match f {
-                Found::Cached(entry) => Ok(entry),
-                Found::OnDisk(id, location) => {
+                FoundEntry::Cached(entry) => Ok(entry),
+                FoundEntry::OnDisk(id, location) => {
                     recovery::read_entry(&*self.disk, &self.dir, &location, &id)
                 }
             })
             .collect()
     }
 
-    /// Reads the first entries of `[start, end)`, up to [`READ_BYTES`]. Returns none if the log
-    /// doesn't have `start`.
-    async fn read_some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let is_purged = |index: &Index| index.purged().is_some_and(|p| p.index >= start);
+    /// Reads the first entries of `[start, end)`, up to [`LOG_READ_BYTES_SOFT_MAX`]. Returns none
+    /// if the log doesn't have `start`.
+    async fn read_limited(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let is_purged = |index: &Index| index.last_purged().is_some_and(|p| p.index >= start);
         let found = match self.index() {
             index if is_purged(&index) => Vec::new(),
-            index => index.range(start, end.min(index.end_within(start, READ_BYTES))),
+            index => index.range(
+                start,
+                end.min(index.end_index_within_bytes(start, LOG_READ_BYTES_SOFT_MAX)),
+            ),
         };
-        if found.iter().all(|f| matches!(f, Found::Cached(_))) {
+        if found.iter().all(|f| matches!(f, FoundEntry::Cached(_))) {
             return self.load(found);
         }
         let log = self.clone();
-        match disk::work(&*self.disk, move || log.load(found)).await? {
+        match disk::run_blocking(&*self.disk, move || log.load(found)).await? {
             // The read failed because the entries were purged meanwhile, which is no error. That
             // can happen to a replication task of an ended leadership, for which no purge waits.
             Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
@@ -339,9 +355,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
         let (log, (start, end)) = (&*self, bounds(&range));
-        let start = start.max(log.index().purged().map_or(0, |p| p.index + 1));
+        let start = start.max(log.index().last_purged().map_or(0, |p| p.index + 1));
         let parts = stream::try_unfold(start, move |next| async move {
-            let entries = if next < end { log.read_some(next, end).await? } else { Vec::new() };
+            let entries = if next < end { log.read_limited(next, end).await? } else { Vec::new() };
             let next = entries.last().map(|last| last.log_id.index + 1);
             let part = stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
             Ok::<_, io::Error>(next.map(|next| (part, next)))
@@ -358,7 +374,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read_some(start, end).await
+        self.read_limited(start, end).await
     }
 }
 
@@ -367,7 +383,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let index = self.index();
-        Ok(LogState { last_purged_log_id: index.purged(), last_log_id: index.last() })
+        Ok(LogState { last_purged_log_id: index.last_purged(), last_log_id: index.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -376,7 +392,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.wait(|done| Job::Vote { vote, done }).await?;
+        self.send_and_wait(|done| Job::Vote { vote, done }).await?;
         *self.vote.lock().unwrap_or_else(PoisonError::into_inner) = Some(vote);
         Ok(())
     }
@@ -410,11 +426,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // request is in progress and the disk is fast. With more requests, the blocking write would
         // delay the others. With none, the append comes from the leader's own loops (a flush, a
         // delete), which no client waits for.
-        let alone = self.load.as_ref().is_some_and(|l| l.load(Ordering::Relaxed) == 1)
-            && !self.gate.is_slow();
+        let alone =
+            self.requests_in_progress.as_ref().is_some_and(|l| l.load(Ordering::Relaxed) == 1)
+                && !self.gate.is_slow();
         // A direct write must not overtake queued jobs. Only openraft's core task calls `append`,
         // so no job can be queued between this check and the write.
-        if alone && self.outstanding.load(Ordering::Acquire) == 0 {
+        if alone && self.unfinished_jobs.load(Ordering::Acquire) == 0 {
             self.writer.lock().unwrap_or_else(PoisonError::into_inner).write_now(job);
             return Ok(());
         }
@@ -423,7 +440,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         self.index().truncate_after(last_log_id);
-        self.wait(|done| Job::Truncate { after: last_log_id, done }).await
+        self.send_and_wait(|done| Job::Truncate { after: last_log_id, done }).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {

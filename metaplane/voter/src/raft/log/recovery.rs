@@ -4,10 +4,10 @@
 //! it is refused: those were acknowledged, and dropping them would break I1.
 
 use super::super::LogId;
-use super::super::disk::{self, Disk, DiskFile, Open};
+use super::super::disk::{self, Disk, DiskFile, OpenMode};
 use super::appender::Appender;
 use super::frame::{self, Op, SEGMENT_HEADER_BYTES, SegmentHeader};
-use super::index::{Index, Location};
+use super::index::{EntryLocation, Index};
 use super::segment;
 use std::io;
 use std::path::Path;
@@ -15,19 +15,19 @@ use std::path::Path;
 /// The end of the Raft log on disk, where appending continues, and the list of the older segment
 /// files.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct LogTail {
     pub(super) file: Appender,
-    pub(super) number: u64,
+    pub(super) segment_number: u64,
     /// The sequence number that the next log frame gets.
-    pub(super) sequence: u64,
+    pub(super) next_frame_sequence: u64,
     /// The number and the highest entry index of each older segment. When that entry is purged, the
     /// file is removed.
-    pub(super) older: Vec<(u64, u64)>,
+    pub(super) older_segments: Vec<(u64, u64)>,
     /// Highest entry index in the current segment.
     pub(super) last_index: u64,
 }
 
-fn damaged(dir: &Path, number: u64, what: impl std::fmt::Display) -> io::Error {
+fn damaged_log_error(dir: &Path, number: u64, what: impl std::fmt::Display) -> io::Error {
     let path = segment::path(dir, number);
     let text = format!(
         "the Raft log is damaged in {}: {what}; restore this node from another voter, or start it \
@@ -38,12 +38,16 @@ fn damaged(dir: &Path, number: u64, what: impl std::fmt::Display) -> io::Error {
 }
 
 /// Replays all segments. `None`: the directory has no log yet.
-pub(super) fn recover(disk: &dyn Disk, dir: &Path, index: &mut Index) -> io::Result<Option<Tail>> {
+pub(super) fn recover(
+    disk: &dyn Disk,
+    dir: &Path,
+    index: &mut Index,
+) -> io::Result<Option<LogTail>> {
     let mut numbers = segment::list(disk, dir)?;
     // Removes trailing segment files that are too short for a header. They never had entries,
     // because a segment gets its name only when it is complete.
     while let Some(&last) = numbers.last() {
-        let bytes = disk.open(&segment::path(dir, last), Open::Read)?.bytes()?;
+        let bytes = disk.open(&segment::path(dir, last), OpenMode::Read)?.bytes()?;
         if bytes >= SEGMENT_HEADER_BYTES as u64 {
             break;
         }
@@ -55,20 +59,25 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path, index: &mut Index) -> io::Res
     let mut previous: Option<u64> = None;
     for (i, &number) in numbers.iter().enumerate() {
         if previous.is_some_and(|p| p + 1 != number) {
-            return Err(damaged(dir, number, "the segment before it is missing"));
+            return Err(damaged_log_error(dir, number, "the segment before it is missing"));
         }
         previous = Some(number);
         let last = i + 1 == numbers.len();
         let bytes = disk::read(disk, &segment::path(dir, number))?;
-        let header = SegmentHeader::decode(&bytes).map_err(|e| damaged(dir, number, e))?;
+        let header =
+            SegmentHeader::decode(&bytes).map_err(|e| damaged_log_error(dir, number, e))?;
         if header.number != number {
-            return Err(damaged(dir, number, format!("its header has number {}", header.number)));
+            return Err(damaged_log_error(
+                dir,
+                number,
+                format!("its header has number {}", header.number),
+            ));
         }
         if expected.is_some_and(|e| e != header.first_sequence) {
-            return Err(damaged(dir, number, "frames before it are missing"));
+            return Err(damaged_log_error(dir, number, "frames before it are missing"));
         }
         if i == 0 {
-            index.set_purged(header.purged);
+            index.set_purged(header.last_purged);
         }
         let replayed = replay(dir, &header, &bytes, index)?;
         expected = Some(replayed.sequence);
@@ -78,20 +87,20 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path, index: &mut Index) -> io::Res
             older.push((number, replayed.last_index));
             continue;
         }
-        let file = disk.open(&segment::path(dir, number), Open::Write)?;
-        wipe(&*file, replayed.offset, &bytes)?;
-        return Ok(Some(Tail {
+        let file = disk.open(&segment::path(dir, number), OpenMode::Write)?;
+        zero_torn_tail(&*file, replayed.offset, &bytes)?;
+        return Ok(Some(LogTail {
             file: Appender::open(disk, &segment::path(dir, number), replayed.offset)?,
-            number,
-            sequence: replayed.sequence,
-            older,
+            segment_number: number,
+            next_frame_sequence: replayed.sequence,
+            older_segments: older,
             last_index: replayed.last_index,
         }));
     }
     Ok(None)
 }
 
-struct Replayed {
+struct ReplayedSegment {
     offset: u64,
     sequence: u64,
     last_index: u64,
@@ -102,7 +111,7 @@ fn replay(
     header: &SegmentHeader,
     bytes: &[u8],
     index: &mut Index,
-) -> io::Result<Replayed> {
+) -> io::Result<ReplayedSegment> {
     let number = header.number;
     let mut at = SEGMENT_HEADER_BYTES;
     let mut sequence = header.first_sequence;
@@ -110,33 +119,33 @@ fn replay(
     while let Some(found) = frame::decode_frame(number, &bytes[at..]) {
         if found.sequence != sequence {
             let text = format!("frame {} where {sequence} should be", found.sequence);
-            return Err(damaged(dir, number, text));
+            return Err(damaged_log_error(dir, number, text));
         }
         let mut offset = 0;
         for _ in 0..found.ops {
             let (op, taken) = frame::decode_op(&found.payload[offset..])
-                .map_err(|e| damaged(dir, number, format!("frame {sequence}: {e}")))?;
+                .map_err(|e| damaged_log_error(dir, number, format!("frame {sequence}: {e}")))?;
             let place = (at + frame::FRAME_HEADER_BYTES + offset) as u64;
             if let Op::Append(entry) = &op {
                 last_index = last_index.max(entry.log_id.index);
             }
-            let location = Location { segment: number, offset: place, bytes: taken as u32 };
-            index.replay(op, location).map_err(|e| damaged(dir, number, e))?;
+            let location = EntryLocation { segment: number, offset: place, bytes: taken as u32 };
+            index.replay(op, location).map_err(|e| damaged_log_error(dir, number, e))?;
             offset += taken;
         }
         at += found.bytes;
         sequence += 1;
     }
-    if let Some(later) = later_frame(number, &bytes[at..], sequence) {
+    if let Some(later) = find_valid_later_frame(number, &bytes[at..], sequence) {
         let text = format!("frame {sequence} is unreadable, but the later frame {later} is valid");
-        return Err(damaged(dir, number, text));
+        return Err(damaged_log_error(dir, number, text));
     }
-    Ok(Replayed { offset: at as u64, sequence, last_index })
+    Ok(ReplayedSegment { offset: at as u64, sequence, last_index })
 }
 
 /// Searches the bytes after an unreadable frame for a valid later frame, and returns that frame's
 /// sequence number. Frames start at multiples of 8 bytes.
-fn later_frame(number: u64, bytes: &[u8], sequence: u64) -> Option<u64> {
+fn find_valid_later_frame(number: u64, bytes: &[u8], sequence: u64) -> Option<u64> {
     (8..bytes.len())
         .step_by(8)
         .filter_map(|at| frame::decode_frame(number, &bytes[at..]))
@@ -145,7 +154,7 @@ fn later_frame(number: u64, bytes: &[u8], sequence: u64) -> Option<u64> {
 }
 
 /// Overwrites the rest of a torn write with zeros, so that it is never read as a later frame.
-fn wipe(file: &dyn DiskFile, from: u64, bytes: &[u8]) -> io::Result<()> {
+fn zero_torn_tail(file: &dyn DiskFile, from: u64, bytes: &[u8]) -> io::Result<()> {
     let tail = &bytes[(from as usize).min(bytes.len())..];
     let Some(end) = tail.iter().rposition(|&b| b != 0) else { return Ok(()) };
     file.write_at(&vec![0; end + 1], from)?;
@@ -156,17 +165,19 @@ fn wipe(file: &dyn DiskFile, from: u64, bytes: &[u8]) -> io::Result<()> {
 pub(super) fn read_entry(
     disk: &dyn Disk,
     dir: &Path,
-    location: &Location,
+    location: &EntryLocation,
     expected: &LogId,
 ) -> io::Result<super::super::Entry> {
     let mut bytes = vec![0u8; location.bytes as usize];
-    let file = disk.open(&segment::path(dir, location.segment), Open::Read)?;
+    let file = disk.open(&segment::path(dir, location.segment), OpenMode::Read)?;
     file.read_at(&mut bytes, location.offset)?;
     match frame::decode_op(&bytes) {
         Ok((Op::Append(entry), _)) if entry.log_id == *expected => Ok(entry),
-        Ok(_) => {
-            Err(damaged(dir, location.segment, format!("entry {expected} is not where it was")))
-        }
-        Err(e) => Err(damaged(dir, location.segment, e)),
+        Ok(_) => Err(damaged_log_error(
+            dir,
+            location.segment,
+            format!("entry {expected} is not where it was"),
+        )),
+        Err(e) => Err(damaged_log_error(dir, location.segment, e)),
     }
 }

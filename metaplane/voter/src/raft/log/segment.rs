@@ -4,7 +4,7 @@
 //! temporary name, is synced and renamed, and its directory is synced. Because it was filled
 //! before, the sync of an append has no file system metadata to write.
 
-use super::super::disk::{self, Disk, Open};
+use super::super::disk::{self, Disk, OpenMode};
 use super::appender::Appender;
 use super::frame::{SEGMENT_HEADER_BYTES, SegmentHeader};
 use std::io;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// The file name of the spare segment, which is filled with zeros in advance and renamed when the
 /// log needs a new segment.
-const SPARE: &str = "spare.tmp";
+const SPARE_SEGMENT_FILE_NAME: &str = "spare.tmp";
 
 /// The path of a segment.
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
@@ -38,7 +38,7 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u64>> {
 /// Creates the spare segment file and fills it with `bytes` zeros, so that [`create`] needn't do
 /// that later. Replaces an existing spare.
 pub(super) fn prepare_spare(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
-    let file = disk.open(&dir.join(SPARE), Open::Create)?;
+    let file = disk.open(&dir.join(SPARE_SEGMENT_FILE_NAME), OpenMode::Create)?;
     let zeros = vec![0u8; bytes.min(1 << 20) as usize];
     let mut at = 0;
     while at < bytes {
@@ -57,11 +57,11 @@ pub(super) fn create(
     header: &SegmentHeader,
     bytes: u64,
 ) -> io::Result<Appender> {
-    let spare = dir.join(SPARE);
-    if disk.open(&spare, Open::Read).and_then(|f| f.bytes()).map_or(true, |len| len < bytes) {
+    let spare = dir.join(SPARE_SEGMENT_FILE_NAME);
+    if disk.open(&spare, OpenMode::Read).and_then(|f| f.bytes()).map_or(true, |len| len < bytes) {
         prepare_spare(disk, dir, bytes)?;
     }
-    let file = disk.open(&spare, Open::Write)?;
+    let file = disk.open(&spare, OpenMode::Write)?;
     file.write_at(&header.encode(), 0)?;
     file.sync()?;
     disk.rename(&spare, &path(dir, header.number))?;
@@ -71,5 +71,5 @@ pub(super) fn create(
 
 /// Removes a segment. No error if it doesn't exist.
 pub(super) fn remove(disk: &dyn Disk, dir: &Path, number: u64) -> io::Result<()> {
-    disk::discard(disk, &path(dir, number))
+    disk::remove_if_exists(disk, &path(dir, number))
 }

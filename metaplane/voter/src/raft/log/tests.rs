@@ -1,9 +1,9 @@
 //! Tests the log with openraft's own suite, and with files as a crash leaves them.
 
-use super::super::disk::{Disk, Machine};
+use super::super::disk::{Disk, HostDisk};
 use super::super::state::StateStore;
 use super::super::{Entry, LeaderId, LogId, Proposal, TypeConfig, Vote};
-use super::{Amount, LogOptions, LogStore, frame, segment};
+use super::{LogOptions, LogSize, LogStore, frame, segment};
 use ebb_metaplane_protocol::{Command, LogEntry, Time};
 use futures::{StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -15,18 +15,22 @@ use std::sync::Arc;
 use tempfile::TempDir;
 
 fn disk() -> Arc<dyn Disk> {
-    Arc::new(Machine)
+    Arc::new(HostDisk)
 }
 
 /// One segment has room for a whole recorded log.
 fn medium() -> LogOptions {
     // The thread writes.
-    LogOptions { segment_bytes: 16 << 10, cache_bytes_max: 1 << 20, load: None }
+    LogOptions { segment_bytes: 16 << 10, cache_bytes_max: 1 << 20, requests_in_progress: None }
 }
 
 fn small() -> LogOptions {
     // The caller writes if no job is queued.
-    LogOptions { segment_bytes: 4096, cache_bytes_max: 2048, load: Some(Arc::default()) }
+    LogOptions {
+        segment_bytes: 4096,
+        cache_bytes_max: 2048,
+        requests_in_progress: Some(Arc::default()),
+    }
 }
 
 fn entry(term: u64, index: u64, bytes: usize) -> Entry {
@@ -83,7 +87,7 @@ async fn entries_survive_reopening_across_segments_and_beyond_the_cache() {
         log.close().await.expect("closed");
     }
     assert!(
-        segment::list(&Machine, dir.path()).expect("listed").len() > 2,
+        segment::list(&HostDisk, dir.path()).expect("listed").len() > 2,
         "the test needs several segments"
     );
 }
@@ -95,11 +99,11 @@ async fn purge_removes_segments_and_survives_reopening() {
     for i in 0..60 {
         append(&mut log, vec![entry(1, i, 300)]).await;
     }
-    let before = segment::list(&Machine, dir.path()).expect("listed");
+    let before = segment::list(&HostDisk, dir.path()).expect("listed");
     let purged = LogId::new(LeaderId { term: 1, node_id: 1 }, 40);
     log.purge(purged).await.expect("purged");
     log.flush().await.expect("stable");
-    let after = segment::list(&Machine, dir.path()).expect("listed");
+    let after = segment::list(&HostDisk, dir.path()).expect("listed");
     // The next segment may have been prepared meanwhile.
     assert!(after.len() < before.len() && after.last() >= before.last(), "{before:?} {after:?}");
     let mut log = LogStore::open(&disk(), dir.path(), small()).expect("reopened");
@@ -234,8 +238,8 @@ async fn a_missing_segment_is_refused() {
     for i in 0..60 {
         append(&mut log, vec![entry(1, i, 300)]).await;
     }
-    let numbers = segment::list(&Machine, dir.path()).expect("listed");
-    segment::remove(&Machine, dir.path(), numbers[numbers.len() / 2]).expect("removed");
+    let numbers = segment::list(&HostDisk, dir.path()).expect("listed");
+    segment::remove(&HostDisk, dir.path(), numbers[numbers.len() / 2]).expect("removed");
     assert!(LogStore::open(&disk(), dir.path(), small()).is_err());
 }
 
@@ -250,8 +254,11 @@ async fn reads_for_followers_and_for_the_state_are_bounded_in_bytes() {
         let some = log.limited_get_log_entries(start, 20).await.expect("read");
         assert_eq!(Vec::from_iter(some.iter().map(|e| e.log_id.index - start)), [0, 1, 2]);
     }
-    let most = Amount { bytes: 1_000_000, entries: 100 };
-    assert_eq!((log.newest(most), log.newest(Amount { entries: 1, ..most })), (18, 19));
+    let most = LogSize { bytes: 1_000_000, entries: 100 };
+    assert_eq!(
+        (log.start_of_newest(most), log.start_of_newest(LogSize { entries: 1, ..most })),
+        (18, 19)
+    );
     let mut reader = log.clone();
     let all: Vec<Entry> = reader.entries_stream(2..19).await.try_collect().await.expect("read");
     assert!(all.iter().map(|e| e.log_id.index).eq(2..19));
@@ -260,7 +267,7 @@ async fn reads_for_followers_and_for_the_state_are_bounded_in_bytes() {
     stream.try_next().await.expect("read");
     log.truncate_after(Some(entry(1, 9, 0).log_id)).await.expect("truncated");
     assert_eq!(stream.count().await, 9);
-    assert_eq!(log.between(0, 20).bytes, log.appended_bytes());
+    assert_eq!(log.size_between(0, 20).bytes, log.appended_bytes());
     log.purge(entry(1, 4, 0).log_id).await.expect("purged");
     assert!(log.limited_get_log_entries(4, 9).await.expect("read").is_empty(), "no later entries");
     log.close().await.expect("closed");

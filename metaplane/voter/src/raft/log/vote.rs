@@ -7,19 +7,19 @@ use ebb_dataplane_protocol::crc32c;
 use std::io;
 use std::path::Path;
 
-const NAME: &str = "vote";
-const TEMPORARY: &str = "vote.tmp";
+const VOTE_FILE_NAME: &str = "vote";
+const VOTE_TEMP_FILE_NAME: &str = "vote.tmp";
 
 /// Saves this voter's Raft vote durably, with a checksum.
 pub(super) fn save(disk: &dyn Disk, dir: &Path, vote: &Vote) -> io::Result<()> {
     let json = serde_json::to_vec(vote).map_err(io::Error::other)?;
     let text = [format!("{:08x} ", crc32c(&json)).as_bytes(), &json].concat();
-    disk::replace(disk, dir, TEMPORARY, NAME, &text)
+    disk::replace_atomically(disk, dir, VOTE_TEMP_FILE_NAME, VOTE_FILE_NAME, &text)
 }
 
 /// Reads the vote. `None` if this node never voted.
 pub(super) fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Vote>> {
-    let text = match disk::read(disk, &dir.join(NAME)) {
+    let text = match disk::read(disk, &dir.join(VOTE_FILE_NAME)) {
         Ok(text) => text,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(e),

@@ -8,8 +8,8 @@ use super::super::disk::Disk;
 use super::super::write_gate::WriteGate;
 use super::super::{LogId, TypeConfig, Vote};
 use super::frame::{self, FRAME_HEADER_BYTES, Op, OpSpan, SEGMENT_HEADER_BYTES, SegmentHeader};
-use super::index::{Index, Location};
-use super::recovery::Tail;
+use super::index::{EntryLocation, Index};
+use super::recovery::LogTail;
 use super::{segment, vote};
 use ebb_dataplane_protocol::stats::SyncTimes;
 use openraft::storage::IOFlushed;
@@ -25,7 +25,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 
 /// The writer adds no more jobs to a log frame (one disk write) once the frame has this many bytes.
-const FRAME_BYTES_SOFT: usize = 4 << 20;
+const FRAME_BYTES_SOFT_MAX: usize = 4 << 20;
 
 /// A job for the Raft log's writer thread. Jobs are executed in order.
 pub(super) enum Job {
@@ -53,33 +53,33 @@ enum Waiter {
 /// Statistics of how long the Raft log's syncs take. They have a lock of their own, because the
 /// writer's lock is held during a sync.
 #[derive(Debug)]
-pub(super) struct Syncs {
-    since: Instant,
+pub(super) struct SyncStats {
+    log_opened_at: Instant,
     times: Mutex<SyncTimes>,
 }
 
-impl Syncs {
+impl SyncStats {
     pub(super) fn new() -> Self {
-        Self { since: Instant::now(), times: Mutex::default() }
+        Self { log_opened_at: Instant::now(), times: Mutex::default() }
     }
 
     /// Calls `f` with the locked sync statistics, and the time in ms since the log was opened.
     pub(super) fn with<T>(&self, f: impl FnOnce(&mut SyncTimes, u64) -> T) -> T {
         let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
-        f(&mut times, self.since.elapsed().as_millis() as u64)
+        f(&mut times, self.log_opened_at.elapsed().as_millis() as u64)
     }
 }
 
 pub(super) struct Writer {
-    pub(super) syncs: Arc<Syncs>,
+    pub(super) syncs: Arc<SyncStats>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     pub(super) gate: WriteGate,
     pub(super) segment_bytes: u64,
-    pub(super) tail: Tail,
+    pub(super) tail: LogTail,
     pub(super) index: Arc<Mutex<Index>>,
-    pub(super) spare: Option<JoinHandle<io::Result<()>>>,
-    pub(super) broken: Option<String>,
+    pub(super) spare_segment_thread: Option<JoinHandle<io::Result<()>>>,
+    pub(super) fatal_error: Option<String>,
 }
 
 #[derive(Default)]
@@ -96,7 +96,7 @@ struct Batch {
 impl Batch {
     /// Adds a job to this batch of log writes. A vote makes the batch full, because it is saved in
     /// a file of its own.
-    fn take(&mut self, job: Job) {
+    fn add_job(&mut self, job: Job) {
         match job {
             Job::Append { payload, entries, flushed } => {
                 let base = self.payload.len();
@@ -126,7 +126,7 @@ impl Batch {
     }
 
     fn is_full(&self) -> bool {
-        self.vote.is_some() || self.close.is_some() || self.payload.len() >= FRAME_BYTES_SOFT
+        self.vote.is_some() || self.close.is_some() || self.payload.len() >= FRAME_BYTES_SOFT_MAX
     }
 }
 
@@ -138,7 +138,7 @@ pub(super) fn run(writer: &Mutex<Writer>, outstanding: &AtomicUsize, jobs: &Rece
             return;
         }
     }
-    writer.lock().unwrap_or_else(PoisonError::into_inner).join_spare();
+    writer.lock().unwrap_or_else(PoisonError::into_inner).join_spare_segment_thread();
 }
 
 /// Like [`run`], as an async task, for a simulated disk that never blocks.
@@ -168,18 +168,18 @@ fn write_batch(
 ) -> ControlFlow<()> {
     let mut taken = 1;
     let mut batch = Batch::default();
-    batch.take(first);
+    batch.add_job(first);
     while !batch.is_full() {
         let Some(job) = next() else { break };
-        batch.take(job);
+        batch.add_job(job);
         taken += 1;
     }
     let close = batch.close.take();
     let mut held = writer.lock().unwrap_or_else(PoisonError::into_inner);
-    held.finish(batch, took);
+    held.write_and_complete(batch, took);
     if let Some(done) = close {
-        held.join_spare();
-        held.broken.get_or_insert_with(|| "the Raft log is closed".to_owned());
+        held.join_spare_segment_thread();
+        held.fatal_error.get_or_insert_with(|| "the Raft log is closed".to_owned());
         drop(done.send(Ok(())));
         return ControlFlow::Break(());
     }
@@ -192,34 +192,34 @@ impl Writer {
     /// Executes a job on the caller's thread. No other job may be queued, or the order would break.
     pub(super) fn write_now(&mut self, job: Job) {
         let mut batch = Batch::default();
-        batch.take(job);
-        self.finish(batch, self.disk.simulated_latency());
+        batch.add_job(job);
+        self.write_and_complete(batch, self.disk.simulated_latency());
     }
 
-    fn join_spare(&mut self) {
-        if let Some(spare) = self.spare.take() {
+    fn join_spare_segment_thread(&mut self) {
+        if let Some(spare) = self.spare_segment_thread.take() {
             // An error is ignored: if the spare segment couldn't be prepared, `segment::create`
             // fills one when it is needed.
             let _ = spare.join();
         }
     }
 
-    fn finish(&mut self, batch: Batch, took: Option<Duration>) {
+    fn write_and_complete(&mut self, batch: Batch, took: Option<Duration>) {
         let begun = Instant::now();
-        let result = match &self.broken {
+        let result = match &self.fatal_error {
             Some(why) => Err(why.clone()),
             None => self.write(&batch).map_err(|e| format!("writing the Raft log: {e}")),
         };
         if let Err(why) = &result
-            && self.broken.is_none()
+            && self.fatal_error.is_none()
         {
             tracing::error!(error = %why, "the Raft log failed; this node stops taking entries");
-            self.broken = Some(why.clone());
+            self.fatal_error = Some(why.clone());
         }
         if !batch.entries.is_empty() {
             // Lets the next entry pass the write gate. This must come before the waiters are
             // notified, when no later entry is being written yet.
-            self.gate.written(took.unwrap_or_else(|| begun.elapsed()));
+            self.gate.record_write_done(took.unwrap_or_else(|| begun.elapsed()));
         }
         let answer = || result.clone().map_err(io::Error::other);
         for waiter in batch.waiters {
@@ -232,7 +232,7 @@ impl Writer {
         if let Some((vote, done)) = batch.vote {
             let saved = answer().and_then(|()| vote::save(&*self.disk, &self.dir, &vote));
             if let Err(e) = &saved {
-                self.broken.get_or_insert_with(|| format!("saving the vote: {e}"));
+                self.fatal_error.get_or_insert_with(|| format!("saving the vote: {e}"));
             }
             drop(done.send(saved));
         }
@@ -243,56 +243,60 @@ impl Writer {
             return Ok(());
         }
         let bytes = frame::frame_bytes(batch.payload.len()) as u64;
-        let empty = self.tail.file.at() == SEGMENT_HEADER_BYTES as u64;
-        if self.tail.file.at() + bytes > self.segment_bytes && !empty {
-            self.rotate()?;
+        let empty = self.tail.file.end_offset() == SEGMENT_HEADER_BYTES as u64;
+        if self.tail.file.end_offset() + bytes > self.segment_bytes && !empty {
+            self.rotate_segment()?;
         }
-        let encoded =
-            frame::encode_frame(self.tail.number, self.tail.sequence, batch.ops, &batch.payload);
-        let base = self.tail.file.at() + FRAME_HEADER_BYTES as u64;
+        let encoded = frame::encode_frame(
+            self.tail.segment_number,
+            self.tail.next_frame_sequence,
+            batch.ops,
+            &batch.payload,
+        );
+        let base = self.tail.file.end_offset() + FRAME_HEADER_BYTES as u64;
         self.syncs.with(SyncTimes::begin);
         self.tail.file.append(&encoded)?;
         self.syncs.with(SyncTimes::end);
-        self.tail.sequence += 1;
+        self.tail.next_frame_sequence += 1;
         {
             let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
             for (log_id, span) in &batch.entries {
-                let location = Location {
-                    segment: self.tail.number,
+                let location = EntryLocation {
+                    segment: self.tail.segment_number,
                     offset: base + span.offset as u64,
                     bytes: span.bytes as u32,
                 };
-                index.written(log_id, location);
+                index.record_on_disk(log_id, location);
                 self.tail.last_index = self.tail.last_index.max(log_id.index);
             }
         }
         if let Some(through) = batch.purge {
-            self.drop_older(through.index)?;
+            self.remove_purged_segments(through.index)?;
         }
         self.start_spare_segment();
         Ok(())
     }
 
-    fn rotate(&mut self) -> io::Result<()> {
-        self.join_spare();
-        let purged = self.index.lock().unwrap_or_else(PoisonError::into_inner).purged();
+    fn rotate_segment(&mut self) -> io::Result<()> {
+        self.join_spare_segment_thread();
+        let purged = self.index.lock().unwrap_or_else(PoisonError::into_inner).last_purged();
         let header = SegmentHeader {
-            number: self.tail.number + 1,
-            first_sequence: self.tail.sequence,
-            purged,
+            number: self.tail.segment_number + 1,
+            first_sequence: self.tail.next_frame_sequence,
+            last_purged: purged,
         };
         let file = segment::create(&*self.disk, &self.dir, &header, self.segment_bytes)?;
-        self.tail.older.push((self.tail.number, self.tail.last_index));
+        self.tail.older_segments.push((self.tail.segment_number, self.tail.last_index));
         self.tail.file = file;
-        self.tail.number = header.number;
+        self.tail.segment_number = header.number;
         self.tail.last_index = 0;
         Ok(())
     }
 
     /// Removes the oldest segments that have no entry after `purged`.
-    fn drop_older(&mut self, purged: u64) -> io::Result<()> {
-        let count = self.tail.older.iter().take_while(|(_, last)| *last <= purged).count();
-        for (number, _) in self.tail.older.drain(..count) {
+    fn remove_purged_segments(&mut self, purged: u64) -> io::Result<()> {
+        let count = self.tail.older_segments.iter().take_while(|(_, last)| *last <= purged).count();
+        for (number, _) in self.tail.older_segments.drain(..count) {
             segment::remove(&*self.disk, &self.dir, number)?;
         }
         if count > 0 { self.disk.sync_dir(&self.dir) } else { Ok(()) }
@@ -301,10 +305,13 @@ impl Writer {
     /// Starts a thread that fills the next segment with zeros, once the current one is half full.
     fn start_spare_segment(&mut self) {
         let may_block = self.disk.simulated_latency().is_none();
-        if may_block && self.spare.is_none() && self.tail.file.at() * 2 > self.segment_bytes {
+        if may_block
+            && self.spare_segment_thread.is_none()
+            && self.tail.file.end_offset() * 2 > self.segment_bytes
+        {
             let (disk, dir, bytes) = (self.disk.clone(), self.dir.clone(), self.segment_bytes);
             let prepare = move || segment::prepare_spare(&*disk, &dir, bytes);
-            self.spare = Some(std::thread::spawn(prepare));
+            self.spare_segment_thread = Some(std::thread::spawn(prepare));
         }
     }
 }
