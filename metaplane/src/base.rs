@@ -1,10 +1,10 @@
 //! The state that all parts of one metadata shard share in this process: its voter, its counters,
 //! and the notifications of its loops. [`crate::service`] describes the parts.
 
-use crate::background::Background;
+use crate::background::BackgroundRuntime;
 use crate::config::MetaConfig;
 use crate::disk_space::DiskSpace;
-use crate::peers::Peers;
+use crate::peers::ShardLeaderClients;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
 use ebb_metaplane_protocol::shards::Shard;
@@ -17,29 +17,29 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The name under which the status reports [`Counts::upload_steps`].
-pub(crate) const UPLOAD_STEPS: &str = "upload_steps";
+/// The name under which the cluster status reports the counter [`Counts::upload_steps`].
+pub(crate) const UPLOAD_STEPS_COUNTER_NAME: &str = "upload_steps";
 
-/// Counters of this process.
+/// The event counters of one metadata shard in this process, for the cluster status and metrics.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) queries: AtomicU64,
     pub(crate) mutations: AtomicU64,
-    pub(crate) heads: AtomicU64,
-    pub(crate) lists: AtomicU64,
-    pub(crate) adopted: AtomicU64,
-    pub(crate) flushed: AtomicU64,
+    pub(crate) s3_heads: AtomicU64,
+    pub(crate) s3_lists: AtomicU64,
+    pub(crate) outside_changes: AtomicU64,
+    pub(crate) flushed_inodes: AtomicU64,
     pub(crate) flushed_bytes: AtomicU64,
     pub(crate) upload_steps: AtomicU64,
     pub(crate) spilled_bytes: AtomicU64,
     pub(crate) flush_failures: AtomicU64,
     pub(crate) flush_aborts: AtomicU64,
-    pub(crate) doubts: AtomicU64,
+    pub(crate) uncertain_uploads: AtomicU64,
     pub(crate) keys_deleted: AtomicU64,
-    pub(crate) notices: AtomicU64,
+    pub(crate) notices_delivered: AtomicU64,
     pub(crate) sessions_expired: AtomicU64,
     pub(crate) pg_moves: AtomicU64,
-    pub(crate) replacements: AtomicU64,
+    pub(crate) pg_replacements: AtomicU64,
     pub(crate) take_overs: AtomicU64,
     pub(crate) hand_overs: AtomicU64,
     pub(crate) members_added: AtomicU64,
@@ -52,27 +52,27 @@ pub(crate) fn count(counter: &AtomicU64) {
 }
 
 impl Counts {
-    /// Name and value of each counter.
-    pub(crate) fn named(&self) -> Vec<(String, u64)> {
+    /// Returns each counter's reported name and present value.
+    pub(crate) fn names_and_values(&self) -> Vec<(String, u64)> {
         let get = |name: &str, c: &AtomicU64| (name.to_owned(), c.load(Ordering::Relaxed));
         vec![
             get("queries", &self.queries),
             get("mutations", &self.mutations),
-            get("s3_heads", &self.heads),
-            get("s3_lists", &self.lists),
-            get("outside_changes", &self.adopted),
-            get("flushed", &self.flushed),
+            get("s3_heads", &self.s3_heads),
+            get("s3_lists", &self.s3_lists),
+            get("outside_changes", &self.outside_changes),
+            get("flushed", &self.flushed_inodes),
             get("flushed_bytes", &self.flushed_bytes),
-            get(UPLOAD_STEPS, &self.upload_steps),
+            get(UPLOAD_STEPS_COUNTER_NAME, &self.upload_steps),
             get("spilled_bytes", &self.spilled_bytes),
             get("flush_failures", &self.flush_failures),
             get("flush_aborts", &self.flush_aborts),
-            get("s3_doubts", &self.doubts),
+            get("s3_doubts", &self.uncertain_uploads),
             get("keys_deleted", &self.keys_deleted),
-            get("notices_delivered", &self.notices),
+            get("notices_delivered", &self.notices_delivered),
             get("sessions_expired", &self.sessions_expired),
             get("pg_moves", &self.pg_moves),
-            get("replacements", &self.replacements),
+            get("replacements", &self.pg_replacements),
             get("take_overs", &self.take_overs),
             get("hand_overs", &self.hand_overs),
             get("members_added", &self.members_added),
@@ -84,45 +84,49 @@ impl Counts {
 
 /// Notifications that wake the leader's loops.
 #[derive(Debug, Default)]
-pub(crate) struct Wakes {
-    pub(crate) flush: Notify,
-    pub(crate) notices: Notify,
-    /// Every primary acknowledged some notices. Wakes all tasks that wait for acknowledgements.
-    pub(crate) acked: Notify,
-    pub(crate) keys: Notify,
-    pub(crate) moves: Notify,
-    pub(crate) groups: Notify,
-    /// A primary has a request about its group's members.
-    pub(crate) members: Notify,
-    pub(crate) owner: Notify,
-    /// The user table has changed.
+pub(crate) struct LoopNotifiers {
+    pub(crate) flush_due: Notify,
+    pub(crate) notices_pending: Notify,
+    /// Signalled when every primary has acknowledged more notices (the leader's instructions to
+    /// data nodes, such as to truncate a file). Wakes all tasks that wait for acknowledgements.
+    pub(crate) notices_acked: Notify,
+    pub(crate) s3_key_work: Notify,
+    pub(crate) tree_traversals: Notify,
+    pub(crate) pg_releases: Notify,
+    /// Signalled when a primary asks to change the members of its placement group.
+    pub(crate) pg_membership: Notify,
+    pub(crate) bucket_ownership: Notify,
+    /// Signalled when the user table has changed.
     pub(crate) user_table: Notify,
-    /// A user may have lost a right.
-    pub(crate) rights: Notify,
-    /// A command was applied, and may have left work for the loops. `run_loop_waker` finds out for
-    /// which.
-    pub(crate) applied: Notify,
-    /// A lock ended. Wakes all tasks that wait for a lock.
-    pub(crate) unlocked: Notify,
-    /// A file lost its last name while a session may have it open under a lease (R59).
+    /// Signalled when a user may have lost an access right.
+    pub(crate) rights_lost: Notify,
+    /// Signalled when a Raft command was applied, which may have made work for the leader's
+    /// background loops. `run_loop_waker` finds out which loops have work, and wakes them.
+    pub(crate) command_applied: Notify,
+    /// Signalled when a file lock was released. Wakes all tasks that wait for a file lock.
+    pub(crate) file_lock_released: Notify,
+    /// Signalled when a file lost its last name while a session may have the file open under a
+    /// lease (R59).
     pub(crate) open_leases: Notify,
-    /// There is a message for another metadata shard.
-    pub(crate) transfers: Notify,
+    /// Signalled when a message waits to be sent to another metadata shard.
+    pub(crate) shard_messages: Notify,
 }
 
 /// Tells the leader's loops to end, because this voter no longer leads.
 #[derive(Clone, Debug)]
-pub(crate) struct Stop(pub(crate) CancellationToken);
+pub(crate) struct StopSignal(pub(crate) CancellationToken);
 
-impl Stop {
-    /// Sleeps. Returns `true` if the loop must end.
+impl StopSignal {
+    /// Sleeps for `pause`. Returns `true` if the calling loop must end, because this voter no
+    /// longer leads.
     pub(crate) async fn sleep(&self, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
             () = tokio::time::sleep(pause) => self.0.is_cancelled(),
         }
     }
-    /// Sleeps until woken. Returns `true` if the loop must end.
+    /// Sleeps until `wake` is signalled, or for `pause` at most. Returns `true` if the calling loop
+    /// must end, because this voter no longer leads.
     pub(crate) async fn wait(&self, wake: &Notify, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
@@ -130,13 +134,13 @@ impl Stop {
             () = tokio::time::sleep(pause) => self.0.is_cancelled(),
         }
     }
-    /// Whether the loop must end.
+    /// Whether the leader's loops have been told to end.
     pub(crate) fn is_set(&self) -> bool {
         self.0.is_cancelled()
     }
 }
 
-/// The error that a client gets for a failed proposal.
+/// Converts the failure to commit a Raft command into the error that the client gets.
 pub(crate) fn fs_error(e: ProposeError) -> FsError {
     match e {
         ProposeError::NotLeader(hint) => FsError::NotLeader(hint),
@@ -145,7 +149,7 @@ pub(crate) fn fs_error(e: ProposeError) -> FsError {
     }
 }
 
-/// An error that makes the caller retry after half a second.
+/// Returns an error that tells the client to retry after half a second.
 pub(crate) fn again(why: &str) -> FsError {
     FsError::Again { retry_after_ms: 500, why: why.to_owned() }
 }
@@ -158,31 +162,32 @@ pub(crate) fn unexpected(reply: &CommandReply) -> FsError {
     }
 }
 
-/// The state that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of them dereferences to
-/// it.
+/// The state of one metadata shard that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of
+/// those four types dereferences to this struct.
 pub(crate) struct Base {
     pub(crate) config: MetaConfig,
     pub(crate) cluster: ClusterId,
     pub(crate) shard: Shard,
-    pub(crate) peers: Peers,
+    pub(crate) peers: ShardLeaderClients,
     pub(crate) key: ClusterKey,
     pub(crate) voter: Voter,
-    pub(crate) background: Arc<Background>,
+    pub(crate) background: Arc<BackgroundRuntime>,
     pub(crate) disk_space: DiskSpace,
-    pub(crate) wakes: Wakes,
+    pub(crate) wakes: LoopNotifiers,
     pub(crate) counts: Counts,
 }
 
 impl Base {
-    /// Commits a command and wakes the loops that may have to act on it.
+    /// Commits a command through Raft, and wakes the leader's loops that may have new work.
     pub(crate) async fn submit(&self, command: Command) -> FsResult<CommandReply> {
         let reply = self.voter.submit(command).await.map_err(fs_error)?;
-        self.wakes.applied.notify_one();
+        self.wakes.command_applied.notify_one();
         Ok(reply)
     }
 
-    /// Commits a command that the server itself has made, and turns a refusal into an error. A
-    /// refusal means a bug, or a race after which the caller retries.
+    /// Commits a command that comes from the server itself, not from a client. If the state machine
+    /// refuses the command, returns `FsError::Invalid`: that means a bug, or a race after which the
+    /// caller retries.
     pub(crate) async fn submit_internal(&self, command: Command) -> FsResult<CommandReply> {
         match self.submit(command).await? {
             CommandReply::Refused(why) => Err(FsError::Invalid(why)),
@@ -190,7 +195,7 @@ impl Base {
         }
     }
 
-    /// The cluster map as applied on this server.
+    /// Returns the cluster map from this server's state machine, which may lag behind the Raft log.
     pub(crate) fn map(&self) -> FsResult<ClusterMap> {
         self.voter.peek(|_, r| r.map()).map_err(fs_error)?
     }

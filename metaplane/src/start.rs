@@ -1,24 +1,24 @@
-//! The life of a server process, from its configuration to its stop.
+//! Starts, runs and stops a metadata server process.
 //!
 //! The order: lock the directory, bind the port, start Raft (from here on voters communicate),
-//! found the group if it is new, reach S3 and probe its conditions. Then the leader takes ownership
-//! of the bucket and formats the state. Then clients are served and the ready file is written. A
-//! voter of an existing group is ready at once. Each failure has a text that says what to do
-//! ([`MetaError`]).
+//! create the Raft group if it is new, reach S3 and probe its features. Then the leader takes
+//! ownership of the bucket and formats the state. Then clients are served and the ready file is
+//! written. A voter of an existing Raft group is ready at once. Each failure has a text that says
+//! what to do ([`MetaError`]).
 
-use crate::background::Background;
+use crate::background::BackgroundRuntime;
 use crate::base::Base;
 use crate::bucket::Objects;
 use crate::bucket::fair_queue::FairQueue;
-use crate::bucket::owner::down;
+use crate::bucket::owner::s3_down_error;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
 use crate::metrics::ServerMetrics;
 use crate::nodes::Nodes;
 use crate::numbering;
-use crate::peers::Peers;
-use crate::server::Port;
+use crate::peers::ShardLeaderClients;
+use crate::server::RpcHandler;
 use crate::service::Service;
 use ebb_bucket::{Bucket, Conditions, ErrorKind, S3Error};
 use ebb_dataplane_protocol::ClusterId;
@@ -42,39 +42,43 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// How long requests in progress may take to end at a stop.
-const DRAIN: Duration = Duration::from_millis(500);
+/// How long the stopping server waits for its loops, and for requests in progress, to end.
+const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between two checks whether a metadata shard is formatted.
 const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// A sole voter elects itself well within this time.
+/// How long a starting server waits for a Raft leader. A sole voter elects itself well within this
+/// time.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future on the heap. The server's future is made in this crate, so that its code is compiled
 /// once here and not again in every program and test that runs a server.
-type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Runs a metadata server until `shutdown` completes.
 pub fn run(
     config: MetaConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Pin<Box<dyn Future<Output = Result<(), MetaError>> + Send>> {
-    boxed(config, Box::pin(shutdown))
+    serve_boxed(config, Box::pin(shutdown))
 }
 
-fn boxed(config: MetaConfig, shutdown: Boxed<()>) -> Boxed<Result<(), MetaError>> {
+fn serve_boxed(
+    config: MetaConfig,
+    shutdown: BoxedFuture<()>,
+) -> BoxedFuture<Result<(), MetaError>> {
     Box::pin(serve(config, shutdown))
 }
 
-async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaError> {
+async fn serve(mut config: MetaConfig, shutdown: BoxedFuture<()>) -> Result<(), MetaError> {
     config.validate()?;
     let key = config.key()?;
     let cluster = config.cluster_id()?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
-    let _lock = lock(&config.dir)?;
+    let _lock = lock_data_dir(&config.dir)?;
     let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
-    // This comes before the port is bound. Otherwise servers that start together would wait for
-    // each other's greeting.
-    numbering::choose(&mut config, &identity).await?;
+    // The voter id is chosen before the port is bound, so that other servers' connections fail at
+    // once meanwhile. Otherwise servers that start together would wait for each other's replies.
+    numbering::choose_voter_id(&mut config, &identity).await?;
     let listener = TcpListener::bind(&config.listen)
         .await
         .map_err(|source| MetaError::Listen { address: config.listen.clone(), source })?;
@@ -83,7 +87,7 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
     let monitor = Monitor::open("meta", config.metrics).await?;
 
     let bucket = Bucket::connect(config.bucket.clone()).await;
-    let background = Arc::new(Background::start().map_err(MetaError::Threads)?);
+    let background = Arc::new(BackgroundRuntime::start().map_err(MetaError::Threads)?);
     let port = Arc::new(ebb_rpc::server::Counters::default());
     let mut servers: Vec<String> = config.members.values().cloned().collect();
     if servers.is_empty() {
@@ -94,45 +98,54 @@ async fn serve(mut config: MetaConfig, shutdown: Boxed<()>) -> Result<(), MetaEr
     }
     let key = key.clone();
     let fair_queue = FairQueue::new(config.bucket.concurrency);
-    let shared =
-        Shared { cluster, key, identity, address, servers, background, bucket, fair_queue, port };
+    let shared = ProcessResources {
+        cluster,
+        key,
+        identity,
+        address,
+        servers,
+        background,
+        bucket,
+        fair_queue,
+        rpc_counters: port,
+    };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
-        shards.push(Arc::new(shared.service(config.of_shard(shard)).await?));
+        shards.push(Arc::new(shared.start_shard_service(config.for_shard(shard)).await?));
     }
     serve_shards(shards, listener, monitor, &shared, shutdown).await
 }
 
 /// The state that the services of all metadata shards of a process share.
-struct Shared {
+struct ProcessResources {
     cluster: ClusterId,
     key: ClusterKey,
     identity: Identity,
-    /// host:port at which other processes reach this one.
+    /// The host:port at which other processes reach this server.
     address: String,
     /// The addresses of all metadata servers, as known at the start.
     servers: Vec<String>,
-    background: Arc<Background>,
+    background: Arc<BackgroundRuntime>,
     bucket: Bucket,
     fair_queue: Arc<FairQueue>,
-    port: Arc<ebb_rpc::server::Counters>,
+    rpc_counters: Arc<ebb_rpc::server::Counters>,
 }
 
-impl Shared {
+impl ProcessResources {
     /// Starts the voter of a metadata shard, and the service around it.
-    async fn service(&self, config: MetaConfig) -> Result<Service, MetaError> {
+    async fn start_shard_service(&self, config: MetaConfig) -> Result<Service, MetaError> {
         let shard = Shard { own: config.shard, count: config.shards };
         let identity = Identity { lane: u32::from(shard.own), ..self.identity.clone() };
         if !shard.is_first() {
             std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
         }
         let voter =
-            Voter::start(&config.voter(), &self.address, Environment::machine(identity)).await?;
+            Voter::start(&config.voter(), &self.address, Environment::production(identity)).await?;
         let base = Arc::new(Base {
             config,
             cluster: self.cluster,
             shard,
-            peers: Peers::new(shard, &self.servers, &self.identity),
+            peers: ShardLeaderClients::new(shard, &self.servers, &self.identity),
             key: self.key.clone(),
             voter,
             background: Arc::clone(&self.background),
@@ -149,33 +162,36 @@ impl Shared {
             objects,
             nodes,
             flusher: Arc::new(flusher),
-            port: Arc::clone(&self.port),
+            rpc_counters: Arc::clone(&self.rpc_counters),
             access: Default::default(),
             users: Default::default(),
-            user_table_change: Default::default(),
-            commands: tokio::sync::Semaphore::new(crate::server::COMMANDS_MAX),
+            user_table_change_lock: Default::default(),
+            command_permits: tokio::sync::Semaphore::new(
+                crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,
+            ),
             lock_waits: Default::default(),
             sessions: Default::default(),
-            stall_time_added: Default::default(),
-            shutdown: Default::default(),
+            stall_time_added_to_job_holds: Default::default(),
+            shutdown_lease: Default::default(),
             resize_reason: Default::default(),
             history: Default::default(),
             controller_warnings: Default::default(),
             withheld: Default::default(),
-            checks: Default::default(),
+            current_fsck: Default::default(),
             transactions: Default::default(),
-            dumps: Default::default(),
+            current_dump: Default::default(),
         })
     }
 }
 
-/// The services of all metadata shards, from their start to their end.
+/// Runs the services of all metadata shards of this process, from their start until `shutdown` or a
+/// failure.
 async fn serve_shards(
     shards: Vec<Arc<Service>>,
     listener: TcpListener,
     monitor: Monitor,
-    shared: &Shared,
-    shutdown: Boxed<()>,
+    shared: &ProcessResources,
+    shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
     let service = &shards[0];
     let (cluster, address) = (shared.cluster, &shared.address);
@@ -185,19 +201,19 @@ async fn serve_shards(
     }
     // The port opens now, because voters need it to elect a leader. It serves nothing else yet.
     let ready = Arc::new(AtomicBool::new(false));
-    let handler = Arc::new(Port::new(shards.clone(), Arc::clone(&ready)));
+    let handler = Arc::new(RpcHandler::new(shards.clone(), Arc::clone(&ready)));
     let serving = tokio::spawn(ebb_rpc::server::serve(
         listener,
         shared.key.clone(),
         cluster,
         BODY_BYTES_MAX_META,
         handler,
-        Arc::clone(&shared.port),
+        Arc::clone(&shared.rpc_counters),
         stop.clone(),
     ));
     if !service.config.servers.is_empty() {
         let leader = ebb_rpc::LeaderClient::new(shared.servers.clone(), shared.identity.clone());
-        let seated = numbering::join_group(leader, service.config.node_id, address.clone());
+        let seated = numbering::join_raft_group(leader, service.config.node_id, address.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(seated));
     }
     let ending = CancellationToken::new();
@@ -208,7 +224,7 @@ async fn serve_shards(
     });
     let began = tokio::select! {
         () = ending.cancelled() => Ok(None),
-        attached = begin_all(&shards, &stop) => attached.map(Some),
+        attached = start_all_shards(&shards, &stop) => attached.map(Some),
     };
     let result = match began {
         Ok(Some(are_new)) => {
@@ -217,18 +233,21 @@ async fn serve_shards(
             let leading: Vec<_> = shards.iter().map(lead).collect();
             ready.store(true, Ordering::Release);
             if are_new {
-                // A caller that waits for the server needs all of its shards.
-                let _ = ending.run_until_cancelled(others_are_formatted(&shards)).await;
+                // In a new cluster, the server reports that it is ready only when all metadata
+                // shards are formatted, because callers will use all of them.
+                let _ =
+                    ending.run_until_cancelled(wait_until_other_shards_formatted(&shards)).await;
             }
             monitor.watch(ServerMetrics::new(&shards, &shared.servers, &shared.identity));
-            let written = write_ready(&service.config, address, &monitor);
+            let written = write_ready_file(&service.config, address, &monitor);
             let ended = if written.is_ok() {
                 tracing::info!(address, cluster = %cluster, "the metadata server serves");
                 let failed = select_all(shards.iter().map(|s| Box::pin(s.voter.failed())));
                 tokio::select! {
                     () = ending.cancelled() => {
                         tracing::info!("stopping");
-                        // Other voters take over the leads at once, instead of after an election.
+                        // Transfers each leadership to another voter, so that the Raft groups
+                        // needn't wait for an election timeout.
                         join_all(shards.iter().map(|s| s.voter.hand_over())).await;
                         Ok(())
                     }
@@ -239,7 +258,7 @@ async fn serve_shards(
             };
             stop.cancel();
             // Loops end at their next await. The next leader resumes their unfinished work.
-            let _ = tokio::time::timeout(DRAIN, join_all(leading)).await;
+            let _ = tokio::time::timeout(STOP_DRAIN_TIMEOUT, join_all(leading)).await;
             ended
         }
         Ok(None) => Ok(()),
@@ -248,7 +267,7 @@ async fn serve_shards(
     asked.abort();
     drop(monitor);
     stop.cancel();
-    let _ = tokio::time::timeout(DRAIN, serving).await;
+    let _ = tokio::time::timeout(STOP_DRAIN_TIMEOUT, serving).await;
     join_all(shards.iter().map(|s| s.voter.stop())).await;
     if let Some(file) = &service.config.ready_file {
         let _ = std::fs::remove_file(file);
@@ -257,16 +276,19 @@ async fn serve_shards(
 }
 
 /// Starts all metadata shards. The first shard's leader takes ownership of the bucket. Returns
-/// `true` if this server has just founded the other shards.
-async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<bool, MetaError> {
-    let found = shards.iter().skip(1).map(|s| s.found());
-    let (begun, found) = tokio::join!(begin(&shards[0], stop.clone()), join_all(found));
+/// `true` if the other shards' Raft groups have just been created.
+async fn start_all_shards(
+    shards: &[Arc<Service>],
+    stop: &CancellationToken,
+) -> Result<bool, MetaError> {
+    let found = shards.iter().skip(1).map(|s| s.bootstrap_raft_group());
+    let (begun, found) = tokio::join!(start_first_shard(&shards[0], stop.clone()), join_all(found));
     begun?;
     let are_new = found.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true);
     for service in &shards[1..] {
-        match shards[0].objects.conditions.get() {
+        match shards[0].objects.s3_conditions.get() {
             Some(known) => {
-                let _ = service.objects.conditions.set(*known);
+                let _ = service.objects.s3_conditions.set(*known);
             }
             None => {
                 let (service, stop) = (Arc::clone(service), stop.clone());
@@ -277,8 +299,9 @@ async fn begin_all(shards: &[Arc<Service>], stop: &CancellationToken) -> Result<
     Ok(are_new)
 }
 
-/// Returns when the other metadata shards that this server founded are formatted, by any leader.
-async fn others_are_formatted(shards: &[Arc<Service>]) {
+/// Waits until the further metadata shards of which this server is an initial voter have been
+/// formatted, by any leader.
+async fn wait_until_other_shards_formatted(shards: &[Arc<Service>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
         while !matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true))) {
             tokio::time::sleep(FORMAT_POLL_INTERVAL).await;
@@ -286,28 +309,33 @@ async fn others_are_formatted(shards: &[Arc<Service>]) {
     }
 }
 
-/// Founds the group if necessary, reaches S3, and waits for a leader. If this server is the leader,
-/// it takes ownership of the bucket.
-async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), MetaError> {
+/// Starts the first metadata shard: creates its Raft group if necessary, probes S3, and waits for a
+/// leader. If this server is the leader, it takes ownership of the bucket.
+async fn start_first_shard(
+    service: &Arc<Service>,
+    stop: CancellationToken,
+) -> Result<(), MetaError> {
     let config = &service.config;
-    let is_new = service.found().await?;
-    // A group that has never served may be configured with a wrong bucket. So its servers probe S3
-    // first, and exit if that fails.
+    let is_new = service.bootstrap_raft_group().await?;
+    // A Raft group that has never served may be configured with a wrong bucket. So its servers
+    // probe S3 first, and exit if that fails.
     let has_served = matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true)));
     let is_first_start = !config.servers.is_empty() && !config.join && !has_served;
     if (config.join || config.members.len() > 1) && !is_new && !is_first_start {
-        // The other voters of an existing group need this vote even if S3 is unavailable. So S3 is
-        // probed in the background, and the leader takes ownership of the bucket when S3 replies.
+        // The other voters of an existing Raft group need this server's vote even if S3 is
+        // unavailable. So S3 is probed in the background, and the leader takes ownership of the
+        // bucket when S3 replies.
         let service = Arc::clone(service);
         tokio::spawn(async move { service.probe_until_usable(stop).await });
         return Ok(());
     }
-    record_conditions(service, probe(service).await?);
+    record_conditions(service, probe_s3(service).await?);
     if let Err(e) = service.voter.wait_for_leader(ELECTION_TIMEOUT).await {
         if config.members.len() <= 1 {
             return Err(e.into());
         }
-        // The other voters may return at any time. Until then this one votes and reports no leader.
+        // Having no leader isn't fatal, because the other voters may return at any time. Until then
+        // this server takes part in elections, and tells clients that there is no leader.
         tracing::warn!("no leader yet: too few other voters are in reach");
         return Ok(());
     }
@@ -315,8 +343,9 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
         // Another voter leads and owns the bucket. This one takes over when it is elected.
         return Ok(());
     }
-    match service.objects.attach(true).await {
-        // This voter was elected, and another voter has replaced it since.
+    match service.objects.take_bucket_and_format(true).await {
+        // This voter lost the leadership while it was taking the bucket. That is no error: the new
+        // leader does that work.
         Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.is_elected() => {
             tracing::info!(error = e, "another voter leads");
             Ok(())
@@ -326,29 +355,30 @@ async fn begin(service: &Arc<Service>, stop: CancellationToken) -> Result<(), Me
 }
 
 fn record_conditions(service: &Service, conditions: Conditions) {
-    let _ = service.objects.conditions.set(conditions);
-    for lack in service.objects.missing_features() {
+    let _ = service.objects.s3_conditions.set(conditions);
+    for lack in service.objects.s3_feature_warnings() {
         tracing::warn!("{lack}");
     }
 }
 
 impl Service {
-    /// Founds the group of voters if it is new. Returns `true` if this server has just done so.
-    async fn found(&self) -> Result<bool, MetaError> {
-        Ok(self.voter.found(&self.config.voter()).await?)
+    /// Creates this metadata shard's Raft group if the group doesn't exist yet. Returns `true` if
+    /// the group is new.
+    async fn bootstrap_raft_group(&self) -> Result<bool, MetaError> {
+        Ok(self.voter.bootstrap_raft_group(&self.config.voter()).await?)
     }
 
     async fn probe_until_usable(&self, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            match probe(self).await {
+            match probe_s3(self).await {
                 Ok(conditions) => {
-                    self.objects.health.answered();
+                    self.objects.s3_health.record_reply();
                     return record_conditions(self, conditions);
                 }
                 Err(error) => {
                     tracing::error!(%error, "S3 is not usable yet; trying again");
-                    // For `ebb status`.
-                    self.objects.health.failed(&error.to_string());
+                    // Records the error, so that `ebb status` shows it.
+                    self.objects.s3_health.record_failure(&error.to_string());
                 }
             }
             let _ = stop.run_until_cancelled(tokio::time::sleep(Duration::from_secs(1))).await;
@@ -356,22 +386,24 @@ impl Service {
     }
 }
 
-async fn probe(service: &Service) -> Result<Conditions, MetaError> {
+async fn probe_s3(service: &Service) -> Result<Conditions, MetaError> {
     let timeout = Duration::from_secs(service.config.s3_start_timeout_s);
     let who = format!("server-{}-{}", service.config.node_id, service.config.shard);
     let begun = Instant::now();
     let mut pause = Duration::from_millis(100);
     loop {
-        // A server that accepts connections but never replies counts as unavailable. The probe has
-        // no timeout: it is many requests, which take long on a slow server.
+        // The first check has a timeout, so that an S3 server that accepts connections but never
+        // replies counts as unavailable. The probe after it has none: it sends many requests, which
+        // take long on a slow server.
         let left = timeout.saturating_sub(begun.elapsed());
         let error = match ebb_rpc::awake::timeout(left, service.objects.bucket.check()).await {
-            // Only writes need conditions: a read compares the etag of its reply.
+            // A read-only cluster skips the probe. Only writes need conditional requests; a read
+            // checks the etag of its reply instead.
             Ok(Ok(())) if service.config.bucket.read_only => return Ok(Conditions::default()),
             Ok(Ok(())) => match ebb_bucket::probe::probe(&service.objects.bucket, &who).await {
                 Ok(conditions) => return Ok(conditions),
                 Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
-                    return Err(MetaError::of_probe(&e, &service.config.bucket));
+                    return Err(MetaError::from_probe_error(&e, &service.config.bucket));
                 }
                 Err(e) => e,
             },
@@ -379,14 +411,17 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
             Err(_) => {
                 let why = "it accepts connections but sends no answer";
                 let op = ebb_bucket::Operation::List;
-                return Err(down(&service.config, &S3Error::new(ErrorKind::Timeout, op, "", why)));
+                return Err(s3_down_error(
+                    &service.config,
+                    &S3Error::new(ErrorKind::Timeout, op, "", why),
+                ));
             }
         };
-        if let Some(fatal) = MetaError::of_s3(&error, &service.config.bucket) {
+        if let Some(fatal) = MetaError::from_fatal_s3_error(&error, &service.config.bucket) {
             return Err(fatal);
         }
         if begun.elapsed() + pause > timeout {
-            return Err(down(&service.config, &error));
+            return Err(s3_down_error(&service.config, &error));
         }
         tracing::warn!(%error, "S3 is not available yet; trying again");
         tokio::time::sleep(pause).await;
@@ -394,7 +429,7 @@ async fn probe(service: &Service) -> Result<Conditions, MetaError> {
     }
 }
 
-fn lock(dir: &Path) -> Result<Flock<File>, MetaError> {
+fn lock_data_dir(dir: &Path) -> Result<Flock<File>, MetaError> {
     let path = dir.join("lock");
     let file = File::create(&path).map_err(|e| MetaError::io(&path, e))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock)
@@ -402,7 +437,11 @@ fn lock(dir: &Path) -> Result<Flock<File>, MetaError> {
 }
 
 /// Writes the server's address to the ready file, by a rename, so that readers see all or nothing.
-fn write_ready(config: &MetaConfig, address: &str, monitor: &Monitor) -> Result<(), MetaError> {
+fn write_ready_file(
+    config: &MetaConfig,
+    address: &str,
+    monitor: &Monitor,
+) -> Result<(), MetaError> {
     let Some(path) = &config.ready_file else { return Ok(()) };
     let (metrics, pid) = (monitor.address(), std::process::id());
     let text =

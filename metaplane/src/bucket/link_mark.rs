@@ -1,4 +1,5 @@
-//! The mark in the objects of a file with several names (PROTOCOL R58).
+//! The *link mark*: a signed metadata entry that shows which S3 objects are hard links of one file
+//! (PROTOCOL R58).
 //!
 //! Each stored version of such a file has an Ed25519 key pair, derived from the cluster key. The
 //! mark is the public key, and its signature of the object's key. Objects with the same public key
@@ -13,16 +14,18 @@ use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-/// The version of the mark's format. Marks of version 1 had no signature, and are ignored.
-const VERSION: &str = "2.";
+/// The prefix of a link mark that gives its format version. Marks of version 1 had no signature,
+/// and are ignored.
+const MARK_VERSION_PREFIX: &str = "2.";
 
-/// The mark for the object at `key`, relative to the prefix.
+/// Returns the link mark (the signed metadata entry of a hard-linked file) for the object at `key`.
+/// `key` is relative to the cluster's prefix in the bucket.
 pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> String {
     let numbers = [version.file, version.content, version.meta_version].map(u64::to_be_bytes);
     let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
     let bytes = [pair.public_key().as_ref(), pair.sign(key.as_bytes()).as_ref()].concat();
-    format!("{VERSION}{}", BASE64.encode(bytes))
+    format!("{MARK_VERSION_PREFIX}{}", BASE64.encode(bytes))
 }
 
 /// Verifies a mark, and returns the tag that all names of its file share. `None`: the mark is
@@ -32,7 +35,7 @@ pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> Stri
 /// mark, the file's other names get neither the new length nor the new owner.
 pub(super) fn check(mark: &str, key: &str, size: u64, found: &Attributes) -> Option<LinkTag> {
     let bytes: [u8; 96] =
-        BASE64.decode(mark.trim().strip_prefix(VERSION)?).ok()?.try_into().ok()?;
+        BASE64.decode(mark.trim().strip_prefix(MARK_VERSION_PREFIX)?).ok()?.try_into().ok()?;
     let (public, signature) = bytes.split_at(32);
     UnparsedPublicKey::new(&ED25519, public).verify(key.as_bytes(), signature).ok()?;
     let access = [found.mode(), found.uid, found.gid].map(u32::to_be_bytes).concat();

@@ -6,11 +6,11 @@
 //! inline data. S3 copies unchanged data.
 
 use super::Flusher;
-use super::parts::Source;
+use super::parts::ObjectSource;
 use crate::base::{count, fs_error};
 use crate::bucket::attributes;
 use crate::nodes::cores;
-use crate::nodes::seal::Sealed;
+use crate::nodes::seal::SealResult;
 use ebb_bucket::{Bucket, Checksums, Condition, Conditions, Etag, Metadata, ObjectInfo, S3Error};
 use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome,
@@ -27,17 +27,18 @@ use futures::StreamExt;
 use std::time::Duration;
 
 /// While S3 completes a multipart upload, progress is reported at this interval.
-const COMPLETE_STEP: Duration = Duration::from_secs(5);
+const COMPLETION_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a flush waits for the nodes that it asks to cache inline data.
-const CACHE_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Most inline files of one batch on their way to nodes. Files that arrive together share a synced
-/// write.
-const CACHES_MAX: usize = 64;
+/// Maximum time for which a flush waits for data nodes to cache the inline data that it is about to
+/// upload.
+const INLINE_CACHING_WAIT_MAX: Duration = Duration::from_millis(500);
+/// Maximum number of concurrent requests of one flush batch that ask data nodes to cache an inline
+/// file. Files that reach a node together share one synced write.
+const INLINE_CACHING_CALLS_MAX: usize = 64;
 
 /// Whether a request is *fenced*: it has a condition that the server enforces, so it does no harm
 /// if it arrives late. `method` is `None` for a delete.
-pub(super) fn is_fenced(
+pub(super) fn has_enforced_condition(
     c: &Conditions,
     method: Option<UploadMethod>,
     condition: &PutCondition,
@@ -55,7 +56,7 @@ pub(super) fn is_fenced(
     }
 }
 
-pub(super) fn outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
+pub(super) fn to_store_outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
     match result {
         Ok(etag) => StoreOutcome::Stored { etag: etag.as_str().to_owned(), crcs: Vec::new() },
         Err(e) => e.outcome(),
@@ -63,7 +64,7 @@ pub(super) fn outcome(result: Result<Etag, S3Error>) -> StoreOutcome {
 }
 
 /// The size of the object that a plan makes.
-pub(crate) fn length_of(plan: &StorePlan) -> u64 {
+pub(crate) fn object_length_of(plan: &StorePlan) -> u64 {
     match plan.attr.kind {
         FileKind::File => plan.attr.size,
         FileKind::Directory | FileKind::HardLink => 0,
@@ -72,8 +73,8 @@ pub(crate) fn length_of(plan: &StorePlan) -> u64 {
 }
 
 impl Flusher {
-    /// A read grant with the plan's layout.
-    pub(crate) fn plan_grant(&self, plan: &StorePlan, map: &ClusterMap) -> SignedGrant {
+    /// Signs a read grant with which a data node can read the file as the flush plan describes it.
+    pub(crate) fn read_grant_for_plan(&self, plan: &StorePlan, map: &ClusterMap) -> SignedGrant {
         let grant = Grant {
             cluster: self.cluster,
             inode: plan.inode,
@@ -87,10 +88,11 @@ impl Flusher {
         SignedGrant::sign(&grant, &self.key)
     }
 
-    /// The condition to send. If the server doesn't support it, the object is checked first, and a
-    /// mismatch returns an error.
+    /// Returns the precondition to send with the plan's S3 request. If the S3 server doesn't
+    /// enforce that precondition, checks it with a HEAD instead, and fails with `ConditionFailed`
+    /// if it doesn't hold.
     async fn checked_condition(&self, plan: &StorePlan) -> Result<PutCondition, StoreOutcome> {
-        if plan.condition == PutCondition::None || self.is_plan_fenced(plan) {
+        if plan.condition == PutCondition::None || self.plan_has_enforced_condition(plan) {
             return Ok(plan.condition.clone());
         }
         let found = self.objects.head(&plan.key).await.map_err(|e| e.prevents())?;
@@ -102,22 +104,29 @@ impl Flusher {
         if holds { Ok(PutCondition::None) } else { Err(StoreOutcome::ConditionFailed) }
     }
 
-    fn is_plan_fenced(&self, plan: &StorePlan) -> bool {
-        is_fenced(&self.objects.conditions(), Some(plan.upload_method()), &plan.condition)
+    fn plan_has_enforced_condition(&self, plan: &StorePlan) -> bool {
+        has_enforced_condition(&self.objects.conditions(), Some(plan.upload_method()), &plan.condition)
     }
 
-    /// Returns the client for a COPY or a DELETE without a condition. Its signatures are valid only
-    /// for a few seconds, which begin before any leader can have given the request up (R32).
-    pub(super) async fn for_unfenced(&self, key: &str, nonce: u128) -> Result<Bucket, String> {
+    /// Returns the S3 client to use for a COPY or a DELETE without an enforced condition. The
+    /// client's signatures are valid only for a few seconds, which begin before any leader can have
+    /// given the request up. So a later leader knows when the request can no longer take effect
+    /// (R32).
+    pub(super) async fn bucket_for_unconditional_request(
+        &self,
+        key: &str,
+        nonce: u128,
+    ) -> Result<Bucket, String> {
         if !self.objects.conditions().short_lived_requests {
             return Ok(self.objects.bucket.clone());
         }
         let short_lived = self.objects.bucket.short_lived().ok_or("S3 has not said its time")?;
-        self.confirm(key, nonce).await.map(|()| short_lived)
+        self.confirm_attempt_is_current(key, nonce).await.map(|()| short_lived)
     }
 
-    /// Confirms that this process leads, and that no leader has given an attempt up.
-    async fn confirm(&self, key: &str, nonce: u128) -> Result<(), String> {
+    /// Confirms that this process still leads, and that no leader has given up the S3 request with
+    /// this `nonce`.
+    async fn confirm_attempt_is_current(&self, key: &str, nonce: u128) -> Result<(), String> {
         match self.voter.read(|_, r| r.is_in_flight(key, nonce)).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err("another leader has taken over".into()),
@@ -126,7 +135,7 @@ impl Flusher {
 
     /// Reads the metadata of the object that has a plan's clean bytes, with its tags and ACL if
     /// another program wrote it. `None`: the object was replaced or removed.
-    async fn base_of(
+    async fn read_base_object_info(
         &self,
         plan: &StorePlan,
         base: &Backing,
@@ -137,7 +146,7 @@ impl Flusher {
                 false => Ok(Metadata::new()),
             }
         };
-        let (info, more) = tokio::join!(self.objects.head_known(&base.key), more);
+        let (info, more) = tokio::join!(self.objects.head_known_object(&base.key), more);
         let failed = |e: S3Error| e.prevents();
         let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
         Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
@@ -146,20 +155,23 @@ impl Flusher {
         }))
     }
 
-    /// The metadata of a plan's object, including that of other programs.
+    /// Builds the S3 metadata for a plan's new object. Entries that other programs gave the file's
+    /// old object are kept.
     async fn metadata_of(&self, plan: &StorePlan) -> Result<Metadata, StoreOutcome> {
         let ours = attributes::metadata_of(self.cluster, &self.key, plan);
         let Some(base) = plan.layout.backing.as_ref().filter(|_| plan.foreign) else {
             return Ok(ours);
         };
-        Ok(match self.base_of(plan, base).await? {
+        Ok(match self.read_base_object_info(plan, base).await? {
             Some(info) => attributes::merge_metadata(&info.metadata, ours, plan),
-            // The upload itself will notice that the object is gone.
+            // The old object is gone, so there is nothing to merge. The upload itself will notice
+            // and report the loss.
             None => ours,
         })
     }
 
-    /// Uploads an object whose content the leader has: a marker, a link, or inline data.
+    /// Uploads an object whose content is in the metadata, so that no data node is needed: a
+    /// directory marker, a link, or a file with inline data.
     pub(crate) async fn store_from_leader(&self, plan: &StorePlan) -> StoreOutcome {
         let body = plan.target.clone().unwrap_or_default();
         let metadata = match self.metadata_of(plan).await {
@@ -172,12 +184,16 @@ impl Flusher {
         };
         let bucket = self.objects.bucket.until(plan.expires_s);
         let put = bucket.put(&plan.key, body, &metadata, &Condition::from(&sent)).await;
-        outcome(self.objects.health.note(put))
+        to_store_outcome(self.objects.s3_health.record_result(put))
     }
 
     /// Has the nodes cache the inline data that the leader is about to upload, so that later reads
     /// need no S3. The upload goes ahead even if no node caches the data.
-    pub(super) async fn cache_inline_data(&self, plans: &[(StorePlan, Sealed)], map: &ClusterMap) {
+    pub(super) async fn cache_inline_data(
+        &self,
+        plans: &[(StorePlan, SealResult)],
+        map: &ClusterMap,
+    ) {
         let mut orders = Vec::new();
         for (plan, _) in plans.iter().filter(|(p, _)| p.layout.inline_bytes > 0 && !p.is_on_nodes())
         {
@@ -185,41 +201,45 @@ impl Flusher {
                 continue;
             };
             let all = ByteRange { start: 0, end: plan.attr.size };
-            let request = Control::Warm(self.plan_grant(plan, map), all);
+            let request = Control::Warm(self.read_grant_for_plan(plan, map), all);
             orders.push(async move {
-                // The call's own timeout is longer than the wait below, because it would close the
-                // connection that uploads use, too.
-                self.nodes.cores.order(map, core, &request, 2 * CACHE_WAIT_MAX).await
+                // The call's own timeout is longer than the overall wait below, because a call that
+                // times out closes its connection, which uploads use, too.
+                self.nodes
+                    .cores
+                    .call_expecting_done(map, core, &request, 2 * INLINE_CACHING_WAIT_MAX)
+                    .await
             });
         }
-        let all = futures::stream::iter(orders).buffer_unordered(CACHES_MAX).count();
-        let _ = tokio::time::timeout(CACHE_WAIT_MAX, all).await;
+        let all = futures::stream::iter(orders).buffer_unordered(INLINE_CACHING_CALLS_MAX).count();
+        let _ = tokio::time::timeout(INLINE_CACHING_WAIT_MAX, all).await;
     }
 
     pub(crate) fn is_marker_without_metadata(&self, plan: &StorePlan) -> bool {
         plan.attr.kind == FileKind::Directory && self.objects.conditions().bare_markers
     }
 
-    /// Writes a directory marker on a server that keeps no metadata for markers. So an existing
-    /// marker at the key is good enough.
+    /// Writes a directory's marker object on an S3 server that keeps no metadata for such objects.
+    /// If a marker already exists, nothing is written.
     pub(crate) async fn store_marker_without_metadata(&self, plan: &StorePlan) -> StoreOutcome {
         match self.objects.head(&plan.key).await {
-            Ok(Some(found)) => outcome(Ok(found.etag)),
+            Ok(Some(found)) => to_store_outcome(Ok(found.etag)),
             Ok(None) => {
                 let (bucket, none) = (self.objects.bucket.until(plan.expires_s), Metadata::new());
                 let put = bucket.put(&plan.key, Vec::<u8>::new(), &none, &Condition::None).await;
-                outcome(self.objects.health.note(put))
+                to_store_outcome(self.objects.s3_health.record_result(put))
             }
             Err(e) => e.prevents(),
         }
     }
 
-    /// Copies the clean object, with new metadata.
+    /// Has S3 copy a file's existing object to the plan's key, with new metadata. The file's data
+    /// is unchanged.
     pub(crate) async fn store_copy(&self, plan: &StorePlan) -> StoreOutcome {
         let Some(backing) = &plan.layout.backing else {
             return StoreOutcome::Failed("there is no object to copy".into());
         };
-        let base = match self.base_of(plan, backing).await {
+        let base = match self.read_base_object_info(plan, backing).await {
             Ok(Some(base)) => base,
             Ok(None) => return StoreOutcome::BaseGone,
             Err(outcome) => return outcome,
@@ -228,7 +248,7 @@ impl Flusher {
         if plan.foreign {
             metadata = attributes::merge_metadata(&base.metadata, metadata, plan);
         }
-        // The bytes are the same, so their checksums are, too.
+        // The copy has the same bytes as the source object, so it inherits the source's checksums.
         if let Some(known) = Checksums::from_metadata(&base.metadata, base.size) {
             known.write_to(&mut metadata);
         }
@@ -239,17 +259,18 @@ impl Flusher {
             Ok(sent) => Condition::from(&sent),
             Err(outcome) => return outcome,
         };
-        let bucket = match self.is_plan_fenced(plan) {
+        let bucket = match self.plan_has_enforced_condition(plan) {
             true => self.objects.bucket.clone(),
-            false => match self.for_unfenced(&plan.key, plan.nonce).await {
+            false => match self.bucket_for_unconditional_request(&plan.key, plan.nonce).await {
                 Ok(bucket) => bucket,
                 Err(why) => return StoreOutcome::Failed(why),
             },
         };
         let copied =
             bucket.copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &sent).await;
-        match self.objects.health.note(copied) {
-            // S3 doesn't say which of the two conditions failed.
+        match self.objects.s3_health.record_result(copied) {
+            // S3 doesn't say whether the condition on the source or on the destination failed. A
+            // HEAD of the source tells.
             Err(e) if matches!(e.outcome(), StoreOutcome::ConditionFailed) => {
                 match self.objects.head(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => StoreOutcome::ConditionFailed,
@@ -257,18 +278,18 @@ impl Flusher {
                     Err(e) => e.prevents(),
                 }
             }
-            result => outcome(result),
+            result => to_store_outcome(result),
         }
     }
 
     /// Builds the PUT of one small file, and returns it with the primary of the file's only stripe.
-    pub(crate) async fn put_item(
+    pub(crate) async fn build_put_request(
         &self,
         plan: &StorePlan,
         map: &ClusterMap,
     ) -> Result<(CoreRef, PutObject), StoreOutcome> {
         let Some(core) = cores::primary_of_stripe(map, plan.inode, StripeIndex(0)) else {
-            self.want_nodes();
+            self.request_data_nodes();
             return Err(StoreOutcome::Failed("no data node holds the file's group".into()));
         };
         let metadata = self.metadata_of(plan).await?;
@@ -278,7 +299,7 @@ impl Flusher {
             PutObject {
                 inode: plan.inode,
                 generation: plan.generation,
-                grant: self.plan_grant(plan, map),
+                grant: self.read_grant_for_plan(plan, map),
                 key: plan.key.clone(),
                 size: plan.attr.size,
                 metadata: metadata.into_iter().collect(),
@@ -298,10 +319,10 @@ impl Flusher {
     ) -> Option<Vec<StoreOutcome>> {
         let n = items.len();
         let request = Control::PutObjects(items);
-        match self.nodes.cores.upload(map, core, &request).await {
+        match self.nodes.cores.call_for_upload(map, core, &request).await {
             Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => Some(outcomes),
             Ok(other) => {
-                let why = cores::unexpected(core, &other).to_string();
+                let why = cores::unexpected_reply(core, &other).to_string();
                 tracing::error!(error = why, "uploading a batch: unexpected reply");
                 None
             }
@@ -310,12 +331,12 @@ impl Flusher {
         }
     }
 
-    /// Uploads an object in parts. Nodes upload dirty parts, and S3 copies unchanged ones. An
-    /// object whose content the leader has gets one part.
+    /// Writes an object as a multipart upload. Data nodes upload the dirty parts, and S3 copies the
+    /// unchanged parts. Content that is in the metadata is sent by the leader, as one part.
     pub(crate) async fn store_multipart(
         &self,
         plan: &StorePlan,
-        sealed: &Sealed,
+        sealed: &SealResult,
         map: &ClusterMap,
     ) -> StoreOutcome {
         let upload = async { self.begin_upload(&plan.key, &self.metadata_of(plan).await?).await };
@@ -324,9 +345,13 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let ready = async {
-            // The upload is logged by now. So a leader that gives the attempt up later aborts it.
-            self.confirm(&plan.key, plan.nonce).await.map_err(StoreOutcome::Failed)?;
-            let parts = self.upload_parts(&Source::new(plan, sealed, map), &upload).await?;
+            // Checks that this attempt hasn't been given up. The multipart upload is in the Raft
+            // log by now, so a leader that gives the attempt up after this check will abort the
+            // upload.
+            self.confirm_attempt_is_current(&plan.key, plan.nonce)
+                .await
+                .map_err(StoreOutcome::Failed)?;
+            let parts = self.upload_parts(&ObjectSource::new(plan, sealed, map), &upload).await?;
             Ok((parts, Condition::from(&self.checked_condition(plan).await?)))
         };
         let ((parts, sums), sent) = match ready.await {
@@ -340,18 +365,20 @@ impl Flusher {
         let completed = {
             let request = bucket.complete_multipart(&plan.key, &upload.id, &parts, &sent);
             let mut request = std::pin::pin!(request);
-            // S3 may need minutes for a large object. The request has a timeout of its own.
+            // S3 may need minutes to complete a large object, so progress is reported while we
+            // wait. The loop ends because the request has a timeout of its own.
             loop {
-                match tokio::time::timeout(COMPLETE_STEP, &mut request).await {
+                match tokio::time::timeout(COMPLETION_PROGRESS_INTERVAL, &mut request).await {
                     Ok(completed) => break completed,
-                    Err(_) => self.note_progress(plan),
+                    Err(_) => self.count_upload_step(plan),
                 }
             }
         };
-        let outcome = outcome(self.objects.health.note(completed));
+        let outcome = to_store_outcome(self.objects.s3_health.record_result(completed));
         let StoreOutcome::Stored { etag, .. } = &outcome else {
-            // The abort fences a Complete that may still be in flight: it will find no upload. The
-            // key shows whether the Complete came before.
+            // Aborting the upload makes a CompleteMultipartUpload that is still in flight fail.
+            // After the abort, a HEAD of the key shows for certain whether the upload had
+            // completed.
             let fenced = self.end_upload(upload, false).await;
             let is_known = fenced && outcome == StoreOutcome::Ambiguous;
             return if is_known { StoreOutcome::ConditionFailed } else { outcome };
@@ -366,9 +393,9 @@ impl Flusher {
         outcome
     }
 
-    /// Counts a step of an upload, which tells writers that wait for space to keep waiting. Steps
-    /// of a file whose last flush failed don't count.
-    pub(super) fn note_progress(&self, plan: &StorePlan) {
+    /// Increments the counter of upload steps. Writers that wait for space on a data node keep
+    /// waiting while that counter grows. Steps of a file whose last flush failed don't count.
+    pub(super) fn count_upload_step(&self, plan: &StorePlan) {
         if self.flushes.failures.get(&plan.inode).is_none() {
             count(&self.counts.upload_steps);
         }
@@ -382,21 +409,21 @@ impl Flusher {
         plan: &StorePlan,
         outcome: &mut StoreOutcome,
     ) -> (AttemptResult, bool) {
-        let length = length_of(plan);
+        let length = object_length_of(plan);
         if let Some(result) = AttemptResult::from_outcome(outcome, length) {
             if matches!(result, AttemptResult::Stored { .. }) && length <= STRIPE_BYTES {
-                self.forget_sums(&plan.key, &plan.condition).await;
+                self.delete_old_checksums(&plan.key, &plan.condition).await;
             }
             return (result, false);
         }
         let lost = *outcome == StoreOutcome::Ambiguous;
-        count(&self.counts.doubts);
+        count(&self.counts.uncertain_uploads);
         let attempt = UnresolvedUpload {
             key: &plan.key,
             nonces: &[plan.nonce],
             length,
             condition: &plan.condition,
-            definite: !lost,
+            was_refused: !lost,
         };
         let result = match self.look_up_outcome(&attempt).await {
             Ok(result) => result,
@@ -411,14 +438,15 @@ impl Flusher {
             }
         };
         let landed = matches!(result, AttemptResult::Stored { .. });
-        if lost && !landed && !self.is_plan_fenced(plan) {
+        if lost && !landed && !self.plan_has_enforced_condition(plan) {
             return (AttemptResult::Ambiguous, true);
         }
         (result, lost && !landed)
     }
 
-    /// Deletes the checksums of a replaced or deleted object, if it had parts.
-    pub(crate) async fn forget_sums(&self, key: &str, had: &PutCondition) {
+    /// Deletes the separately stored checksums of an object that was replaced or deleted. Only
+    /// objects from multipart uploads have such checksums.
+    pub(crate) async fn delete_old_checksums(&self, key: &str, had: &PutCondition) {
         if let PutCondition::IfMatch(etag) = had
             && Etag::new(etag).is_of_parts()
             && let Err(e) = self.objects.bucket.delete_sums(key).await
@@ -427,18 +455,23 @@ impl Flusher {
         }
     }
 
-    /// Finds out what became of the object with a file's clean bytes, after a flush didn't find it.
+    /// Finds out what became of the S3 object with a file's clean bytes, after a flush didn't find
+    /// that object, and commits the finding.
     pub(crate) async fn check_base_object(&self, plan: &StorePlan) -> FsResult<()> {
         let Some(base) = &plan.layout.backing else { return Ok(()) };
-        let info =
-            self.objects.head_known(&base.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
+        let info = self
+            .objects
+            .head_known_object(&base.key)
+            .await
+            .map_err(|e| crate::bucket::fs_error(&e))?;
         let found = match info {
             None => BaseFound::Gone,
             Some(info) if info.etag.as_str() == base.etag => return Ok(()),
-            Some(info) => match self.left_over(&base.key, &info)? {
+            Some(info) => match self.find_abandoned_write(&base.key, &info)? {
                 Some(found) => BaseFound::LeftOver(found),
                 None => BaseFound::Foreign(
-                    attributes::foreign(&self.objects.bucket, &base.key, &info).await?,
+                    attributes::describe_foreign_object(&self.objects.bucket, &base.key, &info)
+                        .await?,
                 ),
             },
         };
@@ -457,7 +490,7 @@ impl Flusher {
             self.objects.head(attempt.key).await.map_err(|e| crate::bucket::fs_error(&e))?;
         let not_done = |why: &str| {
             // A refused request had no effect. A lost one may still be in flight.
-            if attempt.definite {
+            if attempt.was_refused {
                 AttemptResult::Failed(why.to_owned())
             } else {
                 AttemptResult::Ambiguous
@@ -478,17 +511,23 @@ impl Flusher {
         if matches!(attempt.condition, PutCondition::IfMatch(e) if *e == etag) {
             return Ok(not_done("the object is unchanged"));
         }
-        if let Some(found) = self.left_over(attempt.key, &info)? {
+        if let Some(found) = self.find_abandoned_write(attempt.key, &info)? {
             return Ok(AttemptResult::LeftOver(found));
         }
-        let object = attributes::foreign(&self.objects.bucket, attempt.key, &info).await?;
+        let object =
+            attributes::describe_foreign_object(&self.objects.bucket, attempt.key, &info).await?;
         Ok(AttemptResult::Foreign(object))
     }
 
-    /// Whether an object was written by a late request that this cluster had given up. Ebbtide's
-    /// tag is no proof, because copies by other programs carry it, too. Only a nonce that was given
-    /// up for this key is.
-    pub(crate) fn left_over(&self, key: &str, info: &ObjectInfo) -> FsResult<Option<LeftOver>> {
+    /// Checks whether an object was written by a late S3 request that this cluster had given up,
+    /// and if so describes the object. Ebbtide's tag in the metadata is no proof, because copies by
+    /// other programs carry the tag, too. The tag's nonce must be one that was given up for this
+    /// key.
+    pub(crate) fn find_abandoned_write(
+        &self,
+        key: &str,
+        info: &ObjectInfo,
+    ) -> FsResult<Option<LeftOver>> {
         let Some(tag) = ebb_bucket::EbbTag::from_metadata(&info.metadata) else { return Ok(None) };
         if tag.cluster != self.cluster.0 {
             return Ok(None);
@@ -501,9 +540,10 @@ impl Flusher {
         }))
     }
 
-    /// Asks the controller for data nodes: some data is needed that no node holds.
-    pub(crate) fn want_nodes(&self) {
-        self.nodes.wake_wanted.store(true, std::sync::atomic::Ordering::Release);
+    /// Sets the flag that asks the controller to start data nodes, because a flush needs a
+    /// placement group that has no node.
+    pub(crate) fn request_data_nodes(&self) {
+        self.nodes.is_node_start_requested.store(true, std::sync::atomic::Ordering::Release);
     }
 }
 
@@ -513,6 +553,6 @@ pub(crate) struct UnresolvedUpload<'a> {
     pub(crate) nonces: &'a [u128],
     pub(crate) length: u64,
     pub(crate) condition: &'a PutCondition,
-    /// The server refused the request, so it can't be applied later.
-    pub(crate) definite: bool,
+    /// S3 definitely refused the request, so the request can't take effect later.
+    pub(crate) was_refused: bool,
 }

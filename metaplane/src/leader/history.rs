@@ -1,6 +1,7 @@
-//! Fills the history of the last hour: samples of the status, and decisions about the size.
+//! Records the cluster's history of the last hour: samples of the status, and decisions about the
+//! number of data nodes.
 
-use crate::base::Stop;
+use crate::base::StopSignal;
 use crate::service::Service;
 use ebb_dataplane_protocol::{NodeInfo, NodeState};
 use ebb_metaplane_protocol::FsResult;
@@ -18,12 +19,13 @@ impl Service {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn history_now(&self) -> History {
+    pub(crate) fn current_history(&self) -> History {
         History { now_ms: now_ms(), ..self.history().clone() }
     }
 
-    /// The leader's loop that samples the status.
-    pub(crate) async fn run_history(&self, stop: Stop) {
+    /// The leader's loop that adds a sample of the cluster status to the history at fixed
+    /// intervals.
+    pub(crate) async fn run_status_sampling(&self, stop: StopSignal) {
         loop {
             if let Ok(status) = Box::pin(self.status()).await {
                 let serves = |node: &&NodeInfo| {
@@ -46,14 +48,15 @@ impl Service {
         }
     }
 
-    /// Records a new wanted number of nodes.
+    /// Records in the cluster's history that the desired number of data nodes has changed.
     pub(crate) fn record_resize(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
         let reason = reason.to_owned();
         self.history().decide(Decision { at_ms: now_ms(), from, to, reason, dry_run });
     }
 
-    /// Why a fixed number of nodes was set, for the history. The controller sets one only to start
-    /// or to wake a cluster; any other comes from an operator.
+    /// Returns the reason to record in the history when a fixed number of data nodes is set. The
+    /// controller sets a fixed number only to start or to wake a cluster; in all other cases an
+    /// operator has set it.
     pub(crate) fn manual_resize_reason(
         &self,
         before: &MachineCounts,
@@ -61,7 +64,7 @@ impl Service {
     ) -> FsResult<&'static str> {
         Ok(match (before.desired_nodes, before.wake_nodes) {
             (0, 0) => "the cluster is new",
-            (0, last) if last == nodes && self.nodes.is_wake_wanted(&self.map()?) => {
+            (0, last) if last == nodes && self.nodes.should_start_nodes(&self.map()?) => {
                 "a client needs a node"
             }
             _ => "an operator has set this number",

@@ -1,4 +1,5 @@
-//! The leader's own work: flushes, notices, deletes, sessions, groups, renames, bucket ownership.
+//! The leader's background work: flushes, instructions to data nodes, deletes in S3, expiry of
+//! sessions, membership of placement groups, directory renames, and ownership of the bucket.
 //!
 //! Each is a loop that wakes on a notification or a tick. It reads the state, does a bounded part
 //! of the work, and reports by commands. All lasting state is in the state machine. So a loop can
@@ -27,7 +28,7 @@ mod shutdown;
 mod users;
 pub(crate) mod walks;
 
-use crate::base::Stop;
+use crate::base::StopSignal;
 use crate::service::Service;
 use ebb_metaplane_protocol::lease::LEASE;
 use futures::StreamExt;
@@ -37,30 +38,33 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The leadership of one term.
+/// This voter's leadership in one Raft term.
 struct Leadership {
     term: u64,
-    since: Instant,
+    elected_at: Instant,
     stop: CancellationToken,
-    /// A majority confirmed this leader, the loops run and clients are served.
-    serves: bool,
+    /// Whether this leader is active: a majority has confirmed it, its loops run, and it serves
+    /// clients.
+    is_serving: bool,
 }
 
-/// Pause between two checks if nothing happens.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum pause between two checks whether this voter leads and reaches a majority.
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A leader elected within this time after its process started was started with the cluster.
-const STARTING: Duration = Duration::from_secs(30);
+/// If a voter is elected within this time after its process started, the election counts as part of
+/// the cluster's start, not as a failover.
+const CLUSTER_STARTUP_PERIOD: Duration = Duration::from_secs(30);
 
-/// A leader that reaches a majority gets its confirmation within this time.
-const CONFIRM_MAX: Duration = Duration::from_secs(1);
+/// The timeout of the linearizable read with which a new leader confirms that it reaches a
+/// majority.
+const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the leader's work whenever this voter is elected, until `shutdown`. Each term is a separate
-/// leadership, even if this task saw no gap between two terms. A leader that reaches no majority
-/// stops serving at once, since another voter may lead by now. If none does, it resumes when it
-/// reaches a majority again.
+/// Runs the leader's background loops whenever this voter is elected, until `shutdown`. Each Raft
+/// term is a separate leadership, even if this task saw no gap between two terms. A leader that
+/// reaches no majority stops serving at once, since another voter may lead by now. If no other
+/// voter is elected, this leader resumes when it reaches a majority again.
 pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
-    let mut changes = service.voter.changes();
+    let mut changes = service.voter.raft_state_changes();
     let mut lead: Option<Leadership> = None;
     let began = Instant::now();
     // A cluster that was shut down resumes when its servers start again. `starting` is cleared only
@@ -71,46 +75,49 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
     loop {
         let term = service.voter.leading_term();
         if let Some(over) = lead.take_if(|l| Some(l.term) != term) {
-            service.end_lead(&over);
+            service.end_leadership(&over);
         }
         if let (None, Some(term)) = (&lead, term) {
             let stop = CancellationToken::new();
-            // Clears the state of an earlier leadership. This isn't done when a leadership resumes
-            // in the same term: its proposals may still be applied (a replacement, R23), and no
-            // other voter led meanwhile.
+            // Clears the in-memory state of an earlier leadership. This isn't done when a
+            // leadership resumes in the same term: no other voter led meanwhile, and its proposals
+            // may still be applied, such as the replacement of a lost node, which must then get no
+            // lease (R23).
             service.nodes.liveness.clear();
-            service.nodes.tally.clear();
+            service.nodes.cluster_counters.clear();
             service.voter.leases().lead(service.shard.own, term);
-            service.flusher.flushes.begin_lead();
+            service.flusher.flushes.reset_for_new_leadership();
             if let Ok(Ok(stamped)) = service.voter.peek(|_, r| r.clock()) {
-                ebb_voter::raft::clock::begin_at(stamped);
+                ebb_voter::raft::clock::advance_to_at_least(stamped);
             }
-            lead = Some(Leadership { term, since: Instant::now(), stop, serves: false });
+            lead = Some(Leadership { term, elected_at: Instant::now(), stop, is_serving: false });
         }
         if let Some(lead) = &mut lead {
-            let heard = service.voter.has_recent_quorum(lead.since);
-            if lead.serves && !heard {
+            let heard = service.voter.has_recent_quorum(lead.elected_at);
+            if lead.is_serving && !heard {
                 tracing::warn!(term = lead.term, "no majority of voters in reach; serving stops");
-                service.end_lead(lead);
-                lead.serves = false;
-            } else if !lead.serves
+                service.end_leadership(lead);
+                lead.is_serving = false;
+            } else if !lead.is_serving
                 && heard
                 && service.can_serve().await
-                && service.leases_have_ended(lead.since)
+                && service.leases_have_ended(lead.elected_at)
             {
                 lead.stop = shutdown.child_token();
-                lead.serves = true;
-                if !was_down && began.elapsed() >= STARTING {
+                lead.is_serving = true;
+                if !was_down && began.elapsed() >= CLUSTER_STARTUP_PERIOD {
                     starting.store(false, Ordering::Relaxed);
                 }
-                start(&service, Stop(lead.stop.clone()), Arc::clone(&starting));
-                service.voter.serve_term(lead.term);
+                spawn_leader_loops(&service, StopSignal(lead.stop.clone()), Arc::clone(&starting));
+                service.voter.start_serving(lead.term);
                 tracing::info!(term = lead.term, "this voter is the leader");
             }
         }
-        // Wakes exactly when the earlier leader's leases end, because clients wait for that.
-        let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.since.elapsed()));
-        let pause = left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL));
+        // The sleep ends exactly when the previous leader's client leases expire, because clients
+        // can't be served before that.
+        let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.elected_at.elapsed()));
+        let pause =
+            left.map_or(LEADERSHIP_POLL_INTERVAL, |left| left.min(LEADERSHIP_POLL_INTERVAL));
         tokio::select! {
             () = shutdown.cancelled() => break,
             changed = changes.next() => {
@@ -122,83 +129,87 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
         }
     }
     if let Some(lead) = lead {
-        service.end_lead(&lead);
+        service.end_leadership(&lead);
     }
 }
 
-/// Starts the loops of a leadership.
-fn start(service: &Arc<Service>, stop: Stop, starting: Arc<AtomicBool>) {
+/// Spawns the leader's background loops. They all end at `stop`.
+fn spawn_leader_loops(service: &Arc<Service>, stop: StopSignal, starting: Arc<AtomicBool>) {
     macro_rules! task {
         ($($name:ident).+) => {{
             let (service, stop) = (Arc::clone(service), stop.clone());
             tokio::spawn(async move { service.$($name).+(stop).await });
         }};
     }
-    task!(run_membership);
-    task!(nodes.run_notices);
-    task!(run_open_leases);
-    task!(run_moves);
+    task!(record_own_address);
+    task!(nodes.run_notice_delivery);
+    task!(run_unlinked_file_removal);
+    task!(run_tree_traversals);
     task!(run_loop_waker);
-    task!(run_volumes);
-    task!(run_users);
+    task!(run_volume_listing);
+    task!(run_user_limits);
     task!(run_usage_scans);
     task!(run_transfers);
     if service.shard.is_first() {
-        // Work that exists once in a cluster.
-        task!(run_balance);
-        task!(run_sessions);
-        task!(run_history);
+        // These loops run once in the whole cluster, so only the first metadata shard starts them.
+        task!(run_leader_balancing);
+        task!(run_session_expiry);
+        task!(run_status_sampling);
         task!(run_user_table_store);
-        task!(run_lost_rights);
+        task!(run_revoked_session_cleanup);
         task!(run_shutdown_lease);
-        task!(objects.run_owner);
-        task!(run_groups);
-        task!(run_releases);
+        task!(objects.run_ownership_renewal);
+        task!(run_pg_membership);
+        task!(run_pg_releases);
         task!(flusher.run_spills);
-        task!(nodes.run_job_losses);
+        task!(nodes.run_lost_job_file_cleanup);
         let (planning, stop) = (Arc::clone(service), stop.clone());
-        tokio::spawn(async move { planning.run_planner(stop, &starting).await });
+        tokio::spawn(async move { planning.run_node_planner(stop, &starting).await });
     } else {
-        task!(run_follow);
+        task!(run_first_shard_sync);
         task!(run_session_sync);
     }
     let (objects, stop_scans) = (Arc::clone(&service.objects), stop.clone());
     service.background.spawn(async move { objects.run_bucket_scans(stop_scans).await });
     let stores = Arc::clone(service);
-    service.background.spawn(async move { stores.run_stores(stop).await });
+    service.background.spawn(async move { stores.run_bucket_writers(stop).await });
 }
 
-/// How long `run_loop_waker` lets commands accumulate before it checks for the work that they left.
-/// A task that waits for a loop wakes that loop at once.
-const WAKE_DELAY: Duration = Duration::from_millis(10);
+/// How long `run_loop_waker` lets Raft commands accumulate before it checks which background loops
+/// have new work. A task that waits for a loop's result wakes that loop directly, without this
+/// delay.
+const LOOP_WAKE_DELAY: Duration = Duration::from_millis(10);
 
 impl Service {
-    fn end_lead(&self, lead: &Leadership) {
-        if lead.serves {
+    fn end_leadership(&self, lead: &Leadership) {
+        if lead.is_serving {
             tracing::info!(term = lead.term, "this voter is no longer the leader");
         }
         lead.stop.cancel();
         self.voter.end_serving();
     }
 
-    /// Whether the state is formatted. The first leader of a new cluster formats it once it owns
-    /// the bucket. If that leader died before, the next one does it.
+    /// Whether the state machine is formatted, so that this leader can serve. If it isn't, tries to
+    /// format it and returns `false`. So the next leader formats a new cluster whose first leader
+    /// died too early.
     async fn can_serve(self: &Arc<Self>) -> bool {
-        // This read first applies what earlier leaders committed.
+        // This is a linearizable read, so everything that earlier leaders committed is applied
+        // first.
         let formatted = self.voter.read(|_, r| r.is_formatted());
-        match tokio::time::timeout(CONFIRM_MAX, formatted).await {
+        match tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, formatted).await {
             Ok(Ok(Ok(true))) => return true,
             Ok(Ok(Ok(false))) => {}
-            // This node doesn't lead after all, or reaches no majority.
+            // The read failed or timed out: this voter doesn't lead after all, or reaches no
+            // majority.
             _ => return false,
         }
         let formatted = match self.shard.is_first() {
-            true => self.objects.attach(true).await.map_err(|e| e.to_string()),
+            true => self.objects.take_bucket_and_format(true).await.map_err(|e| e.to_string()),
             false => self.format_shard().await.map_err(|e| e.to_string()),
         };
         if let Err(error) = formatted {
             tracing::warn!(error, "the new leader can't format the state; retrying");
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(LEADERSHIP_POLL_INTERVAL).await;
         }
         false
     }
@@ -210,22 +221,22 @@ impl Service {
         matches!(sessions, Ok(Ok(0))) || since.elapsed() >= LEASE
     }
 
-    /// Wakes the loops for which commands have left work. It checks once for many commands, because
-    /// each woken loop scans a table, which delays the clients' commands.
-    async fn run_loop_waker(self: &Arc<Self>, stop: Stop) {
+    /// Wakes each background loop for which applied commands have left work. One check covers many
+    /// commands, because each woken loop scans a table, which delays the clients' commands.
+    async fn run_loop_waker(self: &Arc<Self>, stop: StopSignal) {
         let tick = self.config.timings.tick();
-        while !stop.wait(&self.wakes.applied, tick).await {
-            if stop.sleep(WAKE_DELAY).await {
+        while !stop.wait(&self.wakes.command_applied, tick).await {
+            if stop.sleep(LOOP_WAKE_DELAY).await {
                 return;
             }
             let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
             let wakes = &self.wakes;
             for (left, wake) in [
-                (left.notices, &wakes.notices),
-                (left.pending_keys, &wakes.keys),
-                (left.moves, &wakes.moves),
+                (left.notices, &wakes.notices_pending),
+                (left.pending_keys, &wakes.s3_key_work),
+                (left.moves, &wakes.tree_traversals),
                 (left.lingering, &wakes.open_leases),
-                (left.messages, &wakes.transfers),
+                (left.messages, &wakes.shard_messages),
             ] {
                 if left > 0 {
                     wake.notify_one();
@@ -234,9 +245,10 @@ impl Service {
         }
     }
 
-    /// Completes an interrupted change of voters, and records the leader's address in the
-    /// membership.
-    async fn run_membership(self: &Arc<Self>, stop: Stop) {
+    /// Completes an interrupted change of voters, and records this leader's present address in the
+    /// Raft membership, and retries until that
+    /// succeeds.
+    async fn record_own_address(self: &Arc<Self>, stop: StopSignal) {
         let update = || async {
             self.voter.end_joint_membership().await.map_err(|e| e.to_string())?;
             self.voter.update_own_address().await
@@ -249,11 +261,11 @@ impl Service {
         }
     }
 
-    /// Logs the last leader's unanswered S3 requests, and then runs the loops that change the
-    /// bucket.
-    async fn run_stores(self: &Arc<Self>, stop: Stop) {
+    /// Records the last leader's unanswered S3 requests in the Raft log, and then runs the loops
+    /// that change the bucket: flushes, deletes, and aborts of abandoned uploads.
+    async fn run_bucket_writers(self: &Arc<Self>, stop: StopSignal) {
         let doubts = loop {
-            match self.flusher.recover().await {
+            match self.flusher.recover_from_previous_leader().await {
                 Ok(doubts) => break doubts,
                 Err(e) => tracing::debug!(error = %e, "taking over from the last leader"),
             }
@@ -261,9 +273,11 @@ impl Service {
                 return;
             }
         };
-        self.objects.recovered_in.store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
+        self.objects
+            .s3_requests_recovered_in_term
+            .store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
         futures::future::join3(
-            self.flusher.run_keys(stop.clone(), doubts),
+            self.flusher.run_deletes_and_lookups(stop.clone(), doubts),
             self.flusher.run_upload_sweeps(stop.clone()),
             self.flusher.run_flusher(stop.clone()),
         )

@@ -2,7 +2,7 @@
 //! lease, without a handle in the log. When such a file loses its last name, the leader recalls the
 //! open leases, and then removes the file.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -12,24 +12,32 @@ use ebb_namespace::Reader;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Most files of one command.
-const FILES: usize = 1_000;
-/// Most objects of removed files that one flush moves to temporary keys.
-const MOVED_AT_ONCE: usize = 200;
-/// How often to check for sessions that ended.
-const SESSIONS_EVERY: Duration = Duration::from_secs(1);
+/// Maximum number of unlinked files that are read from the state machine at once, and removed by
+/// one Raft command.
+const UNLINKED_FILES_PER_PAGE: usize = 1_000;
+/// Maximum number of unlinked files whose S3 objects one flush moves to temporary keys.
+const OBJECTS_MOVED_PER_FLUSH_MAX: usize = 200;
+/// How often the leader checks whether sessions that held open leases have ended.
+const ENDED_SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Service {
-    /// Counts the unlinked files that a session may have open under a lease. Stops at `FILES`.
-    pub(crate) fn lingering(&self) -> FsResult<u64> {
-        Ok(self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)??.len() as u64)
+    /// Counts the unlinked files that a session may still have open under a lease. The count is
+    /// capped at [`UNLINKED_FILES_PER_PAGE`].
+    pub(crate) fn count_unlinked_leased_files(&self) -> FsResult<u64> {
+        Ok(self
+            .voter
+            .peek(|_, r| r.lingering(None, UNLINKED_FILES_PER_PAGE))
+            .map_err(fs_error)??
+            .len() as u64)
     }
 
     /// Waits until the files that were just unlinked are removed, or have handles. After twice the
     /// lease time, the remaining files count as open.
-    async fn wait_for_lingering(&self) -> FsResult<()> {
+    async fn wait_for_unlinked_leased_files(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * LEASE;
-        let read = || self.voter.peek(|_, r| r.lingering(None, FILES)).map_err(fs_error)?;
+        let read = || {
+            self.voter.peek(|_, r| r.lingering(None, UNLINKED_FILES_PER_PAGE)).map_err(fs_error)?
+        };
         let first: HashSet<InodeId> = read()?.into_iter().collect();
         while Instant::now() < end && read()?.iter().any(|file| first.contains(file)) {
             self.wakes.open_leases.notify_one();
@@ -38,19 +46,19 @@ impl Service {
         Ok(())
     }
 
-    /// Frees the keys of unlinked files that are still open, with a handle or under the lease of a
-    /// silent client: their objects move to temporary keys. `which` chooses the keys. Returns the
-    /// keys that are still occupied after `timeout` without progress.
-    pub(crate) async fn free_old_keys(
+    /// Frees the S3 keys of unlinked files that are still open, with a handle or under the lease of
+    /// a silent client, by moving their objects to temporary keys. `which` chooses the keys.
+    /// Returns the keys that are still occupied after `timeout` without progress.
+    pub(crate) async fn free_keys_of_unlinked_files(
         &self,
         term: Option<u64>,
         timeout: Duration,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<Vec<String>> {
-        // Most such files were closed a moment ago. After one lease they are removed, and need no
-        // copy.
+        // Moving objects is delayed by one lease time. Most of these unlinked files were closed a
+        // moment ago, and are removed within that time without a copy in S3.
         let closed_by = Instant::now() + LEASE;
-        self.wait_for_lingering().await?;
+        self.wait_for_unlinked_leased_files().await?;
         let found = self.voter.step(|_, r| r.unlinked_at_old_keys()).await;
         let mut left = found.map_err(fs_error)??;
         left.retain(|_, key| which(key));
@@ -58,7 +66,8 @@ impl Service {
         while !left.is_empty() && progressed.elapsed() < timeout {
             self.check_still_leader(term)?;
             if Instant::now() >= move_at {
-                let files: Vec<InodeId> = left.keys().copied().take(MOVED_AT_ONCE).collect();
+                let files: Vec<InodeId> =
+                    left.keys().copied().take(OBJECTS_MOVED_PER_FLUSH_MAX).collect();
                 self.flusher.flush_batch(files, true).await;
                 move_at = Instant::now() + LEASE;
             }
@@ -74,11 +83,13 @@ impl Service {
         Ok(left.into_values().collect())
     }
 
-    /// The sessions that have unlinked files open whose objects still exist. With
-    /// `with_open_leases`, also the sessions that have unlinked files open under a lease.
+    /// Returns the sessions that have a handle of an unlinked file whose S3 object still exists.
+    /// With `with_open_leases`, also returns the sessions that have an unlinked file open under a
+    /// lease.
     pub(crate) fn readers_of_unlinked(&self, with_open_leases: bool) -> FsResult<Vec<SessionId>> {
-        let read =
-            self.voter.peek(|_, r| Ok((r.holders_of_unlinked()?, r.lingering(None, FILES)?)));
+        let read = self.voter.peek(|_, r| {
+            Ok((r.holders_of_unlinked()?, r.lingering(None, UNLINKED_FILES_PER_PAGE)?))
+        });
         let read: FsResult<_> = read.map_err(fs_error)?;
         let (holders, lingering) = read?;
         let mut readers: HashSet<SessionId> = holders.into_iter().collect();
@@ -89,24 +100,25 @@ impl Service {
     }
 
     /// The leader's loop that removes unlinked files once their open leases are returned.
-    pub(crate) async fn run_open_leases(&self, stop: Stop) {
+    pub(crate) async fn run_unlinked_file_removal(&self, stop: StopSignal) {
         let mut checked = None;
         while !stop.wait(&self.wakes.open_leases, self.config.timings.tick()).await {
-            if checked.is_none_or(|at: Instant| at.elapsed() >= SESSIONS_EVERY) {
+            if checked.is_none_or(|at: Instant| at.elapsed() >= ENDED_SESSION_CHECK_INTERVAL) {
                 if let Err(e) = self.sync_open_lease_holders().await {
                     tracing::debug!(error = %e, "finding the sessions with open leases failed");
                     continue;
                 }
                 checked = Some(Instant::now());
             }
-            if let Err(e) = self.reap(&stop).await {
+            if let Err(e) = self.remove_unlinked_files(&stop).await {
                 tracing::debug!(error = %e, "removing unlinked files failed");
             }
         }
     }
 
-    /// Once per leadership, finds the sessions that may have open leases from earlier leaders. On
-    /// each call, forgets the sessions that have ended.
+    /// Updates the leader's list of sessions that may hold open leases. Once per leadership, adds
+    /// the sessions that may have such leases from earlier leaders. On each call, drops the
+    /// sessions that have ended.
     async fn sync_open_lease_holders(&self) -> FsResult<()> {
         let leases = self.voter.leases();
         if leases.needs_earlier_open_leases() {
@@ -122,15 +134,19 @@ impl Service {
         }
         let live = self.voter.peek(|_, r| r.open_lease_sessions()).map_err(fs_error)??;
         let live: HashSet<SessionId> = live.into_iter().collect();
-        // A session that isn't in this list has no open leases.
+        // A session that the state machine no longer lists has no open leases, so the leader stops
+        // waiting for it.
         waited_for.difference(&live).for_each(|s| leases.forget(*s));
         Ok(())
     }
 
-    async fn reap(&self, stop: &Stop) -> FsResult<()> {
+    async fn remove_unlinked_files(&self, stop: &StopSignal) -> FsResult<()> {
         let mut after = None;
         while !stop.is_set() {
-            let page = self.voter.peek(|_, r| r.lingering(after, FILES)).map_err(fs_error)??;
+            let page = self
+                .voter
+                .peek(|_, r| r.lingering(after, UNLINKED_FILES_PER_PAGE))
+                .map_err(fs_error)??;
             let Some(last) = page.last() else { break };
             after = Some(*last);
             let go = self

@@ -4,7 +4,7 @@
 //! A new leader has no renewals in memory, so it first gives every session a full lease. The
 //! leader's own stalls don't count against a session (R101).
 
-use crate::base::{Stop, count, fs_error};
+use crate::base::{StopSignal, count, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -13,32 +13,33 @@ use futures::StreamExt;
 use std::time::Duration;
 
 /// How often to check for expired sessions.
-const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
+const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
-/// Most sessions of tokens that are ended at once.
-const ENDS_AT_ONCE: usize = 256;
-/// A session with more handles than this locks `SessionClock::large_end` for each step.
-const FEW_HANDLES: u32 = 128;
+/// Maximum number of token sessions that are ended concurrently.
+const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
+/// A session with more open handles than this counts as large. Only one command that ends a large
+/// session runs at a time (the second lock of [`SessionRenewals`]).
+const SMALL_SESSION_HANDLES_MAX: u32 = 128;
 
 impl Service {
     /// The leader's loop that ends expired sessions.
-    pub(crate) async fn run_sessions(&self, stop: Stop) {
+    pub(crate) async fn run_session_expiry(&self, stop: StopSignal) {
         // Renewals from an earlier leadership are outdated: since then clients have renewed at
         // another leader, or have reached none.
         self.sessions.clear();
-        while !stop.sleep(POLL_INTERVAL).await {
-            if let Err(e) = self.expire().await {
+        while !stop.sleep(SESSION_EXPIRY_POLL_INTERVAL).await {
+            if let Err(e) = self.end_expired_sessions().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
         }
     }
 
-    async fn expire(&self) -> FsResult<()> {
+    async fn end_expired_sessions(&self) -> FsResult<()> {
         // The time is taken before the read. A slow read delays renewals, too, so its duration must
         // not count against the sessions.
         let now = Instant::now();
         let all = self.voter.read(|_, r| r.sessions()).await.map_err(fs_error)??;
-        let gone = self.sessions.expired(all.into_iter().map(|(id, _)| id).collect(), now);
+        let gone = self.sessions.find_expired(all.into_iter().map(|(id, _)| id).collect(), now);
         if gone.is_empty() {
             return Ok(());
         }
@@ -49,22 +50,24 @@ impl Service {
         self.end_sessions(gone).await
     }
 
-    async fn end_in_steps(&self, session: SessionId) -> FsResult<()> {
+    async fn end_session_in_steps(&self, session: SessionId) -> FsResult<()> {
         let handles = || self.voter.peek(|_, r| r.handle_count(session)).map_err(fs_error)?;
         loop {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
-            if before > Some(FEW_HANDLES) {
-                // One large step at a time, so that other commands get in between. The step doesn't
-                // wait for the recall of leases: a user could delay that, and all other sessions
-                // would wait for this lock.
+            if before > Some(SMALL_SESSION_HANDLES_MAX) {
+                // Only one command that closes many handles runs at a time, so that other commands
+                // get in between. The command doesn't wait for the recall of leases: a user could
+                // delay that, and all other sessions would wait for this lock.
                 let _alone = self.sessions.large_end.lock().await;
                 self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
-                self.wakes.applied.notify_one();
+                self.wakes.command_applied.notify_one();
             } else {
                 self.submit(step).await?;
             }
-            // A session whose file is moving to another shard stays for now.
+            // Stops when the session is gone, or when a command closed no handle. The latter
+            // happens while one of the session's files is moving to another metadata shard; the
+            // session then stays for now.
             if handles()?.is_none_or(|left| Some(left) >= before) {
                 return Ok(());
             }
@@ -73,12 +76,16 @@ impl Service {
 
     /// Ends sessions, and forgets their leases.
     pub(crate) async fn end_sessions(&self, ended: Vec<SessionId>) -> FsResult<()> {
-        // Each session of a token is ended by commands of its own. They run concurrently, because
-        // each may wait for leases.
+        // Sessions that were opened with a token are ended one per command, and the others all in
+        // one command. The commands for tokens run concurrently, because each may wait for leases
+        // to be recalled.
         let (tokens, keys): (Vec<_>, Vec<_>) = ended.iter().partition(|id| id.is_of_token());
-        let ends = tokens.into_iter().map(|session| self.end_in_steps(session));
-        let (mut ends, mut result) =
-            (futures::stream::iter(Vec::from_iter(ends)).buffer_unordered(ENDS_AT_ONCE), Ok(()));
+        let ends = tokens.into_iter().map(|session| self.end_session_in_steps(session));
+        let (mut ends, mut result) = (
+            futures::stream::iter(Vec::from_iter(ends))
+                .buffer_unordered(CONCURRENT_SESSION_ENDS_MAX),
+            Ok(()),
+        );
         if !keys.is_empty() {
             self.submit(Command::EndSessions(keys)).await?;
         }

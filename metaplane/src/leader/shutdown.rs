@@ -1,22 +1,23 @@
 //! A shutdown has a lease, which each call of `ebb down` renews until the shutdown is final
 //! (PROTOCOL R102). If that command is killed, the lease ends and the cluster works again.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_metaplane_protocol::admin::SHUTDOWN_LEASE;
 use ebb_metaplane_protocol::{Command, FsResult};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Pause between two checks of the shutdown's lease.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause between two checks whether `ebb down` has stopped renewing the lease of its shutdown.
+const SHUTDOWN_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Service {
-    /// The leader's loop that undoes a shutdown whose lease has ended.
-    pub(crate) async fn run_shutdown_lease(&self, stop: Stop) {
+    /// The leader's loop that cancels an unfinished shutdown when `ebb down` stops renewing its
+    /// lease.
+    pub(crate) async fn run_shutdown_lease(&self, stop: StopSignal) {
         // A new leader gives the shutdown a whole new lease.
-        drop(self.shutdown.step().await);
-        while !stop.sleep(POLL_INTERVAL).await {
+        drop(self.shutdown_lease.begin_call().await);
+        while !stop.sleep(SHUTDOWN_LEASE_POLL_INTERVAL).await {
             if let Err(error) = self.undo_abandoned_shutdown().await {
                 tracing::debug!(%error, "undoing a shutdown failed; retrying");
             }
@@ -24,24 +25,24 @@ impl Service {
     }
 
     async fn undo_abandoned_shutdown(&self) -> FsResult<()> {
-        let asked = self.shutdown.0.lock().await;
+        let asked = self.shutdown_lease.0.lock().await;
         let counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
         if counts.shutting_down && !counts.is_down && asked.elapsed() >= SHUTDOWN_LEASE {
-            self.resume().await?;
+            self.cancel_shutdown().await?;
             tracing::warn!("`ebb down` has ended before its shutdown: the cluster works again");
         }
         Ok(())
     }
 
-    /// Undoes a shutdown.
-    pub(crate) async fn resume(&self) -> FsResult<()> {
-        self.flusher.flushes.all.store(false, Ordering::Release);
+    /// Cancels a shutdown, so that the cluster accepts changes again.
+    pub(crate) async fn cancel_shutdown(&self) -> FsResult<()> {
+        self.flusher.flushes.is_flushing_everything.store(false, Ordering::Release);
         // If the bucket isn't marked as asleep yet, resuming needs no request to S3, which may be
         // unavailable.
         if !self.objects.owns_bucket() && !self.config.bucket.read_only {
-            self.objects.mark_awake().await?;
+            self.objects.mark_bucket_running().await?;
         }
-        self.shut_others_down(false).await?;
+        self.set_shutdown_in_other_shards(false).await?;
         self.submit_internal(Command::SetShutdown(false)).await.map(drop)
     }
 }

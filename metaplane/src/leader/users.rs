@@ -4,7 +4,7 @@
 //! Tables that change with each request are counted once a second, not at each change. So a user
 //! can exceed such a limit by what it gets in one second.
 
-use crate::base::{Stop, fs_error};
+use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
@@ -16,15 +16,15 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 /// A token's session ends if it keeps a delegation for this long after the recall.
-const RECALLED_MAX: Duration = Duration::from_secs(30);
+const DELEGATION_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Handles that one step of a scan reads.
-const STEP: usize = 1_000;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FILES_PER_STEP: usize = 1_000;
+const USER_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Service {
-    /// Records each volume's dirty bytes, as found by a usage scan. Ends the write grants in a
-    /// volume that has just gone far over its quota: its clients may have collected them while it
-    /// was empty.
+    /// Records each volume's dirty bytes, as found by a usage scan. Revokes the write grants in a
+    /// volume that has just gone far over its quota: clients may have collected many grants while
+    /// the volume was empty.
     pub(super) async fn record_dirty_bytes(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
@@ -39,14 +39,14 @@ impl Service {
             over.collect::<HashMap<_, _>>()
         });
         let mut over = read.map_err(fs_error)?;
-        let before = std::mem::replace(&mut self.users.state().over_quota, over.clone());
+        let before = std::mem::replace(&mut self.users.state().volumes_over_quota, over.clone());
         over.retain(|id, is_far| *is_far && before.get(id) != Some(&true));
         let mut from = None;
         while !over.is_empty() {
-            let step = self.voter.step(|_, r| r.written_files(&mut from, STEP)).await;
+            let step = self.voter.step(|_, r| r.written_files(&mut from, FILES_PER_STEP)).await;
             let files = step.map_err(fs_error)??.into_iter();
             let files = files.filter(|(_, volume)| over.contains_key(&quota_account(*volume)));
-            self.end_grants(files.map(|(file, _)| file).collect()).await?;
+            self.revoke_write_grants(files.map(|(file, _)| file).collect()).await?;
             if from.is_none() {
                 break;
             }
@@ -54,17 +54,17 @@ impl Service {
         Ok(())
     }
 
-    pub(super) async fn end_grants(&self, files: Vec<InodeId>) -> FsResult<()> {
-        for files in files.chunks(STEP) {
+    pub(super) async fn revoke_write_grants(&self, files: Vec<InodeId>) -> FsResult<()> {
+        for files in files.chunks(FILES_PER_STEP) {
             self.submit_internal(Command::EndGrants(files.to_vec())).await?;
-            self.wakes.notices.notify_one();
+            self.wakes.notices_pending.notify_one();
         }
         Ok(())
     }
 
-    /// Refuses a session to a user who has too many. The caller has locked
-    /// `UserPermits::opening`.
-    pub(crate) fn check_sessions(&self, user: UserId) -> FsResult<()> {
+    /// Fails if the user already has too many sessions to open another. The caller must hold
+    /// `UserPermits::session_open_lock`.
+    pub(crate) fn check_session_limit(&self, user: UserId) -> FsResult<()> {
         let read = self.voter.peek(|_, r| -> FsResult<bool> {
             let (size, used) = (SESSIONS_MAX as usize, r.session_count()? as usize);
             let own = || r.holders().map(|all| all.iter().filter(|s| s.1.user == user).count());
@@ -76,8 +76,8 @@ impl Service {
         }
     }
 
-    /// The warning for `ebb status` while the table of inline data refuses further files of some
-    /// user.
+    /// Returns a warning for `ebb status` if the metadata holds so much inline data that some
+    /// user's further small files must go to the data nodes.
     pub(crate) fn inline_data_warning(&self) -> FsResult<Option<String>> {
         let crowded = self.voter.peek(|_, r| r.crowded_inline_table()).map_err(fs_error)??;
         let Some(CrowdedInlineTable { bytes, largest }) = crowded else { return Ok(None) };
@@ -99,16 +99,17 @@ impl Service {
         if holder.is_of_token()
             && let Ok(Ok(Some(stamp))) = self.voter.peek(|_, r| r.stamp_of(holder, dir))
         {
-            let recalled = &mut self.users.state().recalled;
+            let recalled = &mut self.users.state().recalled_delegations;
             if recalled.get(&(holder, dir)).is_none_or(|(known, _)| *known != stamp) {
                 recalled.insert((holder, dir), (stamp, Instant::now()));
             }
         }
     }
 
-    /// The leader's loop that counts what each user holds, and ends sessions that ignore a recall.
-    pub(crate) async fn run_users(&self, stop: Stop) {
-        while !stop.sleep(POLL_INTERVAL).await {
+    /// The leader's loop that counts each user's handles, locks and replies, and ends sessions that
+    /// ignore the recall of a delegation.
+    pub(crate) async fn run_user_limits(&self, stop: StopSignal) {
+        while !stop.sleep(USER_LIMIT_POLL_INTERVAL).await {
             if let Err(e) = self.check_users().await {
                 tracing::debug!(error = %e, "counting what users hold failed");
             }
@@ -128,7 +129,7 @@ impl Service {
             sum.locks += own.locks;
             sum.replies += own.replies;
         }
-        self.users.state().records = records;
+        self.users.state().record_counts_by_user = records;
         let users: Vec<_> = sessions.iter().map(|(id, holder, _)| (*id, holder.user)).collect();
         self.voter.leases().enforce_user_shares(&users);
         for session in self.overdue_delegation_holders()? {
@@ -136,7 +137,7 @@ impl Service {
             let close = Request::Session(SessionCall::Close(session));
             match self.shard.is_first() {
                 true => self.end_sessions(vec![session]).await?,
-                false => drop(self.request_shard(0, &close, POLL_INTERVAL).await?),
+                false => drop(self.request_shard(0, &close, USER_LIMIT_POLL_INTERVAL).await?),
             }
         }
         Ok(())
@@ -146,14 +147,17 @@ impl Service {
     /// long.
     fn overdue_delegation_holders(&self) -> FsResult<HashSet<SessionId>> {
         let read = self.voter.peek(|_, r| {
-            let recalled = &mut self.users.state().recalled;
+            let recalled = &mut self.users.state().recalled_delegations;
             recalled
                 .retain(|(holder, dir), (stamp, _)| r.stamp_of(*holder, *dir) == Ok(Some(*stamp)));
-            // The reply with the first recall may have been lost.
+            // Repeats each recall, because the reply that carried the first recall may have been
+            // lost.
             recalled
                 .keys()
                 .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));
-            let late = recalled.iter().filter(|(_, (_, since))| since.elapsed() >= RECALLED_MAX);
+            let late = recalled
+                .iter()
+                .filter(|(_, (_, since))| since.elapsed() >= DELEGATION_RETURN_TIMEOUT);
             late.map(|((holder, _), _)| *holder).collect()
         });
         read.map_err(fs_error)
@@ -168,9 +172,9 @@ mod tests {
 
     #[test]
     fn one_user_gets_three_quarters_of_the_leases_and_open_leases() {
-        const STEP: usize = 50_000;
+        const FILES_PER_STEP: usize = 50_000;
         let (leases, files) =
-            (SharedLeases::default(), Vec::from_iter((2..).map(InodeId).take(STEP)));
+            (SharedLeases::default(), Vec::from_iter((2..).map(InodeId).take(FILES_PER_STEP)));
         leases.lead(0, 1);
         let user_of = |n| if n == 1 { UserId(1) } else { UserId(2) };
         let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
@@ -178,9 +182,9 @@ mod tests {
         let take = |session: SessionId| {
             leases.enforce_user_shares(&sessions);
             leases.watch(session, &watch);
-            leases.grant_open(session, &files, STEP).map_or(0, |(_, leased)| leased)
+            leases.grant_open(session, &files, FILES_PER_STEP).map_or(0, |(_, leased)| leased)
         };
         assert_eq!((2..=41).map(SessionId).map(take).sum::<usize>(), 1_500_000);
-        assert_eq!(take(SessionId(1)), STEP);
+        assert_eq!(take(SessionId(1)), FILES_PER_STEP);
     }
 }

@@ -22,14 +22,14 @@ use ebb_voter::raft::clock;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most tokens whose rights are cached. When there are more, the cache is cleared.
-const CACHED_RIGHTS_MAX: usize = 4_096;
-/// Any metadata shard but the first serves tokens only for this long after it last got the user
-/// table from the first. So a revoked token stops working there even if the shards can't reach each
-/// other.
+/// Maximum number of tokens whose rights are cached. At the limit, the cache is cleared.
+const CACHED_TOKEN_RIGHTS_MAX: usize = 4_096;
+/// Maximum age of a metadata shard's copy of the user table, which comes from the first shard. With
+/// an older copy the shard serves no tokens. So a revoked token stops working even if the shards
+/// can't reach each other.
 const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// Stands for no session.
+/// The session id that marks a request as having no session.
 const NO_SESSION: SessionId = SessionId(0);
 
 /// The sender of a request, whose token is valid now.
@@ -37,17 +37,18 @@ pub(crate) struct Caller {
     pub(crate) holder: Holder,
     pub(crate) rights: Arc<Rights>,
     user_table: Arc<UserTable>,
-    /// The token is for some volumes only.
-    is_restricted: bool,
-    /// The request is a query whose session and needs are checked already.
+    /// Whether the token has a caveat that limits it to some volumes.
+    is_restricted_to_volumes: bool,
+    /// Whether the request is a query that has already passed the checks of its session and its
+    /// access rights.
     pub(super) is_query_checked: bool,
 }
 
 impl Caller {
-    /// Whether this token may use a session that `opener` opened, and the session hasn't lost a
-    /// right. A token that expires before the opener's may not: it may be a restricted copy for
-    /// another person.
-    fn owns(&self, opener: &Holder) -> bool {
+    /// Whether this caller may use a session that the token `opener` opened. Both must have the
+    /// same identity, and the opener must not have lost a right. A token that expires before the
+    /// opener's is refused: it may be a restricted copy made for another person.
+    fn may_use_session_of(&self, opener: &Holder) -> bool {
         let is_same_token =
             opener.principal == self.holder.principal && opener.until <= self.holder.until;
         is_same_token && !self.user_table.has_lost(opener)
@@ -77,7 +78,7 @@ impl Caller {
     }
 }
 
-/// The session that a request acts in.
+/// Returns the session id that a request carries, if any.
 fn session_of(request: &Request) -> Option<SessionId> {
     match request {
         Request::Mutate { session, .. }
@@ -91,7 +92,7 @@ fn session_of(request: &Request) -> Option<SessionId> {
 }
 
 /// Wraps an error in the kind of response that the request expects.
-pub(super) fn failure(request: &Request, error: FsError) -> Response {
+pub(super) fn error_response(request: &Request, error: FsError) -> Response {
     match request {
         Request::Mutate { .. } => Response::Op(Err(error)),
         Request::Query { .. } => Response::Query(Err(error)),
@@ -103,13 +104,13 @@ pub(super) fn failure(request: &Request, error: FsError) -> Response {
 }
 
 impl Service {
-    /// The present user table.
+    /// Returns the present user table, from the cache if the table's version hasn't changed.
     pub(crate) fn user_table(&self) -> FsResult<Arc<UserTable>> {
         self.voter.peek(|_, r| self.user_table_in(r)).map_err(fs_error)?
     }
 
     fn user_table_in(&self, r: Reader<'_>) -> FsResult<Arc<UserTable>> {
-        let mut known = self.access.known();
+        let mut known = self.access.rights_cache();
         if known.user_table.version != r.user_table_version()? {
             known.user_table = Arc::new(r.user_table()?);
             known.rights.clear();
@@ -117,20 +118,20 @@ impl Service {
         Ok(Arc::clone(&known.user_table))
     }
 
-    /// Returns the token's present rights. `Denied` if it was revoked or has expired. If `request`
-    /// is a query, it is checked in the same read of the state, because each read costs a tenth of
-    /// a query's time.
-    pub(super) fn caller(
+    /// Validates a token and returns its present rights. Fails with `Denied` if the token was
+    /// revoked or has expired. If `request` is a query, also checks the query's rights in the same
+    /// read of the state, because each read costs a tenth of a query's time.
+    pub(super) fn authenticate_token(
         &self,
         claims: &Claims,
         principal: u128,
         request: Option<&Request>,
     ) -> FsResult<Caller> {
         let read = self.voter.peek(|_, r| {
-            let mut caller = self.caller_in(r, claims, principal)?;
+            let mut caller = self.authenticate_token_in(r, claims, principal)?;
             if let Some(Request::Query { session, query }) = request {
                 let is_own = |opener: Holder| {
-                    caller.owns(&opener)
+                    caller.may_use_session_of(&opener)
                         && opener.user_table_version <= caller.holder.user_table_version
                 };
                 caller.is_query_checked = r.holder_of(*session)?.is_some_and(is_own)
@@ -144,15 +145,20 @@ impl Service {
         read.map_err(fs_error)?
     }
 
-    fn caller_in(&self, r: Reader<'_>, claims: &Claims, principal: u128) -> FsResult<Caller> {
+    fn authenticate_token_in(
+        &self,
+        r: Reader<'_>,
+        claims: &Claims,
+        principal: u128,
+    ) -> FsResult<Caller> {
         let until = claims.until();
-        if until <= (clock::day().0 / 1_000_000_000).unsigned_abs() {
+        if until <= (clock::wall_clock().0 / 1_000_000_000).unsigned_abs() {
             return Err(FsError::Denied("the token has ended: get a new one".into()));
         }
         let table = self.user_table_in(r)?;
-        let mut known = self.access.known();
+        let mut known = self.access.rights_cache();
         if !self.shard.is_first()
-            && known.followed.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
+            && known.user_table_fetched_at.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
         {
             return Err(crate::base::again("this metadata shard may have an old user table"));
         }
@@ -161,7 +167,7 @@ impl Service {
                 Some(rights) => Arc::clone(rights),
                 None => {
                     let rights = Arc::new(table.rights(claims)?);
-                    if known.rights.len() >= CACHED_RIGHTS_MAX {
+                    if known.rights.len() >= CACHED_TOKEN_RIGHTS_MAX {
                         known.rights.clear();
                     }
                     known.rights.insert(principal, Arc::clone(&rights));
@@ -170,7 +176,10 @@ impl Service {
             };
         Ok(Caller {
             is_query_checked: false,
-            is_restricted: claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))),
+            is_restricted_to_volumes: claims
+                .caveats
+                .iter()
+                .any(|c| matches!(c, Caveat::Volumes(_))),
             holder: Holder {
                 user: rights.user,
                 principal,
@@ -186,12 +195,15 @@ impl Service {
     async fn is_callers_session(&self, caller: &Caller, session: SessionId) -> FsResult<bool> {
         let opener = || self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)?;
         let opener = match opener()? {
-            None if session != NO_SESSION && Box::pin(self.admit(session)).await? => opener()?,
+            None if session != NO_SESSION && Box::pin(self.import_session(session)).await? => {
+                opener()?
+            }
             known => known,
         };
-        match opener.filter(|opener| caller.owns(opener)) {
-            // This shard's user table is older than the session. It may allow more than the newer
-            // table, and no later change would end this session (R118).
+        match opener.filter(|opener| caller.may_use_session_of(opener)) {
+            // This metadata shard's user table is older than the one under which the session was
+            // opened. The old table may allow more than the newer one, and no later change would
+            // end this session. So the client must retry (R118).
             Some(opener) if opener.user_table_version > caller.holder.user_table_version => {
                 Err(ebb_namespace::again("this metadata shard has an old user table"))
             }
@@ -199,7 +211,7 @@ impl Service {
         }
     }
 
-    fn check_all(
+    fn check_all_rights(
         &self,
         caller: &Caller,
         session: SessionId,
@@ -208,8 +220,9 @@ impl Service {
         let read = self.voter.peek(|_, r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
                 match caller.check(r, session, need) {
-                    // The first inode is in this shard, and a volume lies within one shard. So this
-                    // inode is in another volume.
+                    // The request's first inode is in this metadata shard, and a volume lies within
+                    // one shard. So this further inode, which is in another shard, is in another
+                    // volume.
                     Err(FsError::Elsewhere { .. }) if i > 0 => Err(FsError::CrossDevice),
                     checked => checked,
                 }
@@ -218,11 +231,12 @@ impl Service {
         read.map_err(fs_error)?
     }
 
-    /// Checks an operation's rights, and its user's limits (R122, R123).
+    /// Checks that the caller's token allows an operation, and that the user is within the limits
+    /// for handles, locks and dirty data (R122, R123).
     fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
         let needs = op.needs();
-        self.check_all(caller, session, needs.iter().copied())?;
-        self.users.check_records(caller.rights.user, op)?;
+        self.check_all_rights(caller, session, needs.iter().copied())?;
+        self.users.check_handle_and_lock_limits(caller.rights.user, op)?;
         if !op.grants_write() || !self.users.is_any_over_quota() {
             return Ok(());
         }
@@ -231,11 +245,12 @@ impl Service {
             Some(Need::Handle(handle, _)) => r.volume_of_handle(session, *handle),
             _ => Ok(VolumeId::NONE),
         });
-        self.users.check_dirty(volume.map_err(fs_error)??)
+        self.users.check_dirty_data_quota(volume.map_err(fs_error)??)
     }
 
-    /// Answers the request of a token. If the operation isn't allowed, sets `refusal` for the audit
-    /// trail, even if the client gets a reply that the log remembers from an earlier attempt.
+    /// Checks and answers a request that was sent with a token. If the operation isn't allowed,
+    /// sets `refusal` for the audit trail, even if the client gets the remembered reply of an
+    /// earlier attempt.
     pub(super) async fn respond_to_token(
         self: &Arc<Self>,
         peer: &Peer,
@@ -246,24 +261,29 @@ impl Service {
         if let Some(session) = session_of(&request).filter(|_| !caller.is_query_checked) {
             match (self.is_callers_session(caller, session).await, &mut request) {
                 (Ok(true), _) => {}
-                // A read needs no session.
+                // The session isn't the caller's, or has ended. A query is still answered, without
+                // a session, and so without leases.
                 (Ok(false), Request::Query { session, .. }) => *session = NO_SESSION,
-                (Ok(false), _) => return failure(&request, FsError::SessionExpired),
-                (Err(e), _) => return failure(&request, e),
+                (Ok(false), _) => return error_response(&request, FsError::SessionExpired),
+                (Err(e), _) => return error_response(&request, e),
             }
         }
         if let Request::Mutate { session, op: Op::Batch(batch), .. } = &mut request {
             let needs = |dir: &InodeId| [Need::Inode(*dir, Right::Write)];
             batch.wanted.dirs.truncate(WANTED_MAX);
-            batch.wanted.dirs.retain(|dir| self.check_all(caller, *session, needs(dir)).is_ok());
+            batch
+                .wanted
+                .dirs
+                .retain(|dir| self.check_all_rights(caller, *session, needs(dir)).is_ok());
             if batch.is_late_in(*session) {
-                // The user may have lost a right since it queued these changes (R118). Such a
-                // change is redirected to the root, where the state machine drops it.
+                // The batch was queued in an earlier session, and the user may have lost a right
+                // since (R118). A change in a directory that the user may no longer write gets the
+                // root directory as its target, which makes the state machine drop that change.
                 for dir in batch.changes.iter_mut().take(CHANGES_MAX).map(|change| &mut change.dir)
                 {
                     let is_new = self.voter.peek(|_, r| r.attr(*dir) == Err(FsError::Stale));
                     if !is_new.unwrap_or(false)
-                        && self.check_all(caller, *session, needs(dir)).is_err()
+                        && self.check_all_rights(caller, *session, needs(dir)).is_err()
                     {
                         *dir = InodeId::ROOT;
                     }
@@ -272,12 +292,13 @@ impl Service {
         }
         match request {
             Request::Query { session, query } => {
-                Response::Query(self.query_of(caller, session, query).await)
+                Response::Query(self.query_as_caller(caller, session, query).await)
             }
             Request::Mutate { session, sequence, answered_below, ref op, .. } => {
-                // This limit is checked first, because a refusal adds a remembered reply, too.
+                // The limit of remembered replies is checked before the rights, because a refusal
+                // of the operation would add a remembered reply, too.
                 let distance = sequence.0.saturating_sub(answered_below.0);
-                if let Err(again) = self.users.check_replies(caller.rights.user, distance) {
+                if let Err(again) = self.users.check_reply_limit(caller.rights.user, distance) {
                     return Response::Op(Err(again));
                 }
                 let Err(e) = self.check_op(caller, session, op) else {
@@ -285,10 +306,10 @@ impl Service {
                 };
                 *refusal = Some(e.clone());
                 let call = Call { session, sequence, answered_below };
-                Response::Op(Box::pin(self.deny(call, e)).await)
+                Response::Op(Box::pin(self.deny_unauthorized(call, e)).await)
             }
             Request::Admin(call) => {
-                Response::Admin(Box::pin(self.admin_of(peer, caller, call)).await)
+                Response::Admin(Box::pin(self.admin_as_caller(peer, caller, call)).await)
             }
             // `respond` refuses `Node` and `Shard` requests from every client.
             Request::Session(_) | Request::Node(_) | Request::Shard(_) => {
@@ -297,26 +318,26 @@ impl Service {
         }
     }
 
-    pub(super) async fn query_of(
+    pub(super) async fn query_as_caller(
         self: &Arc<Self>,
         caller: &Caller,
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
         if !caller.is_query_checked {
-            self.check_all(caller, session, query.needs())?;
+            self.check_all_rights(caller, session, query.needs())?;
         }
         let rights = &caller.rights;
         let may_read = |volume: VolumeId| rights.right_in(volume).is_some();
         match query {
             Query::Rights(None) => Ok(QueryReply::Rights(Rights::clone(rights))),
             Query::Resolve { path } if rights.everywhere.is_none() => {
-                let top = self.volume_depth(rights, &path)?;
+                let top = self.volume_root_depth(rights, &path)?;
                 let mut attr = self.resolve(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
                 if path.len() > top {
                     attr = self.resolve(session, attr.inode, &path[top..]).await?;
                 }
-                self.check_all(caller, session, [Need::Inode(attr.inode, Right::Read)])
+                self.check_all_rights(caller, session, [Need::Inode(attr.inode, Right::Read)])
                     .map_err(|e| if e == FsError::Stale { FsError::NotFound } else { e })?;
                 Ok(QueryReply::Attr(attr))
             }
@@ -326,7 +347,11 @@ impl Service {
             }
             Query::Parent(_) => match self.counted_query(session, query).await? {
                 QueryReply::Attr(parent) => {
-                    self.check_all(caller, session, [Need::Inode(parent.inode, Right::Read)])?;
+                    self.check_all_rights(
+                        caller,
+                        session,
+                        [Need::Inode(parent.inode, Right::Read)],
+                    )?;
                     Ok(QueryReply::Attr(parent))
                 }
                 other => Ok(other),
@@ -341,10 +366,11 @@ impl Service {
         }
     }
 
-    /// The number of leading names of a path that leadership to one of the token's volumes or jobs.
-    /// `NotFound` if the path is in none of them.
-    fn volume_depth(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
-        // A name that isn't UTF-8 or has a '/' ends the text, so it can't pose as several names.
+    /// Returns how many leading components of `path` name the top directory of a volume or job that
+    /// the token may access. Fails with `NotFound` if the path is in no such volume or job.
+    fn volume_root_depth(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
+        // The path's text stops before the first component that isn't UTF-8 or contains a '/'. So
+        // one component can't pose as several.
         let names = path.iter().map_while(|name| str::from_utf8(name).ok());
         let text = names.take_while(|name| !name.contains('/')).collect::<Vec<_>>().join("/");
         if let Some(volume) = rights.volume_at(&text) {
@@ -360,7 +386,7 @@ impl Service {
         }
     }
 
-    async fn admin_of(
+    async fn admin_as_caller(
         self: &Arc<Self>,
         peer: &Peer,
         caller: &Caller,
@@ -369,28 +395,31 @@ impl Service {
         let rights = &caller.rights;
         match &call {
             _ if rights.is_operator() => return self.admin(peer.hello.role, call).await,
-            // A token that is restricted to some volumes may change no rights. It is meant to be
-            // passed on, and a right that it granted would outlive it.
+            // A volume's owner may make some changes to the user table, but not with a token that
+            // is restricted to some volumes. Such a token is meant to be passed on, and a right
+            // that it granted would outlive the token.
             AdminCall::Change(change)
-                if !caller.is_restricted && caller.user_table.is_owners_to_make(rights, change) => {
-            }
+                if !caller.is_restricted_to_volumes
+                    && caller.user_table.is_owners_to_make(rights, change) => {}
             AdminCall::Change(Change::Share { .. }) => {
                 let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
                 return Err(FsError::Denied(why.into()));
             }
-            AdminCall::Volumes => return self.volumes(Some(rights)).await.map(AdminReply::Volumes),
-            _ => self.check_all(caller, NO_SESSION, call.needs())?,
+            AdminCall::Volumes => {
+                return self.volume_statuses(Some(rights)).await.map(AdminReply::Volumes);
+            }
+            _ => self.check_all_rights(caller, NO_SESSION, call.needs())?,
         }
         if let AdminCall::Store { .. } = call {
-            // This call doesn't count as a long call, because each close in a write-through
+            // `Store` takes no permit for long admin calls, because each close in a write-through
             // directory sends it.
             return self.admin(peer.hello.role, call).await;
         }
         let permit = self.users.permits_of(rights.user).long_call_permit()?;
         let (service, rights) = (Arc::clone(self), Arc::clone(rights));
         match call {
-            // Not an operator's flush: that also waits for the deletes of other users, and names
-            // those that fail.
+            // A user's flush covers only the user's volume. An operator's flush would also wait for
+            // the deletes of other users, and reveal their keys if those deletes fail.
             AdminCall::Flush { inode, wait: true } => {
                 self.flush_in_volume(inode, &rights).await.map(AdminReply::Flushed)
             }
@@ -409,10 +438,11 @@ impl Service {
                 if user.is_some() && user != own {
                     return Err(FsError::Denied("a user sees only their own bill".into()));
                 }
-                let mut lines = self.usage(since, Some(rights.user)).await?;
-                // A token that is restricted to some volumes sees only their lines.
+                let mut lines = self.sum_billing_lines(since, Some(rights.user)).await?;
+                // A token that is restricted to some volumes sees only the billing lines of those
+                // volumes.
                 lines.retain(|line| match line.path.trim_start_matches('/') {
-                    _ if !caller.is_restricted => true,
+                    _ if !caller.is_restricted_to_volumes => true,
                     path if is_within(path, JOBS_PATH) => rights.jobs.is_some(),
                     path => rights.volume_at(path).is_some(),
                 });

@@ -18,18 +18,19 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// How long a reply waits for the end of the check.
-const PROGRESS_WAIT: Duration = Duration::from_secs(1);
+const FSCK_PROGRESS_WAIT: Duration = Duration::from_secs(1);
 /// Cores asked at once, and the timeout of one reply.
-const CORES_AT_ONCE: usize = 64;
+const CONCURRENT_CORE_CALLS_MAX: usize = 64;
 const CORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
-    /// Begins a check, or reports the progress of a running one.
-    pub(super) async fn check(&self, check: Option<u64>) -> FsResult<CheckProgress> {
+    /// Begins a consistency check (`ebb fsck`) if `check` is `None`. Returns the progress and the
+    /// new findings of the check.
+    pub(super) async fn run_fsck(&self, check: Option<u64>) -> FsResult<CheckProgress> {
         let running = match check {
             None => self.begin_check().await?,
             Some(number) => {
-                let running = self.checks.current().clone().filter(|r| r.number == number);
+                let running = self.current_fsck.current().clone().filter(|r| r.number == number);
                 running.ok_or_else(|| {
                     FsError::Invalid(
                         "this check ended (new leader, or a timeout): start again".into(),
@@ -37,16 +38,17 @@ impl Service {
                 })?
             }
         };
-        let progressed = running.progressed.notified();
+        let progressed = running.finished.notified();
         tokio::pin!(progressed);
         progressed.as_mut().enable();
         if !running.state().progress.done {
-            // Only the end of the check wakes this early.
-            drop(tokio::time::timeout(PROGRESS_WAIT, progressed).await);
+            // Waits for the full time unless the check ends, so that the client polls about once a
+            // second.
+            drop(tokio::time::timeout(FSCK_PROGRESS_WAIT, progressed).await);
         }
         let mut state = running.state();
-        state.asked = Instant::now();
-        if let Some(why) = &state.failed {
+        state.last_polled_at = Instant::now();
+        if let Some(why) = &state.error_text {
             return Err(FsError::Io(format!("the check failed: {why}")));
         }
         let rest = state.progress.findings.len().min(BATCH_MAX);
@@ -56,12 +58,12 @@ impl Service {
         Ok(CheckProgress { findings, done, ..state.progress.clone_without_findings() })
     }
 
-    async fn begin_check(&self) -> FsResult<Arc<RunningCheck>> {
+    async fn begin_check(&self) -> FsResult<Arc<FsckRun>> {
         // The snapshot includes everything that was acknowledged before this call.
         let inodes =
             self.voter.read(|_, r| r.counts().map(|c| c.inodes)).await.map_err(fs_error)??;
         let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
-        let mut current = self.checks.current();
+        let mut current = self.current_fsck.current();
         if current.as_ref().is_some_and(|r| !r.is_over()) {
             return Err(FsError::Again {
                 retry_after_ms: 1_000,
@@ -69,18 +71,21 @@ impl Service {
             });
         }
         let number = current.as_ref().map_or(1, |r| r.number + 1);
-        // Three records per inode: the inode, its name, and its object's owner.
+        // Estimates the total for the progress display at three records per inode: the inode, its
+        // name, and the record of which inode owns its S3 object.
         let progress = CheckProgress { check: number, records: inodes * 3, ..Default::default() };
-        let state = Mutex::new(CheckState { progress, asked: Instant::now(), failed: None });
-        let running = Arc::new(RunningCheck { number, state, progressed: Notify::new() });
+        let state =
+            Mutex::new(FsckState { progress, last_polled_at: Instant::now(), error_text: None });
+        let running = Arc::new(FsckRun { number, state, finished: Notify::new() });
         *current = Some(Arc::clone(&running));
         let works = Arc::clone(&running);
-        tokio::task::spawn_blocking(move || works.work(&frozen_state));
+        tokio::task::spawn_blocking(move || works.check_snapshot(&frozen_state));
         Ok(running)
     }
 
-    /// Compares the dirty inodes of the nodes with those that the namespace expects there (I2).
-    pub(super) async fn strays(&self) -> FsResult<Strays> {
+    /// Finds *strays*: inodes that have dirty data on a data node, although the namespace expects
+    /// none in that placement group (I2).
+    pub(super) async fn find_stray_dirty_inodes(&self) -> FsResult<Strays> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.groups() {
@@ -91,7 +96,7 @@ impl Service {
             (core, pg, self.nodes.cores.call(map, core, &Control::PgStatus(pg), CORE_TIMEOUT).await)
         };
         let answers = futures::stream::iter(held.into_iter().map(ask));
-        let mut answers = answers.buffer_unordered(CORES_AT_ONCE);
+        let mut answers = answers.buffer_unordered(CONCURRENT_CORE_CALLS_MAX);
         let mut found = Strays::default();
         while let Some((core, pg, answer)) = answers.next().await {
             let holding = match answer {
@@ -106,7 +111,8 @@ impl Service {
                 }
             };
             found.compared += holding.dirty_inodes.len() as u64;
-            // Read after the core's reply: a grant is committed before any write under it (I2).
+            // The state is read after the core's reply. A grant is committed before any write under
+            // it, so a file that was just written isn't taken for a stray (I2).
             let strays = self.voter.peek(|_, r| -> FsResult<Vec<Stray>> {
                 let mut strays = Vec::new();
                 for inode in holding.dirty_inodes {
@@ -119,7 +125,7 @@ impl Service {
             });
             let strays = strays.map_err(fs_error)??;
             let voter_addresses: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
-            let elsewhere = self.dirty_elsewhere(&voter_addresses).await?;
+            let elsewhere = self.query_dirty_in_other_shards(&voter_addresses).await?;
             for (stray, (dirty, known)) in strays.into_iter().zip(elsewhere) {
                 found
                     .strays

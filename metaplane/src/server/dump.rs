@@ -12,7 +12,8 @@ use ebb_namespace::{Reader, Walk};
 use ebb_voter::raft::kv::FrozenState;
 
 impl Service {
-    /// Returns a page: the first one of a new snapshot, or the next one of the snapshot in use.
+    /// Returns one page of a metadata dump. With `from` = `None`, takes a new snapshot and returns
+    /// its first page; otherwise continues at the given dump number and position.
     pub(super) async fn dump(&self, from: Option<(u64, Vec<u8>)>) -> FsResult<DumpPage> {
         let (number, walk) = match from {
             None => (self.begin_dump().await?, None),
@@ -22,15 +23,17 @@ impl Service {
                 (number, Some(walk))
             }
         };
-        let frozen_state = self.dumps.snapshot(number).ok_or_else(|| {
+        let frozen_state = self.current_dump.snapshot(dump_number).ok_or_else(|| {
             FsError::Invalid("this dump ended (new leader, or a timeout): start again".into())
         })?;
         let cluster = self.cluster.to_string();
-        let page =
-            tokio::task::spawn_blocking(move || page(&frozen_state, number, walk, cluster)).await;
+        let page = tokio::task::spawn_blocking(move || {
+            read_dump_page(&frozen_state, number, walk, cluster)
+        })
+        .await;
         let page = page.map_err(|e| FsError::Io(e.to_string()))??;
         if page.next.is_none() {
-            self.dumps.end(number);
+            self.current_dump.end(dump_number);
         }
         Ok(page)
     }
@@ -40,15 +43,16 @@ impl Service {
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
         let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
         if Reader(&frozen_state.view()).has_prepared() {
-            // The name would be in the dump twice, or not at all.
+            // A rename between metadata shards is in progress, so the renamed file would be in the
+            // dump twice, or not at all.
             return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
         }
-        self.dumps.begin(frozen_state)
+        self.current_dump.begin(frozen_state)
     }
 }
 
 /// Reads one page of a dump. Blocks on disk.
-fn page(
+fn read_dump_page(
     frozen_state: &FrozenState,
     dump: u64,
     walk: Option<Walk>,

@@ -1,9 +1,10 @@
-//! Opens a file for reading under a lease, without a log entry (docs/change/PROTOCOL.md, R59). The
-//! reply also has the files and listings that the client will probably need next. So has the reply
-//! to a lookup.
+//! Opens a file for reading under a lease, without a Raft log entry (docs/change/PROTOCOL.md, R59).
+//! The reply also prefetches the files and listings that the client will probably need next, and so
+//! does the reply to a lookup.
 //!
-//! An open may wait only for its own file. So a walk first chooses further files that need no
-//! request to S3 and no recall. Then one read of the state returns all of them, under one lease.
+//! An open may wait only for its own file. So the leader first chooses further files that need no
+//! request to S3 and no recall. Then one read of the state returns all of those files, under one
+//! lease.
 
 use super::query::is_delegated;
 use crate::base::fs_error;
@@ -18,17 +19,19 @@ use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryRe
 use ebb_namespace::{LookupState, Origin, Reader};
 use std::sync::Arc;
 
-/// A reply gets no further file once it has this many bytes of inline data.
-const INLINE_BYTES_MAX: u32 = 512 << 10;
+/// No further file is prefetched into a reply once the reply has this many bytes of inline data.
+const PREFETCH_INLINE_BYTES_MAX: u32 = 512 << 10;
 
-/// A session, and the rights of its token.
+/// The session that asks for files, and the rights of its token (`None` if no rights need
+/// checking).
 #[derive(Clone, Copy)]
 struct Requester<'a>(SessionId, Option<&'a Rights>);
 
 /// A directory, and a name in it.
 type Place<'a> = (InodeId, &'a [u8]);
 
-/// The file at a name, if a lookup would wait neither for S3 nor for another session.
+/// Returns the regular file at a name, if looking the name up would wait neither for S3 nor for
+/// another session.
 fn file_at(r: Reader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Option<InodeId> {
     match r.lookup_for(session, dir, name).ok()? {
         (LookupState::Found { attr, needs_attrs: false }, None) if attr.kind == FileKind::File => {
@@ -58,19 +61,21 @@ fn entries_from(
     entries
 }
 
-/// Something that can be sent ahead.
-enum Prefetched {
+/// A file or a directory listing that can be sent to a client before the client asks for it.
+enum PrefetchedItem {
     File(Box<(Attr, Grant)>),
     Listing(Vec<DirEntry>),
 }
 
 /// The result of an attempt to open a file under a lease.
 enum OpenOutcome {
-    /// The lease, the files and the listings. The file that the client opens is the first.
+    /// The file is opened: the lease, the files with their grants, and the prefetched listings. The
+    /// first file is the one that the client opens; the others are prefetched.
     Leased(Lease, Vec<(Attr, Grant)>, Vec<(InodeId, Vec<DirEntry>)>),
     /// The state machine must first record that the session may have open leases.
     NeedsRegistration,
-    /// The file needs a handle in the log.
+    /// The file can't be opened under a lease. The client must send a normal open, which records a
+    /// handle in the Raft log.
     NeedsHandle,
 }
 
@@ -87,15 +92,18 @@ impl Service {
         rights: Option<&Rights>,
     ) -> FsResult<QueryReply> {
         if self.objects.has_lower_age_limit(inode) == Some(true) {
-            // No open lease: the client could open the file again without a request, and so without
-            // a comparison with the bucket.
+            // The file's directory demands frequent checks for outside changes, so no open lease is
+            // given. With a lease the client could reopen the file without a request, and so
+            // without a comparison with the bucket.
             return Ok(QueryReply::Fetched(None));
         }
         Box::pin(self.refresh_for_open(inode)).await?;
         let requester = Requester(session, rights);
-        let chosen = self.walk_ahead(requester, ahead);
+        let chosen = self.choose_prefetch(requester, ahead);
         for _ in 0..2 {
-            let read = self.voter.read(|_, r| self.lease_all(r, requester, inode, place, &chosen));
+            let read = self
+                .voter
+                .read(|_, r| self.open_and_lease_prefetched(r, requester, inode, place, &chosen));
             match read.await.map_err(fs_error)?? {
                 OpenOutcome::Leased(lease, files, listings) => {
                     listings
@@ -133,14 +141,16 @@ impl Service {
         {
             Ok(reply @ QueryReply::Fetched(Some(_))) => Ok(Some(reply)),
             Err(e @ FsError::S3Unavailable(_)) => Err(e),
-            // The lookup, or the open after it, reports any other error.
+            // Any other error is dropped: the caller falls back to a plain lookup, and that lookup
+            // or the following open reports the error.
             _ => Ok(None),
         }
     }
 
-    /// Answers a lookup with its entry and the following ones. `None`: the entry itself would have
-    /// to wait, or no further entry is ready.
-    pub(super) async fn look_up_ahead(
+    /// Answers a lookup with the entry for `name`, and prefetches up to `ahead` following entries
+    /// of the directory. Returns `None` if the entry itself would have to wait, or no further entry
+    /// is ready.
+    pub(super) async fn look_up_with_prefetch(
         &self,
         session: SessionId,
         dir: InodeId,
@@ -173,8 +183,9 @@ impl Service {
         read.await.map_err(fs_error)
     }
 
-    /// Chooses the files and directories to send ahead. Stops at the first that can't be sent.
-    fn walk_ahead(&self, requester: Requester<'_>, ahead: &Ahead) -> Vec<InodeId> {
+    /// Chooses the files and directories to prefetch to a client, depth first. Stops at the first
+    /// inode that can't be sent without waiting.
+    fn choose_prefetch(&self, requester: Requester<'_>, ahead: &Ahead) -> Vec<InodeId> {
         let leases = self.voter.leases();
         if ahead.next.is_empty() || !leases.has_few_leases(requester.0) {
             return Vec::new();
@@ -183,17 +194,20 @@ impl Service {
         let (mut files, mut dirs, mut entries_left) = (0, 0, PAGE_ENTRIES_MAX);
         let mut next: Vec<_> = ahead.next.iter().take(AHEAD_MAX as usize).rev().copied().collect();
         let (mut chosen, mut inline_bytes) = (Vec::new(), 0);
-        while let Some(inode) =
-            next.pop().filter(|_| files.max(dirs) < most && inline_bytes < INLINE_BYTES_MAX)
+        while let Some(inode) = next
+            .pop()
+            .filter(|_| files.max(dirs) < most && inline_bytes < PREFETCH_INLINE_BYTES_MAX)
         {
-            let found = self.voter.peek(|_, r| self.find(r, requester, inode, &mut entries_left));
+            let found = self
+                .voter
+                .peek(|_, r| self.read_for_prefetch(r, requester, inode, &mut entries_left));
             let Ok(Some(found)) = found else { break };
             let entries = match &found {
-                Prefetched::File(file) => {
+                PrefetchedItem::File(file) => {
                     inline_bytes += file.1.layout.inline_bytes;
                     None
                 }
-                Prefetched::Listing(entries) => Some(entries),
+                PrefetchedItem::Listing(entries) => Some(entries),
             };
             let below = entries.into_iter().flatten().map(|entry| &entry.attr);
             let mut shown = below.clone().map(|attr| attr.inode).chain([inode]);
@@ -210,16 +224,16 @@ impl Service {
         chosen
     }
 
-    /// Returns a file that can be opened under a lease, or a whole directory with at most
-    /// `entries_left` entries. `None` if the requester may not read the inode, or if S3 must be
-    /// asked first.
-    fn find(
+    /// Reads one inode for prefetching: a file that can be opened under a lease, or a whole
+    /// directory with at most `entries_left` entries. Returns `None` if the requester may not read
+    /// the inode, or if S3 must be asked first.
+    fn read_for_prefetch(
         &self,
         r: Reader<'_>,
         requester: Requester<'_>,
         inode: InodeId,
         entries_left: &mut u32,
-    ) -> Option<Prefetched> {
+    ) -> Option<PrefetchedItem> {
         let Requester(session, rights) = requester;
         if let Some(rights) = rights {
             rights.right_in(r.volume_of_inode(inode).ok()?)?;
@@ -228,9 +242,11 @@ impl Service {
         if attr.kind != FileKind::Directory {
             let file =
                 r.open_under_lease(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
-            return Some(Prefetched::File(Box::new(file)));
+            return Some(PrefetchedItem::File(Box::new(file)));
         }
-        // Other metadata shards may have names in the root.
+        // The root directory is never prefetched, because other metadata shards may have some of
+        // its names. Nor is a directory that is delegated to another session, or not completely
+        // listed.
         if inode == InodeId::ROOT
             || r.delegated_to_another(inode, session).ok()?.is_some()
             || r.directory_origin(inode).ok()?.1 != Origin::Complete
@@ -244,12 +260,12 @@ impl Service {
         }
         let is_known = page.entries.iter().all(|entry| entry.known == KnownPart::Attrs)
             && page.entries.iter().all(|entry| !is_delegated(r, session, &entry.attr));
-        is_known.then_some(Prefetched::Listing(page.entries))
+        is_known.then_some(PrefetchedItem::Listing(page.entries))
     }
 
-    /// Gives open leases on a file and on the `chosen` files. Runs within the read of the state
-    /// that `r` belongs to.
-    fn lease_all(
+    /// Grants an open lease on `inode`, and leases on the prefetched files and directories in
+    /// `chosen`. Must run within the read of the state that `r` belongs to.
+    fn open_and_lease_prefetched(
         &self,
         r: Reader<'_>,
         requester: Requester<'_>,
@@ -276,9 +292,9 @@ impl Service {
         };
         let (mut files, mut listings, mut entries_left) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
         for &inode in chosen {
-            match self.find(r, requester, inode, &mut entries_left) {
-                Some(Prefetched::File(file)) => files.push(*file),
-                Some(Prefetched::Listing(entries)) => listings.push((inode, entries)),
+            match self.read_for_prefetch(r, requester, inode, &mut entries_left) {
+                Some(PrefetchedItem::File(file)) => files.push(*file),
+                Some(PrefetchedItem::Listing(entries)) => listings.push((inode, entries)),
                 None => break,
             }
         }

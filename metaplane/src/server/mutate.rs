@@ -1,13 +1,15 @@
-//! Mutations: first loads from S3 what the operation depends on, then one command decides it.
-//! Grants are signed here, because the state machine doesn't hold the key.
+//! Executes clients' changes: first loads from S3 what the operation depends on, then one Raft
+//! command decides the operation. Grants are signed here, because the state machine doesn't hold
+//! the cluster key.
 //!
-//! Rare calls are boxed: otherwise each request's future would be as large as the largest of them.
+//! Rare calls are boxed: otherwise each request's future would be as large as the largest of those
+//! calls.
 
 use crate::base::fs_error;
-use crate::bucket::NO_DELETE;
-use crate::bucket::owner::BUCKET_LOST;
 use crate::service::{Call, Service};
 use ebb_dataplane_protocol::{GrantMode, InodeId, SessionId, SignedGrant};
+use crate::bucket::DELETE_DENIED_MESSAGE;
+use crate::bucket::owner::BUCKET_LOST_MESSAGE;
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Changed;
@@ -19,18 +21,20 @@ use ebb_namespace::{LookupState, why};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a mutation waits here for a seal or an ack before the client has to retry.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+/// Maximum time for which the leader itself retries a change that the state machine answers with
+/// `Again`, for example during a seal. After that, the client has to retry.
+const MUTATION_RETRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long a truncate waits until the data nodes have acknowledged it. The truncate is already
 /// committed, so this is long, but shorter than a client's timeout for one reply.
 const TRUNCATE_WAIT_MAX: Duration = Duration::from_secs(20);
-/// How long a request waits here for a lock before the client has to retry, and the pause between
-/// two checks.
+/// Maximum time for which the leader holds a request that waits for a file lock, before the client
+/// has to retry; and the pause between two checks of the lock.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Most keys below a directory that a rename lists. A larger directory gets EXDEV.
+/// Maximum pause between two attempts to commit a change that has to wait.
+const MUTATION_RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Maximum number of inodes that a directory rename may load from S3's listing. The rename of a
+/// larger directory fails with EXDEV.
 const RENAME_INODES_MAX: u64 = 100_000;
 
 /// Classifies an error that was found before the command was proposed. `Ok`: the error is final, so
@@ -41,7 +45,9 @@ fn classify_error(e: FsError) -> FsResult<FsError> {
         | FsError::NotLeader(_)
         | FsError::ShuttingDown
         | FsError::SessionExpired => Err(e),
-        // The error is about another inode, which `prepare` looked up. A retry finds its new shard.
+        // The inode in another metadata shard is one that `prepare_mutation` looked up, not the
+        // operation's own. So the client isn't redirected; it retries, and the retry finds that
+        // inode's new shard.
         FsError::Elsewhere { .. } => {
             Err(FsError::Again { retry_after_ms: 1, why: why::MOVED.to_owned() })
         }
@@ -57,7 +63,7 @@ impl Service {
     ) -> FsResult<(OpReply, Option<Changed>)> {
         let session = call.session;
         let mut refusal =
-            self.prepare(call.session, &op).await.err().map(classify_error).transpose()?;
+            self.prepare_mutation(call.session, &op).await.err().map(classify_error).transpose()?;
         if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()
         {
@@ -67,18 +73,19 @@ impl Service {
             Box::pin(self.prepare_batch(session, batch)).await?;
         }
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
-            Box::pin(self.extend_holds()).await?;
+            Box::pin(self.extend_job_holds_by_stall_time()).await?;
         }
-        // This is needed even after a refusal: an earlier attempt may have succeeded, and its reply
-        // must wait for S3.
-        let left_write_through = self.leaves_write_through(session, &op).await?;
+        // Checks whether the operation removes a name from a write-through directory. This is
+        // needed even after a refusal: an earlier attempt may have succeeded, and its reply must
+        // wait for S3.
+        let left_write_through = self.removes_write_through_name(session, &op).await?;
         let mut admitted = false;
         let begun = Instant::now();
         let mut pause = Duration::from_millis(1);
         loop {
             let decided = match refusal.take() {
-                Some(error) => Box::pin(self.refuse(call, error)).await?,
-                None => match self.attempt(call, &op).await {
+                Some(error) => Box::pin(self.commit_refusal(call, error)).await?,
+                None => match self.attempt_mutation(call, &op).await {
                     Ok(decided) => decided,
                     Err(e) => {
                         refusal = Some(classify_error(e)?);
@@ -89,29 +96,30 @@ impl Service {
             let why = match decided {
                 Ok(outcome) => {
                     if matches!(&op, Op::SetXattr { name, .. } if name == OUTSIDE) {
-                        self.objects.policy_changed();
+                        self.objects.forget_compared_inodes();
                     }
                     if matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Exclusive)
                         || matches!(op, Op::ReleaseLocks { .. })
                     {
-                        self.wakes.unlocked.notify_waiters();
+                        self.wakes.file_lock_released.notify_waiters();
                     }
                     self.wait_for_truncate(session, &op, &outcome).await?;
-                    self.store_names(&op, left_write_through).await?;
+                    self.flush_changed_names(&op, left_write_through).await?;
                     return Ok((
-                        self.sign(session, &op, outcome),
+                        self.build_signed_reply(session, &op, outcome),
                         self.attrs_changed_by(session, &op),
                     ));
                 }
-                Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
-                // The unlinked files that fill the quota are still open after the wait.
+                Err(FsError::Again { why, .. }) if begun.elapsed() < MUTATION_RETRY_TIME_MAX => why,
+                // The unlinked files that fill the quota are still open after the wait, so the
+                // operation fails for good.
                 Err(FsError::Again { why, .. }) if why == why::UNLINKED => {
                     refusal = Some(FsError::QuotaExceeded);
                     continue;
                 }
                 // The session may exist in the first metadata shard and be unknown in this one.
                 Err(FsError::SessionExpired) if !std::mem::replace(&mut admitted, true) => {
-                    match Box::pin(self.admit(session)).await? {
+                    match Box::pin(self.import_session(session)).await? {
                         true => continue,
                         false => return Err(FsError::SessionExpired),
                     }
@@ -119,15 +127,15 @@ impl Service {
                 Err(e) => return Err(e),
             };
             if let Some(pool) = why.strip_prefix(why::POOL) {
-                Box::pin(self.open_pool(pool)).await?;
+                Box::pin(self.create_pool_pgs(pool)).await?;
             }
             if let Some(key) = why.strip_prefix(why::UNMAPPABLE) {
-                let checked = Box::pin(self.objects.check_hidden_key(key)).await;
+                let checked = Box::pin(self.objects.check_unmappable_key_is_gone(key)).await;
                 refusal = checked.err().map(classify_error).transpose()?;
                 continue;
             }
             if why == why::LISTING || why == why::ATTRIBUTES {
-                let completed = Box::pin(self.load_missing(&op, &why)).await;
+                let completed = Box::pin(self.load_missing_from_s3(&op, &why)).await;
                 refusal = completed.err().map(classify_error).transpose()?;
                 continue;
             }
@@ -139,34 +147,41 @@ impl Service {
                 self.withheld.pause();
                 self.recall_below(place.dir)?;
             }
-            // A seal takes a moment: waiting here is cheaper than a retry by the client.
-            self.wakes.notices.notify_one();
+            // Waits briefly and tries again. What blocks the operation, such as a seal, mostly ends
+            // in a moment, and waiting here is cheaper than a retry by the client.
+            self.wakes.notices_pending.notify_one();
             if why == why::LOCKED {
-                let _ = tokio::time::timeout(pause, self.wakes.unlocked.notified()).await;
+                let _ = tokio::time::timeout(pause, self.wakes.file_lock_released.notified()).await;
             } else {
                 tokio::time::sleep(pause).await;
             }
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(MUTATION_RETRY_PAUSE_MAX);
         }
     }
 
-    /// One attempt at an operation. The inner result is the state machine's decision. The outer
-    /// error was found before the command was applied.
-    async fn attempt(self: &Arc<Self>, call: Call, op: &Op) -> FsResult<FsResult<OpOutcome>> {
+    /// Makes one attempt to commit an operation. The inner result is the state machine's decision.
+    /// An outer error was found before the command was applied.
+    async fn attempt_mutation(
+        self: &Arc<Self>,
+        call: Call,
+        op: &Op,
+    ) -> FsResult<FsResult<OpOutcome>> {
         let mut permits = None;
         if let Op::Lock { inode, lock, wait, .. } = op {
-            Box::pin(self.until_unlocked(call.session, *inode, lock, *wait)).await?;
+            Box::pin(self.wait_until_unlocked(call.session, *inode, lock, *wait)).await?;
             if *wait && call.session.is_of_token() {
                 let holder =
                     self.voter.peek(|_, r| r.holder_of(call.session)).map_err(fs_error)??;
                 permits = holder.map(|holder| self.users.permits_of(holder.user));
             }
         }
-        // A lock request that has waited costs the log as much as any other, so it takes the usual
-        // permits now.
+        // A blocking lock request held only a permit for waiting so far. It now costs the Raft log
+        // as much as any other request, so it takes the usual permits.
         let _user_permits = match &permits {
             Some(permits) => {
-                Box::pin(permits.working.acquire_many(super::COSTLY_REQUEST_PERMITS)).await.ok()
+                Box::pin(permits.active_requests.acquire_many(super::COSTLY_REQUEST_PERMITS))
+                    .await
+                    .ok()
             }
             None => None,
         };
@@ -177,17 +192,17 @@ impl Service {
                 return Err(FsError::ReadOnly);
             }
             if self.objects.conditions().delete_denied {
-                return Err(FsError::NotPermitted(NO_DELETE.into()));
+                return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
             }
             return Box::pin(self.rename_from(source, call, op)).await;
         }
         let Call { session, sequence, answered_below } = call;
         let command = Command::Client { session, sequence, answered_below, op: op.clone() };
-        // Large commands take no permit: the voter limits them in bytes, and while they wait there
-        // they would hold all permits.
+        // Large commands take no permit from `commands`. The voter limits them by bytes, and while
+        // they wait for that limit they would otherwise hold all permits.
         let _permit = match ebb_voter::raft::propose::is_large(&command) {
             true => None,
-            false => self.commands.acquire().await.ok(),
+            false => self.command_permits.acquire().await.ok(),
         };
         match self.submit(command).await? {
             CommandReply::Op(decided) => Ok(decided),
@@ -195,16 +210,18 @@ impl Service {
         }
     }
 
-    /// Records in the log that an operation failed. If an earlier attempt was decided, returns that
-    /// decision instead.
-    async fn refuse(&self, call: Call, error: FsError) -> FsResult<FsResult<OpOutcome>> {
+    /// Commits to the Raft log that an operation failed with `error`, so that a retry gets the same
+    /// answer. If an earlier attempt of the request was already decided, returns that decision
+    /// instead.
+    async fn commit_refusal(&self, call: Call, error: FsError) -> FsResult<FsResult<OpOutcome>> {
         let Call { session, sequence, answered_below } = call;
         if error == FsError::NoSpace {
-            // No entry for this error: the log must not grow when space is short.
+            // `NoSpace` isn't committed, because the Raft log must not grow while the disk is
+            // nearly full. An earlier attempt's decision is still looked up.
             let known = self.voter.read(|_, r| r.remembered(session, sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
-        let _permit = self.commands.acquire().await;
+        let _permit = self.command_permits.acquire().await;
         let refuse = ShardCommand::Refuse { session, sequence, answered_below, error };
         match self.submit(Command::Shard(refuse)).await? {
             CommandReply::Op(decided) => Ok(decided),
@@ -212,20 +229,25 @@ impl Service {
         }
     }
 
-    /// Refuses an operation that its token doesn't allow (R116). If an earlier attempt succeeded,
-    /// returns that reply: its inode may be gone since. The reply is built only from what the log
-    /// remembers, because a malicious client can name any inode in its operation.
-    pub(super) async fn deny(&self, call: Call, error: FsError) -> FsResult<OpReply> {
+    /// Refuses an operation that the caller's token doesn't allow (R116). If an earlier attempt of
+    /// the request succeeded, returns that attempt's reply instead: the check may fail now only
+    /// because the inode is gone. The reply is built only from what the Raft log remembers, because
+    /// a malicious client can name any inode in its operation.
+    pub(super) async fn deny_unauthorized(&self, call: Call, error: FsError) -> FsResult<OpReply> {
         if let FsError::Again { .. } | FsError::NotLeader(_) = error {
             return Err(error);
         }
-        Ok(self.sign(call.session, &Op::Cancel { shard: 0 }, self.refuse(call, error).await??))
+        Ok(self.build_signed_reply(
+            call.session,
+            &Op::Cancel { shard: 0 },
+            self.commit_refusal(call, error).await??,
+        ))
     }
 
     /// Waits until no other owner's lock conflicts with `lock`. Waiting here, before the lock is
     /// proposed, saves a log entry for each failed attempt. Without `wait`, returns at once, unless
     /// the conflicting locks may be about to end (R74).
-    pub(super) async fn until_unlocked(
+    pub(super) async fn wait_until_unlocked(
         &self,
         session: SessionId,
         inode: InodeId,
@@ -239,7 +261,7 @@ impl Service {
         let deadline = Instant::now() + LOCK_WAIT_MAX;
         let mut waiting = None;
         loop {
-            let unlocked = self.wakes.unlocked.notified();
+            let unlocked = self.wakes.file_lock_released.notified();
             tokio::pin!(unlocked);
             unlocked.as_mut().enable();
             let in_the_way = lockers(session, inode, lock)?;
@@ -247,7 +269,8 @@ impl Service {
                 return Ok(());
             }
             let now = Instant::now();
-            let end = if wait { Some(deadline) } else { waits.closed_until(inode, &in_the_way) };
+            let end =
+                if wait { Some(deadline) } else { waits.unlock_expected_until(inode, &in_the_way) };
             let Some(end) = end.filter(|end| now < *end) else {
                 return match wait {
                     true => Err(FsError::Again { retry_after_ms: 1, why: why::LOCKED.to_owned() }),
@@ -255,18 +278,19 @@ impl Service {
                 };
             };
             if wait && waiting.is_none() {
-                waiting = Some(waits.begin(session, inode, *lock, lockers)?);
+                waiting = Some(waits.begin_wait(session, inode, *lock, lockers)?);
             }
-            // Locks also end with handles and sessions, which don't notify this task.
+            // Polls as well as waiting for the notification: locks also end when handles are closed
+            // or sessions end, and those events don't notify this task.
             let next_poll = (now + LOCK_POLL_INTERVAL).min(end);
             let _ = tokio::time::timeout_at(next_poll.into(), unlocked).await;
         }
     }
 
-    /// R14: delays the reply to a truncate until every primary has applied it. Otherwise another
-    /// client could write under an older grant, get an ack, and lose the write to the pending
-    /// truncate. If no other session may write, there is no wait: the truncating client sends the
-    /// new layout itself.
+    /// Delays the reply to a truncate until every primary has applied the truncate (R14). Otherwise
+    /// another client could write under an older grant, get an ack, and lose the write to the
+    /// pending truncate. If no other session may write, there is no wait: the truncating client
+    /// sends the new layout itself.
     async fn wait_for_truncate(
         &self,
         session: SessionId,
@@ -281,8 +305,9 @@ impl Service {
         };
         let begun = Instant::now();
         loop {
-            // Registers before it checks, so that no ack is missed.
-            let acked = self.wakes.acked.notified();
+            // Registers for the notification before checking the state, so that an acknowledgement
+            // in between isn't missed.
+            let acked = self.wakes.notices_acked.notified();
             let waits = self
                 .voter
                 .peek(|_, r| -> FsResult<bool> {
@@ -294,16 +319,18 @@ impl Service {
                 return Ok(());
             }
             if begun.elapsed() >= TRUNCATE_WAIT_MAX {
-                // The retry finds the remembered reply and continues to wait.
+                // The truncate is already committed. The client's retry gets the remembered reply,
+                // and waits here again.
                 let why = why::TRUNCATES.to_owned();
                 return Err(FsError::Again { retry_after_ms: 100, why });
             }
-            // Another leader may have received the acks, without a notification here.
-            let _ = tokio::time::timeout(PAUSE_MAX, acked).await;
+            // The wait has a timeout, because another leader may have received the primaries'
+            // acknowledgements, and then no notification comes.
+            let _ = tokio::time::timeout(MUTATION_RETRY_PAUSE_MAX, acked).await;
         }
     }
 
-    fn sign(&self, session: SessionId, op: &Op, outcome: OpOutcome) -> OpReply {
+    fn build_signed_reply(&self, session: SessionId, op: &Op, outcome: OpOutcome) -> OpReply {
         match outcome {
             OpOutcome::Done => OpReply::Done,
             OpOutcome::Attr(attr) => match op {
@@ -339,12 +366,14 @@ impl Service {
         }
     }
 
-    /// The current attributes of what an operation changed, for its client to cache.
+    /// Returns the current attributes of the inodes that an operation changed, with a lease, for
+    /// the client to cache. Returns `None` if the client may not cache them.
     fn attrs_changed_by(&self, session: SessionId, op: &Op) -> Option<Changed> {
         let leases = self.voter.leases();
         let touches = op.touches();
         let affects_cache = touches.changes || touches.names().next().is_some();
-        // A job's directory is below the root, on which a token gets no lease (R116).
+        // `BeginJob` returns nothing to cache: it would give a lease on the root directory, which a
+        // token must not get (R116).
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
@@ -386,26 +415,28 @@ impl Service {
         !matches!(read, Ok(Ok(false)))
     }
 
-    /// Loads what must be known before the command is proposed.
-    async fn prepare(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
+    /// Prepares an operation before its command is proposed: loads the names and attributes that it
+    /// needs from S3, and makes the checks that the state machine can't, such as for disk space and
+    /// S3 permissions.
+    async fn prepare_mutation(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
         let touches = op.touches();
         let (_, there) =
             tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
         if self.objects.conditions().delete_denied
             && self.voter.peek(|_, r| r.needs_delete(&touches)).map_err(fs_error)?
         {
-            return Err(FsError::NotPermitted(NO_DELETE.into()));
+            return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
         }
-        // After the bucket is lost, only new files and opens are refused. Open files keep working,
-        // so that their data can be copied out.
+        // After another cluster has taken the bucket, only new files and opens that would change
+        // the bucket are refused. Open files keep working, so that their data can be copied out.
         if self.objects.ownership.is_lost()
             && (touches.grows || touches.opens)
             && self.voter.peek(|_, r| r.changes_bucket(session, op)).map_err(fs_error)??
         {
-            return Err(FsError::NotPermitted(BUCKET_LOST.into()));
+            return Err(FsError::NotPermitted(BUCKET_LOST_MESSAGE.into()));
         }
         if touches.grows && there.is_none() || op.inline_data().is_some() {
-            self.check_may_grow()?;
+            self.check_disk_has_space()?;
         }
         if let Some(inode) = touches.inode.or(there).filter(|_| touches.opens) {
             self.refresh_for_open(inode).await?;
@@ -424,35 +455,38 @@ impl Service {
     /// Updates the attributes of a file that is about to be opened, and checks its object in S3.
     pub(crate) async fn refresh_for_open(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         match self.voter.peek(|_, r| self.attr_for_client(r, inode)).map_err(fs_error)? {
-            Ok((_, true)) => Box::pin(self.objects.hydrate_ahead(inode)).await?.map_or(Ok(()), Err),
+            Ok((_, true)) => {
+                Box::pin(self.objects.fetch_attrs_and_prefetch(inode)).await?.map_or(Ok(()), Err)
+            }
             Ok((_, false)) => self.objects.refresh_file(inode, true).await.map(drop),
-            // The command will return the error.
+            // The error is ignored here, because the open's Raft command will meet and report the
+            // same error.
             Err(_) => Ok(()),
         }
     }
 
     /// Loads the attributes or the listing that the state machine has asked for with `Again`.
-    async fn load_missing(self: &Arc<Self>, op: &Op, reason: &str) -> FsResult<()> {
+    async fn load_missing_from_s3(self: &Arc<Self>, op: &Op, reason: &str) -> FsResult<()> {
         let touches = op.touches();
         let named = tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
         let inodes: Vec<InodeId> =
             touches.inode.into_iter().chain(named.0).chain(named.1).collect();
         if reason == why::ATTRIBUTES {
-            return self.objects.hydrate(inodes).await;
+            return self.objects.fetch_missing_attrs(inodes).await;
         }
-        let before = self.inodes_known()?;
+        let before = self.known_inode_count()?;
         for dir in inodes {
             if !touches.is_rename() {
                 self.objects.list_page(dir).await?;
                 continue;
             }
-            let listing = self.objects.list_below(dir);
+            let listing = self.objects.list_subtree(dir);
             tokio::pin!(listing);
             loop {
                 tokio::select! {
                     listed = &mut listing => break listed?,
                     () = tokio::time::sleep(Duration::from_millis(200)) => {
-                        if self.inodes_known()?.saturating_sub(before) > RENAME_INODES_MAX {
+                        if self.known_inode_count()?.saturating_sub(before) > RENAME_INODES_MAX {
                             return Err(FsError::CrossDevice);
                         }
                     }
@@ -462,7 +496,7 @@ impl Service {
         Ok(())
     }
 
-    fn inodes_known(&self) -> FsResult<u64> {
+    fn known_inode_count(&self) -> FsResult<u64> {
         Ok(self.voter.peek(|_, r| r.counts()).map_err(fs_error)??.inodes)
     }
 }

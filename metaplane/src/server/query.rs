@@ -1,8 +1,8 @@
-//! Reads. If the state machine lacks something (a name in a directory that isn't completely listed,
-//! attributes that no HEAD has shown), S3 is asked first and the result is committed. Then the
-//! state alone gives the reply.
+//! Answers clients' metadata reads. If the state machine lacks something (a name in a directory
+//! that isn't completely listed, attributes that no HEAD has shown), S3 is asked first and the
+//! result is committed. Then the reply is built from the state machine alone.
 
-use crate::base::{UPLOAD_STEPS, fs_error};
+use crate::base::{UPLOAD_STEPS_COUNTER_NAME, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
@@ -13,12 +13,13 @@ use ebb_namespace::{DirPage, LookupState, Machine, Origin, Reader};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Most rounds of asking S3 for one read. Each makes progress, unless the bucket keeps changing.
-const ROUNDS_MAX: usize = 16;
-/// Most pages of S3's listing that are read to fill one page of directory entries.
-const PAGES_MAX: usize = 1_000;
+/// Maximum number of times that one metadata read asks S3 and tries again. Each round makes
+/// progress, unless the bucket keeps changing.
+const S3_ROUNDS_PER_QUERY_MAX: usize = 16;
+/// Maximum number of pages of S3's listing that are read to fill one page of directory entries.
+const S3_PAGES_PER_READDIR_MAX: usize = 1_000;
 
-/// Stands for a session that may cache nothing.
+/// The session id for a read on behalf of no session. Such a read gets no leases.
 const NO_SESSION: SessionId = SessionId(0);
 
 fn bucket_keeps_changing() -> FsError {
@@ -36,7 +37,7 @@ impl Service {
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
-        if let Some(reply) = self.root_query(session, &query).await {
+        if let Some(reply) = self.answer_root_dir_query(session, &query).await {
             return reply;
         }
         match &query {
@@ -46,7 +47,8 @@ impl Service {
                 Ok(opened)
             }
             Query::Lookup { parent, name, ahead: ahead @ 1.. }
-                if let Some(page) = self.look_up_ahead(session, *parent, name, *ahead).await? =>
+                if let Some(page) =
+                    self.look_up_with_prefetch(session, *parent, name, *ahead).await? =>
             {
                 Ok(QueryReply::LeasedPage(page))
             }
@@ -62,14 +64,16 @@ impl Service {
             Query::Rights(None) => Err(FsError::Invalid("the cluster key allows all".into())),
             Query::Rights(Some(text)) => {
                 let claims = Claims::of_text(text).map_err(|e| FsError::Denied(e.to_string()))?;
-                // A leader that was replaced may lack a revoke.
+                // A linearizable read confirms the leadership first. A deposed leader may not know
+                // that the token was revoked.
                 self.voter.read(|_, _| ()).await.map_err(fs_error)?;
-                let rights = self.caller(&claims, claims.principal(), None)?.rights;
+                let rights = self.authenticate_token(&claims, claims.principal(), None)?.rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
             Query::Version(inode) if self.is_in_delegation_of_another(session, *inode)? => {
-                // This needs no recall, because the state machine's version is enough. But another
-                // program may have replaced the object.
+                // The file is under another session's delegation, but isn't recalled: the version
+                // in the state machine is enough for this query. The file is still compared with
+                // S3, because another program may have replaced the object.
                 Box::pin(self.objects.refresh_file(*inode, false)).await?;
                 self.query_state(&query).await
             }
@@ -80,15 +84,16 @@ impl Service {
                 })
             }
             Query::Compare(inode) => {
-                Box::pin(self.objects.compare(*inode)).await?;
+                Box::pin(self.objects.compare_file_with_s3(*inode)).await?;
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
                 // Waits for locks that are about to end (R74). An error is ignored, because the
                 // read below returns it again.
-                let _ = Box::pin(self.until_unlocked(session, *inode, lock, false)).await;
+                let _ = Box::pin(self.wait_until_unlocked(session, *inode, lock, false)).await;
                 let read = self.voter.read(|_, r| match r.attr(*inode) {
-                    // The file's locks move with it to another metadata shard.
+                    // A file's locks move with the file to another metadata shard. So if the file
+                    // has moved or is moving, the client gets that error, not "unlocked".
                     Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),
                     _ => r.locked(session, *inode, lock),
                 });
@@ -97,7 +102,7 @@ impl Service {
             Query::Closing(inode) => {
                 let holder = self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)??;
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
-                self.lock_waits.closing(user, session, *inode);
+                self.lock_waits.record_close(user, session, *inode);
                 Ok(QueryReply::Locked(None))
             }
             Query::Jobs => {
@@ -108,11 +113,11 @@ impl Service {
                 let page = self.voter.read(|_, r| r.handles(session, *after)).await;
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
-            Query::Held(inode) => Box::pin(self.held(*inode)).await,
+            Query::Held(inode) => Box::pin(self.query_cached_bytes(*inode)).await,
             Query::Fetch(inode, ahead) => self.fetch(session, *inode, None, ahead, None).await,
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
-                self.page_in_this_shard(session, *inode, after, *limit, with_attrs).await
+                self.readdir_in_this_shard(session, *inode, after, *limit, with_attrs).await
             }
             Query::IsWriteThrough(inode) => {
                 self.attr(*inode).await?;
@@ -130,7 +135,7 @@ impl Service {
             Query::Map { wake, .. } => {
                 let reply = self.query_state(&query).await?;
                 if *wake {
-                    self.nodes.wake_wanted.store(true, Ordering::Release);
+                    self.nodes.is_node_start_requested.store(true, Ordering::Release);
                 }
                 Ok(reply)
             }
@@ -140,8 +145,9 @@ impl Service {
                     let others = Box::pin(self.add_counts_of_other_shards(&mut counts)).await?;
                     (s.inodes, s.used_bytes) = (counts.inodes, counts.used_bytes);
                     let counters = others.into_iter().flat_map(|shard| shard.counters);
-                    let steps =
-                        counters.filter(|(name, _)| name == UPLOAD_STEPS).map(|(_, steps)| steps);
+                    let steps = counters
+                        .filter(|(name, _)| name == UPLOAD_STEPS_COUNTER_NAME)
+                        .map(|(_, steps)| steps);
                     s.upload_steps =
                         self.counts.upload_steps.load(Ordering::Relaxed) + steps.sum::<u64>();
                     s.dirty_bytes = self.nodes.liveness.dirty_bytes();
@@ -152,7 +158,8 @@ impl Service {
         }
     }
 
-    /// The inode at a path from a directory.
+    /// Resolves `path`, component by component from the directory `from`, and returns the
+    /// attributes of the inode at its end.
     pub(super) async fn resolve(
         self: &Arc<Self>,
         session: SessionId,
@@ -179,8 +186,8 @@ impl Service {
         Ok((attr, lacks_some && !self.objects.is_listing_enough(r, inode)))
     }
 
-    /// The complete attributes of an inode. If S3 refuses the object's HEAD, the attributes from
-    /// the listing.
+    /// Returns the complete attributes of an inode. If S3 refuses the HEAD of the inode's object,
+    /// returns the attributes from the listing.
     pub(super) async fn attr(self: &Arc<Self>, inode: InodeId) -> FsResult<Attr> {
         Ok(self.attr_leased(NO_SESSION, inode).await?.0)
     }
@@ -197,19 +204,22 @@ impl Service {
         inode: InodeId,
     ) -> FsResult<(Attr, Option<Lease>)> {
         match inode {
-            _ if self.shard.has_part_of(inode) => Ok((Box::pin(self.root(session)).await?.0, None)),
+            _ if self.shard.has_part_of(inode) => {
+                Ok((Box::pin(self.root_dir_attrs(session)).await?.0, None))
+            }
             _ => self.attr_in_this_shard(session, inode).await,
         }
     }
 
-    /// Like `attr_leased`, but only with what this metadata shard knows.
+    /// Like `attr_leased`, but doesn't ask other metadata shards. That differs only for the root
+    /// directory, of which each shard has a part.
     pub(crate) async fn attr_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
         inode: InodeId,
     ) -> FsResult<(Attr, Option<Lease>)> {
         let mut asked = false;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
             let read = self.voter.read(|_, r| -> FsResult<_> {
                 let (attr, due) = self.attr_for_client(r, inode)?;
                 let covering =
@@ -231,7 +241,7 @@ impl Service {
                 _ => {}
             }
             if due {
-                match Box::pin(self.objects.hydrate_ahead(inode)).await? {
+                match Box::pin(self.objects.fetch_attrs_and_prefetch(inode)).await? {
                     Some(_refused) => return Ok((attr, None)),
                     None => continue,
                 }
@@ -247,8 +257,8 @@ impl Service {
         Err(bucket_keeps_changing())
     }
 
-    /// Grants a lease on inodes. Must be called within the read of the state that returns them to
-    /// the client.
+    /// Grants a session a lease to cache these inodes. Must be called within the same read of the
+    /// state that returns the inodes to the client.
     fn lease(&self, session: SessionId, inodes: &[InodeId]) -> Option<Lease> {
         (session != NO_SESSION).then(|| self.voter.leases().grant(session, inodes)).flatten()
     }
@@ -265,7 +275,7 @@ impl Service {
         self.lease(session, &inodes.collect::<Vec<_>>())
     }
 
-    /// A directory entry with complete attributes.
+    /// Looks up a name in a directory, and returns the complete attributes of its inode.
     async fn lookup(
         self: &Arc<Self>,
         session: SessionId,
@@ -275,8 +285,8 @@ impl Service {
         self.lookup_leased(session, parent, name).await?.0.ok_or(FsError::NotFound)
     }
 
-    /// A directory entry with complete attributes, or `None` if the name doesn't exist. With a
-    /// lease if the session may cache that.
+    /// Looks up a name in a directory. Returns the complete attributes, or `None` if the name
+    /// doesn't exist, and a lease if the session may cache that answer.
     async fn lookup_leased(
         self: &Arc<Self>,
         session: SessionId,
@@ -284,7 +294,7 @@ impl Service {
         name: &[u8],
     ) -> FsResult<(Option<Attr>, Option<Lease>)> {
         let mut asked = false;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
             let (state, held, is_changing, lease) = self
                 .voter
                 .read(|_, r| -> FsResult<_> {
@@ -327,8 +337,10 @@ impl Service {
                     }
                 }
                 LookupState::Found { attr, needs_attrs: true } => {
-                    if Box::pin(self.objects.hydrate_ahead(attr.inode)).await?.is_some() {
-                        // `stat` shows what the listing has. An open gets the error.
+                    if Box::pin(self.objects.fetch_attrs_and_prefetch(attr.inode)).await?.is_some()
+                    {
+                        // S3 refused the HEAD. So `stat` shows the attributes from the listing, and
+                        // only an open gets S3's error.
                         return Ok((Some(attr), None));
                     }
                 }
@@ -356,13 +368,15 @@ impl Service {
         parent: InodeId,
         name: &[u8],
     ) -> FsResult<Option<InodeId>> {
-        for _ in 0..ROUNDS_MAX {
-            // This read may be outdated, because the command checks again. Only `AskS3` must not be
-            // missed, and a listed directory stays listed.
+        for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
+            // A possibly stale read is enough, because the command checks the name again. The only
+            // answer that must not be missed is `AskS3`, and a directory never goes back from
+            // listed to unlisted.
             let state = self.voter.peek(|_, r| r.lookup_state(parent, name)).map_err(fs_error)?;
             match state {
                 Ok(LookupState::Found { attr, .. }) => return Ok(Some(attr.inode)),
-                // The command will report the error.
+                // An error is ignored here, because the operation's Raft command will meet and
+                // report the same error.
                 Ok(LookupState::Absent) | Err(_) => return Ok(None),
                 Ok(LookupState::AskS3 { file_key, dir_key }) => {
                     self.objects.list_in_background(parent);
@@ -377,7 +391,7 @@ impl Service {
 
     /// A page of the names that this metadata shard has in a directory. `with_attrs`: fetches the
     /// attributes that S3's listing lacks.
-    pub(crate) async fn page_in_this_shard(
+    pub(crate) async fn readdir_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
         dir: InodeId,
@@ -389,14 +403,14 @@ impl Service {
         if after.is_empty() {
             Box::pin(self.objects.refresh_names(dir, None)).await?;
         }
-        // Up to the name `passed`, the rest of S3's listing can add no subdirectory that this page
-        // must show.
+        // `passed` is the name up to which the page is complete: the rest of S3's listing can't add
+        // a subdirectory at or before that name.
         let (mut passed, mut has_listed, mut refused) = (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
-        for _ in 0..PAGES_MAX {
+        for _ in 0..S3_PAGES_PER_READDIR_MAX {
             let compared = self.objects.is_recently_compared(dir);
-            // The delegation and the page come from one read. Between two reads, another session
-            // could get the delegation and add names that the page lacks.
+            // The delegation is checked in the same read of the state as the page. Between two
+            // reads, another session could get the delegation and add names that the page lacks.
             let (page, origin, held, changing, lease) = self
                 .voter
                 .read(|_, r| {
@@ -431,7 +445,8 @@ impl Service {
             refused.extend(changing);
             let DirPage { mut entries, mut end } = page;
             if let (prefix, Origin::Listing { continuation }) = &origin {
-                let (known, may_be_directory) = known_below(prefix, continuation, &passed);
+                let (known, may_be_directory) =
+                    completely_listed_before(prefix, continuation, &passed);
                 let sure = entries.iter().take_while(|e| e.name.as_slice() < known).count();
                 if sure == 0 && may_be_directory && (has_listed || !end) {
                     // Asks S3 for this one directory. Otherwise no name would be certain until the
@@ -461,20 +476,25 @@ impl Service {
                     None => QueryReply::Page { entries, end },
                 });
             }
-            let failed = Box::pin(self.objects.hydrate_readable(due)).await?;
+            let failed = Box::pin(self.objects.fetch_readable_attrs(due)).await?;
             refused.extend(failed.into_iter().map(|(inode, _)| inode));
         }
         Err(bucket_keeps_changing())
     }
 }
 
-/// Returns the name below which all names after `passed` are known, when `prefix` is listed up to
-/// the key `continuation`. Also returns whether that name may be a directory that isn't listed yet.
+/// Returns the name before which a partly listed directory is complete, ignoring names up to
+/// `passed`. The directory's `prefix` has been listed up to the S3 key `continuation`. Also returns
+/// whether the returned name may be a subdirectory that isn't listed yet.
 ///
-/// Keys come in byte order, and a directory's name ends with `/` in them. So a directory `a` is
-/// listed after a file `a-b`. Unlisted names below the last key's own name can only be its proper
-/// prefixes that are followed by a byte before `/`.
-fn known_below<'a>(prefix: &str, continuation: &'a str, passed: &[u8]) -> (&'a [u8], bool) {
+/// S3 lists keys in byte order, and a directory's key ends with `/`. So a directory `a` is listed
+/// after a file `a-b`. An unlisted name that sorts before the last listed name can only be a prefix
+/// of that name which is followed there by a byte below `/`.
+fn completely_listed_before<'a>(
+    prefix: &str,
+    continuation: &'a str,
+    passed: &[u8],
+) -> (&'a [u8], bool) {
     let Some(last) = continuation.strip_prefix(prefix) else { return (b"", false) };
     let last = last.trim_end_matches('/').as_bytes();
     let prefix_len = (1..last.len()).find(|&i| last[i] < b'/' && &last[..i] > passed);
@@ -483,7 +503,7 @@ fn known_below<'a>(prefix: &str, continuation: &'a str, passed: &[u8]) -> (&'a [
 
 #[cfg(test)]
 mod tests {
-    use super::known_below;
+    use super::completely_listed_before;
 
     /// Every name in a set of keys that is below the bound was listed by then.
     #[test]
@@ -493,7 +513,7 @@ mod tests {
         sorted.sort_unstable();
         let name = |key: &str| key["p/".len()..].split('/').next().unwrap_or_default().to_owned();
         for i in 0..sorted.len() {
-            let bound = known_below("p/", sorted[i], b"").0.to_vec();
+            let bound = completely_listed_before("p/", sorted[i], b"").0.to_vec();
             let seen: Vec<String> = sorted[..=i].iter().map(|k| name(k)).collect();
             for key in &sorted[i + 1..] {
                 let n = name(key);
@@ -504,9 +524,9 @@ mod tests {
                 );
             }
         }
-        assert_eq!(known_below("p/", "", b"").0, b"");
-        assert_eq!(known_below("p/", "p/a-1.x", b""), (&b"a"[..], true));
-        assert_eq!(known_below("p/", "p/a-1.x", b"a"), (&b"a-1"[..], true));
-        assert_eq!(known_below("p/", "p/a-1.x", b"a-1"), (&b"a-1.x"[..], false));
+        assert_eq!(completely_listed_before("p/", "", b"").0, b"");
+        assert_eq!(completely_listed_before("p/", "p/a-1.x", b""), (&b"a"[..], true));
+        assert_eq!(completely_listed_before("p/", "p/a-1.x", b"a"), (&b"a-1"[..], true));
+        assert_eq!(completely_listed_before("p/", "p/a-1.x", b"a-1"), (&b"a-1.x"[..], false));
     }
 }

@@ -15,20 +15,20 @@ pub(crate) struct RightsCache {
     pub(crate) rights: HashMap<u128, Arc<Rights>>,
     /// When this shard sent the last request for the user table that the first shard answered. That
     /// begins a lease which this process holds, so the time is by the machine's clock.
-    pub(crate) followed: Option<Instant>,
+    pub(crate) user_table_fetched_at: Option<Instant>,
 }
 
 /// The leader's cache of the user table.
 #[derive(Default)]
-pub(crate) struct Access(Mutex<RightsCache>);
+pub(crate) struct AccessCache(Mutex<RightsCache>);
 
-impl Access {
-    pub(crate) fn known(&self) -> MutexGuard<'_, RightsCache> {
+impl AccessCache {
+    pub(crate) fn rights_cache(&self) -> MutexGuard<'_, RightsCache> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that this shard's user table is as new as the first shard's was at `at`.
-    pub(crate) fn followed(&self, at: Instant) {
-        self.known().followed = Some(at);
+    pub(crate) fn record_user_table_fetch(&self, at: Instant) {
+        self.rights_cache().user_table_fetched_at = Some(at);
     }
 }

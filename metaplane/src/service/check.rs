@@ -10,44 +10,44 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Most findings that wait to be fetched.
-const WAITING_MAX: usize = 10 * BATCH_MAX;
+const UNFETCHED_FINDINGS_MAX: usize = 10 * BATCH_MAX;
 /// A check that no client asked for in this time ends.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+const FSCK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The running check, or the last one.
 #[derive(Default)]
-pub(crate) struct Checks(Mutex<Option<Arc<RunningCheck>>>);
+pub(crate) struct CurrentFsck(Mutex<Option<Arc<FsckRun>>>);
 
-impl Checks {
-    pub(crate) fn current(&self) -> MutexGuard<'_, Option<Arc<RunningCheck>>> {
+impl CurrentFsck {
+    pub(crate) fn current(&self) -> MutexGuard<'_, Option<Arc<FsckRun>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-pub(crate) struct RunningCheck {
+pub(crate) struct FsckRun {
     pub(crate) number: u64,
-    pub(crate) state: Mutex<CheckState>,
-    pub(crate) progressed: Notify,
+    pub(crate) state: Mutex<FsckState>,
+    pub(crate) finished: Notify,
 }
 
-pub(crate) struct CheckState {
+pub(crate) struct FsckState {
     pub(crate) progress: CheckProgress,
-    pub(crate) asked: Instant,
-    pub(crate) failed: Option<String>,
+    pub(crate) last_polled_at: Instant,
+    pub(crate) error_text: Option<String>,
 }
 
-impl RunningCheck {
-    pub(crate) fn state(&self) -> MutexGuard<'_, CheckState> {
+impl FsckRun {
+    pub(crate) fn state(&self) -> MutexGuard<'_, FsckState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_over(&self) -> bool {
         let state = self.state();
-        state.progress.done || state.asked.elapsed() > FORGOTTEN_AFTER
+        state.progress.done || state.last_polled_at.elapsed() > FSCK_IDLE_TIMEOUT
     }
 
     /// Checks the whole snapshot. Blocks on disk.
-    pub(crate) fn work(&self, frozen_state: &FrozenState) {
+    pub(crate) fn check_snapshot(&self, frozen_state: &FrozenState) {
         let view = frozen_state.view();
         let (mut check, mut found) = (Check::new(), Vec::new());
         loop {
@@ -59,21 +59,21 @@ impl RunningCheck {
             };
             let mut state = self.state();
             let capacity =
-                WAITING_MAX.saturating_sub(state.progress.findings.len()).min(found.len());
+                UNFETCHED_FINDINGS_MAX.saturating_sub(state.progress.findings.len()).min(found.len());
             state.progress.unnamed += (found.len() - capacity) as u64;
             state.progress.findings.extend(found.drain(..).take(capacity));
             state.progress.checked = check.checked();
             let over = match step {
                 Ok(more) => !more,
                 Err(why) => {
-                    state.failed = Some(why);
+                    state.error_text = Some(why);
                     true
                 }
             };
             state.progress.done |= over;
             drop(state);
             if over || self.is_over() {
-                self.progressed.notify_waiters();
+                self.finished.notify_waiters();
                 return;
             }
         }

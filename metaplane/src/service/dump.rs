@@ -7,68 +7,68 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A snapshot that no client asked for in this time is dropped.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+const DUMP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The snapshot that is being dumped.
 #[derive(Default)]
-pub(crate) struct Dumps(Arc<Mutex<DumpSlot>>);
+pub(crate) struct CurrentDump(Arc<Mutex<DumpSlot>>);
 
 #[derive(Default)]
 struct DumpSlot {
-    number: u64,
-    held: Option<(Arc<FrozenState>, Instant)>,
+    dump_number: u64,
+    snapshot_and_last_use: Option<(Arc<FrozenState>, Instant)>,
 }
 
-impl Dumps {
+impl CurrentDump {
     /// Keeps a snapshot, and returns the number of its dump. Fails while another dump is running.
     pub(crate) fn begin(&self, frozen_state: FrozenState) -> FsResult<u64> {
-        let number = {
-            let mut slot = open(&self.0);
-            if slot.held.as_ref().is_some_and(|(_, asked)| asked.elapsed() < FORGOTTEN_AFTER) {
+        let dump_number = {
+            let mut slot = lock_slot(&self.0);
+            if slot.snapshot_and_last_use.as_ref().is_some_and(|(_, asked)| asked.elapsed() < DUMP_IDLE_TIMEOUT) {
                 let why = "another dump is running".into();
                 return Err(FsError::Again { retry_after_ms: 1_000, why });
             }
-            slot.number += 1;
-            slot.held = Some((Arc::new(frozen_state), Instant::now()));
-            slot.number
+            slot.dump_number += 1;
+            slot.snapshot_and_last_use = Some((Arc::new(frozen_state), Instant::now()));
+            slot.dump_number
         };
-        tokio::spawn(drop_when_idle(Arc::downgrade(&self.0), number));
-        Ok(number)
+        tokio::spawn(drop_when_idle(Arc::downgrade(&self.0), dump_number));
+        Ok(dump_number)
     }
 
     /// Returns the snapshot of a dump, and restarts its timeout. `None`: the dump has ended.
-    pub(crate) fn snapshot(&self, number: u64) -> Option<Arc<FrozenState>> {
-        let mut slot = open(&self.0);
-        let current = slot.number == number;
-        slot.held.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
+    pub(crate) fn snapshot(&self, dump_number: u64) -> Option<Arc<FrozenState>> {
+        let mut slot = lock_slot(&self.0);
+        let current = slot.dump_number == dump_number;
+        slot.snapshot_and_last_use.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
             *asked = Instant::now();
             Arc::clone(frozen_state)
         })
     }
 
     /// Drops the snapshot of a dump.
-    pub(crate) fn end(&self, number: u64) {
-        let mut slot = open(&self.0);
-        if slot.number == number {
-            slot.held = None;
+    pub(crate) fn end(&self, dump_number: u64) {
+        let mut slot = lock_slot(&self.0);
+        if slot.dump_number == dump_number {
+            slot.snapshot_and_last_use = None;
         }
     }
 }
 
-fn open(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
+fn lock_slot(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
     slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
-async fn drop_when_idle(slot: std::sync::Weak<Mutex<DumpSlot>>, number: u64) {
+async fn drop_when_idle(slot: std::sync::Weak<Mutex<DumpSlot>>, dump_number: u64) {
     loop {
-        tokio::time::sleep(FORGOTTEN_AFTER / 3).await;
+        tokio::time::sleep(DUMP_IDLE_TIMEOUT / 3).await;
         let Some(slot) = slot.upgrade() else { return };
-        let mut slot = open(&slot);
-        let asked = slot.held.as_ref().map(|(_, asked)| asked.elapsed());
+        let mut slot = lock_slot(&slot);
+        let asked = slot.snapshot_and_last_use.as_ref().map(|(_, asked)| asked.elapsed());
         match asked {
-            Some(age) if slot.number == number && age < FORGOTTEN_AFTER => {}
-            Some(_) if slot.number == number => slot.held = None,
+            Some(age) if slot.dump_number == dump_number && age < DUMP_IDLE_TIMEOUT => {}
+            Some(_) if slot.dump_number == dump_number => slot.snapshot_and_last_use = None,
             _ => return,
         }
     }

@@ -33,35 +33,37 @@ use crate::nodes::Nodes;
 use ebb_dataplane_protocol::{Sequence, SessionId};
 use std::sync::{Arc, Mutex};
 
-/// The parts, and the state of requests in progress.
+/// One metadata shard in this process: its parts for S3, the data nodes and flushes, and the state
+/// of requests in progress.
 pub(crate) struct Service {
     pub(crate) base: Arc<Base>,
     pub(crate) objects: Arc<Objects>,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) flusher: Arc<Flusher>,
     /// One permit for each command of a client on its way through the log.
-    pub(crate) commands: tokio::sync::Semaphore,
+    pub(crate) command_permits: tokio::sync::Semaphore,
     /// The requests that wait for a lock.
     pub(crate) lock_waits: lock_waits::LockWaits,
-    pub(crate) sessions: sessions::SessionClock,
+    pub(crate) sessions: sessions::SessionRenewals,
     /// How much of this process's stall time was already added to the holds of jobs.
-    pub(crate) stall_time_added: tokio::sync::Mutex<std::time::Duration>,
-    pub(crate) shutdown: shutdown::ShutdownLease,
+    pub(crate) stall_time_added_to_job_holds: tokio::sync::Mutex<std::time::Duration>,
+    pub(crate) shutdown_lease: shutdown_lease::ShutdownLease,
     /// Why the controller chose the present number of nodes.
     pub(crate) resize_reason: Mutex<String>,
-    /// The last hour, for the page and `ebb top`.
+    /// The cluster's status samples and sizing decisions of the last hour, for the web page and
+    /// `ebb top`.
     pub(crate) history: Mutex<ebb_metaplane_protocol::history::History>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
-    pub(crate) access: access::Access,
-    pub(crate) users: users::Users,
+    pub(crate) access: access::AccessCache,
+    pub(crate) users: users::UserResources,
     /// Locked during a change of the user table.
-    pub(crate) user_table_change: tokio::sync::Mutex<()>,
-    pub(crate) port: Arc<ebb_rpc::server::Counters>,
+    pub(crate) user_table_change_lock: tokio::sync::Mutex<()>,
+    pub(crate) rpc_counters: Arc<ebb_rpc::server::Counters>,
     pub(crate) withheld: delegations::DelegationBackoff,
-    pub(crate) checks: check::Checks,
+    pub(crate) current_fsck: check::CurrentFsck,
     pub(crate) transactions: transactions::RunningTransactions,
-    pub(crate) dumps: dump::Dumps,
+    pub(crate) current_dump: dump::CurrentDump,
 }
 
 impl Service {

@@ -16,9 +16,9 @@ impl Default for ShutdownLease {
 }
 
 /// A running call of `ebb down`. Dropping this renews the shutdown's lease.
-pub(crate) struct Step<'a>(MutexGuard<'a, Instant>);
+pub(crate) struct ShutdownCallGuard<'a>(MutexGuard<'a, Instant>);
 
-impl Drop for Step<'_> {
+impl Drop for ShutdownCallGuard<'_> {
     fn drop(&mut self) {
         *self.0 = Instant::now();
     }
@@ -26,15 +26,15 @@ impl Drop for Step<'_> {
 
 impl ShutdownLease {
     /// Waits until no other step runs, and begins one.
-    pub(crate) async fn step(&self) -> Step<'_> {
-        Step(self.0.lock().await)
+    pub(crate) async fn begin_call(&self) -> ShutdownCallGuard<'_> {
+        ShutdownCallGuard(self.0.lock().await)
     }
 }
 
 /// The progress of a shutdown's last phase, in which only unlinked files are left.
 #[derive(Default)]
 pub(crate) struct ShutdownProgress {
-    pub(crate) since: Option<Instant>,
+    pub(crate) last_phase_started_at: Option<Instant>,
     /// When it last checked which sessions have unlinked files open.
-    pub(crate) readers_checked: Option<Instant>,
+    pub(crate) unlinked_readers_checked_at: Option<Instant>,
 }

@@ -11,11 +11,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
 /// Most requests of one user that the leader works on. That is a quarter of `COMMANDS_MAX`.
-const WORKING_MAX: usize = 1_024;
+const REQUEST_PERMITS_PER_USER: usize = 1_024;
 /// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
-const WAITING_MAX: usize = 256;
+const LOCK_WAITS_PER_USER_MAX: usize = 256;
 /// Most long admin calls (flushes, evictions, bills) of one user at a time.
-const LONG_CALLS_MAX: usize = 8;
+const LONG_CALLS_PER_USER_MAX: usize = 8;
 /// Most open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
 /// Most locked ranges of a user's sessions. Above this, they can only unlock whole files.
@@ -28,17 +28,17 @@ const REPLIES_PER_SESSION_MIN: u64 = 16;
 
 /// The semaphores that limit one user's concurrent requests.
 pub(crate) struct UserPermits {
-    pub(crate) working: Arc<Semaphore>,
-    pub(crate) waiting: Arc<Semaphore>,
+    pub(crate) active_requests: Arc<Semaphore>,
+    pub(crate) lock_waits: Arc<Semaphore>,
     long_calls: Arc<Semaphore>,
     /// Locked while a session is opened, so that the count of the user's sessions stays right.
-    pub(crate) opening: tokio::sync::Mutex<()>,
+    pub(crate) session_open_lock: tokio::sync::Mutex<()>,
 }
 
 impl UserPermits {
     /// Takes the permit for one long admin call. Fails if the user runs too many.
     pub(crate) fn long_call_permit(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
-        let why = format!("{LONG_CALLS_MAX} such commands of this user run already");
+        let why = format!("{LONG_CALLS_PER_USER_MAX} such commands of this user run already");
         Arc::clone(&self.long_calls).try_acquire_owned().map_err(|_| crate::base::again(&why))
     }
 }
@@ -48,49 +48,49 @@ pub(crate) struct UsersState {
     /// At most one entry for each user of the user table.
     permits: HashMap<UserId, Arc<UserPermits>>,
     /// For each user, the handles, locks and replies of all its sessions.
-    pub(crate) records: HashMap<UserId, SessionRecords>,
+    pub(crate) record_counts_by_user: HashMap<UserId, SessionRecords>,
     /// The volumes, and the users' job accounts, that have more dirty data than their quota.
     /// `true`: far more.
-    pub(crate) over_quota: HashMap<VolumeId, bool>,
+    pub(crate) volumes_over_quota: HashMap<VolumeId, bool>,
     /// The recalled delegations of tokens. Each has its stamp, and the time of its first recall.
-    pub(crate) recalled: HashMap<(SessionId, InodeId), (u64, Instant)>,
+    pub(crate) recalled_delegations: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
 /// What each user holds of the leader's resources.
 #[derive(Default)]
-pub(crate) struct Users(Mutex<UsersState>);
+pub(crate) struct UserResources(Mutex<UsersState>);
 
-impl Users {
+impl UserResources {
     pub(crate) fn state(&self) -> MutexGuard<'_, UsersState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn permits_of(&self, user: UserId) -> Arc<UserPermits> {
         let new = || UserPermits {
-            working: Arc::new(Semaphore::new(WORKING_MAX)),
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            long_calls: Arc::new(Semaphore::new(LONG_CALLS_MAX)),
-            opening: tokio::sync::Mutex::default(),
+            active_requests: Arc::new(Semaphore::new(REQUEST_PERMITS_PER_USER)),
+            lock_waits: Arc::new(Semaphore::new(LOCK_WAITS_PER_USER_MAX)),
+            long_calls: Arc::new(Semaphore::new(LONG_CALLS_PER_USER_MAX)),
+            session_open_lock: tokio::sync::Mutex::default(),
         };
         Arc::clone(self.state().permits.entry(user).or_insert_with(|| Arc::new(new())))
     }
 
-    fn records(&self, user: UserId) -> SessionRecords {
-        self.state().records.get(&user).copied().unwrap_or_default()
+    fn record_counts(&self, user: UserId) -> SessionRecords {
+        self.state().record_counts_by_user.get(&user).copied().unwrap_or_default()
     }
 
     /// Refuses an operation that may add a handle or a lock, if its user has reached that limit.
-    pub(crate) fn check_records(&self, user: UserId, op: &Op) -> FsResult<()> {
+    pub(crate) fn check_handle_and_lock_limits(&self, user: UserId, op: &Op) -> FsResult<()> {
         match op {
             // An unlock may add a record, too: in the middle of a range, it splits the range.
             Op::Lock { lock, .. }
                 if (lock.mode, lock.start, lock.end) != (LockMode::Unlock, 0, u64::MAX)
                     && lock.owner != END_OWNER
-                    && self.records(user).locks >= LOCKS_PER_USER_MAX =>
+                    && self.record_counts(user).locks >= LOCKS_PER_USER_MAX =>
             {
                 Err(FsError::NoLocks)
             }
-            _ if op.opens() && self.records(user).handles >= HANDLES_PER_USER_MAX => {
+            _ if op.opens() && self.record_counts(user).handles >= HANDLES_PER_USER_MAX => {
                 Err(FsError::NotPermitted("this user has too many open files".into()))
             }
             _ => Ok(()),
@@ -100,9 +100,9 @@ impl Users {
     /// Returns `Again` for a change if its user has too many remembered replies, and its sequence
     /// is at least [`REPLIES_PER_SESSION_MIN`] after the session's oldest unanswered change
     /// (`distance`). So the oldest change is never refused.
-    pub(crate) fn check_replies(&self, user: UserId, distance: u64) -> FsResult<()> {
+    pub(crate) fn check_reply_limit(&self, user: UserId, distance: u64) -> FsResult<()> {
         match distance >= REPLIES_PER_SESSION_MIN
-            && self.records(user).replies >= REPLIES_PER_USER_MAX
+            && self.record_counts(user).replies >= REPLIES_PER_USER_MAX
         {
             true => Err(ebb_namespace::again(ebb_namespace::why::REPLIES)),
             false => Ok(()),
@@ -110,13 +110,13 @@ impl Users {
     }
 
     pub(crate) fn is_any_over_quota(&self) -> bool {
-        !self.state().over_quota.is_empty()
+        !self.state().volumes_over_quota.is_empty()
     }
 
     /// Refuses a write grant in a volume whose dirty data exceeds its quota. Clients that write
     /// without a commit don't change the files' sizes, so the usual quota check misses them.
-    pub(crate) fn check_dirty(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().over_quota.contains_key(&quota_account(volume)) {
+    pub(crate) fn check_dirty_data_quota(&self, volume: VolumeId) -> FsResult<()> {
+        match self.state().volumes_over_quota.contains_key(&quota_account(volume)) {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
         }

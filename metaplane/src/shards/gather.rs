@@ -27,32 +27,34 @@ impl Service {
             lost_files: c.lost_files,
             renames,
             counters: self.counters(),
-            leader: self.process(),
+            leader: self.voter_and_process_id(),
             s3_requests: self.objects.bucket.requests(),
             recent_sync_ms: self.voter.log.recent_sync_ms(),
             jobs: c.jobs,
-            unstored: self.flusher.unstored(),
+            unstored: self.flusher.overdue_report(),
             warnings: Vec::from_iter(self.inline_data_warning()?),
-            wake_wanted: self.nodes.is_wake_wanted(&map),
+            wake_wanted: self.nodes.should_start_nodes(&map),
         })
     }
 
-    /// Adds the counts of the other shards. Returns what each of them reported.
+    /// Adds the other metadata shards' counts of inodes, bytes and pending work to `own`. Also
+    /// returns each shard's report.
     pub(crate) async fn add_counts_of_other_shards(
         &self,
         own: &mut MachineCounts,
     ) -> FsResult<Vec<ShardCounts>> {
         let mut all = Vec::new();
-        for reply in self.ask_others(&ShardCall::Counts).await? {
+        for reply in self.ask_other_shards(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected(&reply) };
-            // Each shard counts the root, but there is only one.
+            // Each metadata shard counts the root directory as an inode, but it must be counted
+            // only once.
             own.inodes += c.inodes.saturating_sub(1);
             own.used_bytes += c.used_bytes;
             own.dirty_inodes += c.dirty_inodes;
             own.pending_keys += c.pending_keys;
             own.lost_files += c.lost_files;
             if c.jobs.jobs > 0 {
-                // One shard has all jobs.
+                // All jobs are in one metadata shard, so that shard's job counts are the cluster's.
                 own.jobs = c.jobs;
             }
             own.dirty_oldest = match (own.dirty_oldest, c.dirty_oldest) {
@@ -64,10 +66,10 @@ impl Service {
         Ok(all)
     }
 
-    /// The number of renames between shards so far.
-    pub(crate) async fn renames(&self) -> FsResult<u64> {
+    /// Returns the total number of renames between metadata shards so far.
+    pub(crate) async fn cross_shard_rename_count(&self) -> FsResult<u64> {
         let mut renames = self.shard_counts().await?.renames;
-        for reply in self.ask_others(&ShardCall::Counts).await? {
+        for reply in self.ask_other_shards(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected(&reply) };
             renames += c.renames;
         }
@@ -75,23 +77,25 @@ impl Service {
     }
 
     /// Tells all other shards that the cluster shuts down, or that the shutdown was cancelled.
-    pub(crate) async fn shut_others_down(&self, down: bool) -> FsResult<()> {
-        self.ask_others(&ShardCall::ShutDown(down)).await.map(drop)
+    pub(crate) async fn set_shutdown_in_other_shards(&self, down: bool) -> FsResult<()> {
+        self.ask_other_shards(&ShardCall::ShutDown(down)).await.map(drop)
     }
 
-    /// How much the other shards still have to store.
+    /// Tells the other metadata shards to flush everything for a shutdown, and returns how many
+    /// items of work they have left.
     pub(crate) async fn work_left_in_other_shards(&self) -> FsResult<u64> {
         let mut left = 0;
-        for reply in self.ask_others(&ShardCall::Drain).await? {
+        for reply in self.ask_other_shards(&ShardCall::Drain).await? {
             let ShardReply::Number(n) = reply else { return unexpected(&reply) };
             left += n;
         }
         Ok(left)
     }
 
-    /// For each inode, whether another shard expects dirty data of it in the group, and whether
-    /// another shard has the inode. See [`ShardCall::Dirty`].
-    pub(crate) async fn dirty_elsewhere(
+    /// Asks the other metadata shards about pairs of placement group and inode. Returns two flags
+    /// for each pair: whether another shard expects dirty data of the inode in that group, and
+    /// whether another shard has the inode. See [`ShardCall::Dirty`].
+    pub(crate) async fn query_dirty_in_other_shards(
         &self,
         voter_addresses: &[(PgId, InodeId)],
     ) -> FsResult<Vec<(bool, bool)>> {
@@ -99,7 +103,7 @@ impl Service {
         if voter_addresses.is_empty() {
             return Ok(known);
         }
-        for reply in self.ask_others(&ShardCall::Dirty(voter_addresses.to_vec())).await? {
+        for reply in self.ask_other_shards(&ShardCall::Dirty(voter_addresses.to_vec())).await? {
             let ShardReply::Dirty(theirs) = reply else { return unexpected(&reply) };
             for (known, (dirty, there)) in known.iter_mut().zip(theirs) {
                 *known = (known.0 || dirty, known.1 || there);
@@ -108,8 +112,9 @@ impl Service {
         Ok(known)
     }
 
-    /// Sends an operator's call to the shards that it concerns. `None`: only this one executes it.
-    pub(crate) async fn admin_elsewhere(
+    /// Forwards an operator's call to the other metadata shards that it concerns. Returns the
+    /// reply, or `None` if this shard must still execute the call itself.
+    pub(crate) async fn forward_admin_call(
         self: &Arc<Self>,
         call: &AdminCall,
     ) -> FsResult<Option<AdminReply>> {
@@ -139,7 +144,7 @@ impl Service {
         }
         let others = join_all(self.shard.others().map(ask)).await;
         let mut sum = match call {
-            AdminCall::Flush { wait: true, .. } => self.flush_under(inode).await?,
+            AdminCall::Flush { wait: true, .. } => self.sync_subtree(inode).await?,
             AdminCall::Revert => self.flusher.revert().await?,
             _ => return others.into_iter().find(Result::is_err).transpose().map(|_| None),
         };

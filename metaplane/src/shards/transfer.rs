@@ -5,8 +5,8 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::base::{Stop, again, fs_error};
 use crate::service::{Call, Service};
+use crate::base::{StopSignal, again, fs_error};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
@@ -20,37 +20,41 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a request waits for files that are being stored, before the client has to retry.
-const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Longest pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// The source shard asks for a transaction's outcome this long after it prepared it, in nanoseconds
-/// of the log's clock.
-const ASK_AFTER_NS: i64 = 2_000_000_000;
-/// Most transactions, and most messages, of one round.
-const PAGE: usize = 1_000;
+/// How long the source shard of a rename waits for the files to become ready to move, for example
+/// for their flushes to end. After that, the client has to retry.
+const RENAME_PREPARE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Maximum pause between two attempts to prepare a rename between metadata shards.
+const RENAME_RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// How long after preparing a rename the source shard asks the target shard for the outcome, if it
+/// hasn't been told. In nanoseconds of the Raft log's clock.
+const ASK_FOR_OUTCOME_AFTER_NS: i64 = 2_000_000_000;
+/// Maximum number of unfinished renames, and of messages to other metadata shards, that one round
+/// of the loop handles.
+const ITEMS_PER_ROUND_MAX: usize = 1_000;
 
 /// Sleeps, and doubles the pause for the next time.
 async fn back_off(pause: &mut Duration) {
     tokio::time::sleep(*pause).await;
-    *pause = (*pause * 2).min(PAUSE_MAX);
+    *pause = (*pause * 2).min(RENAME_RETRY_PAUSE_MAX);
 }
 
 impl Service {
-    /// The shard that has the source of a rename into this one. `None`: this shard has it.
+    /// If `op` is a rename whose source name is in another metadata shard, returns that shard's
+    /// number.
     pub(crate) fn rename_source_shard(&self, op: &Op) -> FsResult<Option<u8>> {
         let touches = op.touches();
         let is_rename = self.shard.has_others() && touches.is_rename();
         let Some(from) = touches.removes.filter(|_| is_rename) else { return Ok(None) };
         match self.voter.peek(|_, r| r.has_place(from.dir, from.name)).map_err(fs_error)? {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
-            // The command will report the error.
+            // The source is in this shard, or the lookup failed. The rename's Raft command reports
+            // such a failure.
             _ => Ok(None),
         }
     }
 
-    /// One attempt to move a name from another shard to this one. Inner result: the decision in
-    /// this shard's log (R70).
+    /// Makes one attempt to rename a file or directory from the metadata shard `source` into this
+    /// shard. The inner result is the decision that this shard's Raft log records (R70).
     pub(crate) async fn rename_from(
         self: &Arc<Self>,
         mut source: u8,
@@ -105,14 +109,15 @@ impl Service {
             place,
             flags: *flags,
         };
-        // If this gets no reply, the outcome is unknown here, and the source shard will ask for it.
+        // If the commit returns an error, its outcome is unknown here. The source shard isn't told
+        // anything, and will ask for the outcome later.
         let (decided, committed) = match self.submit(Command::Shard(commit)).await? {
             CommandReply::Committed(decided, committed) => (decided, committed),
             other => return Err(crate::base::unexpected(&other)),
         };
         let service = Arc::clone(self);
-        // The source keeps the name locked until it gets the outcome, so clients can't see the old
-        // state.
+        // After a commit the source shard is told in the background. That is safe: the source keeps
+        // the old name locked until it learns the outcome, so clients can't see the old state.
         let finish = async move { service.finish(source, tx, committed, Some(renamer)).await };
         if committed {
             tokio::spawn(finish);
@@ -122,16 +127,17 @@ impl Service {
         if matches!(&decided, Err(FsError::Again { why, .. }) if why == why::LISTING)
             && let Some(dir) = self.ensure_name_known(*new_parent, new_name).await?
         {
-            // The rename needs to know only whether the directory is empty, so one page is enough.
+            // The rename needs to know only whether the directory that it replaces is empty, so one
+            // page of the listing is enough.
             self.objects.list_page(dir).await?;
             return Err(FsError::Again { retry_after_ms: 1, why: why::MOVING.to_owned() });
         }
         Ok(decided)
     }
 
-    /// Tells the source shard whether a transaction is committed. If not, it never will be. A
-    /// transaction that is still running gets `Again`: its records may need longer to arrive than
-    /// the source waits (R65).
+    /// Answers the source shard's question whether a rename was committed. After the answer
+    /// `false`, the rename can never commit. A rename that is still running gets `Again`: its
+    /// records may need longer to arrive than the source waits (R65).
     pub(super) async fn decide_rename(&self, tx: u128) -> FsResult<bool> {
         if self.transactions.all().contains(&tx) {
             return Err(again(why::MOVING));
@@ -149,7 +155,7 @@ impl Service {
         }
     }
 
-    /// Reports the outcome of a transaction to the shard that prepared it.
+    /// Tells the source shard, which prepared the rename `tx`, whether the rename was committed.
     async fn finish(&self, source: u8, tx: u128, committed: bool, by: Option<Renamer>) {
         let told = async {
             self.pause_before_step().await;
@@ -172,8 +178,8 @@ impl Service {
         self.voter.leases().exempt_from_recall(CommandId::Transaction(tx), by.session, dirs)
     }
 
-    /// Prepares the move of a name to another shard. Returns the files' metadata once nothing
-    /// changes them any more.
+    /// Prepares, in the source shard, a rename to another metadata shard. Returns the encoded
+    /// metadata of the files to move, once nothing can change those files any more.
     pub(super) async fn prepare_rename(self: &Arc<Self>, p: Prepare) -> FsResult<Vec<u8>> {
         let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
         let inode = self.ensure_name_known(p.parent, &p.name).await?;
@@ -186,7 +192,7 @@ impl Service {
             };
             let why = match outcome {
                 Ok(_) => break,
-                Err(FsError::Again { why, .. }) if begun.elapsed() < WAIT_MAX => why,
+                Err(FsError::Again { why, .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => why,
                 Err(e) => return Err(e),
             };
             if why == why::DELEGATED {
@@ -196,12 +202,12 @@ impl Service {
                 }
             }
             match inode {
-                Some(inode) if why == why::LISTING => self.objects.list_below(inode).await?,
+                Some(inode) if why == why::LISTING => self.objects.list_subtree(inode).await?,
                 Some(inode) if why == why::ATTRIBUTES => self.hydrate_below(inode).await?,
                 Some(inode) if why == why::INLINE_DATA => {
                     let files =
                         self.voter.peek(|_, r| r.inline_files_below(inode)).map_err(fs_error)??;
-                    for some in files.chunks(crate::flush::flusher::BATCH_INODES) {
+                    for some in files.chunks(crate::flush::flusher::BATCH_INODES_MAX) {
                         self.flusher.flush_with_blockers(some.to_vec()).await;
                     }
                     back_off(&mut pause).await;
@@ -210,11 +216,11 @@ impl Service {
             }
         }
         loop {
-            self.wakes.notices.notify_one();
+            self.wakes.notices_pending.notify_one();
             let payload = self.voter.read(|_, r| r.payload(p.tx)).await.map_err(fs_error)?;
             match payload {
                 Ok(payload) => return Ok(payload),
-                Err(FsError::Again { .. }) if begun.elapsed() < WAIT_MAX => {
+                Err(FsError::Again { .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => {
                     back_off(&mut pause).await
                 }
                 Err(e) => {
@@ -252,18 +258,20 @@ impl Service {
     /// Loads the attributes of an inode and of everything below it.
     async fn hydrate_below(&self, inode: InodeId) -> FsResult<()> {
         let due = self.voter.peek(|_, r| r.attributes_due(inode)).map_err(fs_error)??;
-        self.objects.hydrate(due).await
+        self.objects.fetch_missing_attrs(due).await
     }
 
-    /// The leader's loop: ends transactions of earlier leaders, and sends messages.
-    pub(crate) async fn run_transfers(self: &Arc<Self>, stop: Stop) {
+    /// The leader's loop that finishes interrupted renames between metadata shards, and sends
+    /// queued messages to other shards.
+    pub(crate) async fn run_transfers(self: &Arc<Self>, stop: StopSignal) {
         let tick = self.config.timings.tick();
         let mut checked = Instant::now();
-        while self.shard.has_others() && !stop.wait(&self.wakes.transfers, tick).await {
+        while self.shard.has_others() && !stop.wait(&self.wakes.shard_messages, tick).await {
             if !matches!(self.voter.peek(|_, r| r.has_transfers()), Ok(true)) {
                 continue;
             }
-            // Most renames are ended by the requests that began them.
+            // Unfinished renames are checked only once per tick, because the request that began a
+            // rename normally finishes it.
             if checked.elapsed() >= tick {
                 checked = Instant::now();
                 if let Err(e) = self.resolve_renames().await {
@@ -277,8 +285,9 @@ impl Service {
     }
 
     async fn resolve_renames(&self) -> FsResult<()> {
-        let old = Time(now().0.saturating_sub(ASK_AFTER_NS));
-        let undecided = self.voter.peek(|_, r| r.undecided(old, PAGE)).map_err(fs_error)??;
+        let old = Time(now().0.saturating_sub(ASK_FOR_OUTCOME_AFTER_NS));
+        let undecided =
+            self.voter.peek(|_, r| r.undecided(old, ITEMS_PER_ROUND_MAX)).map_err(fs_error)??;
         for (tx, Prepared { to, .. }) in undecided {
             match self.ask_shard(to, ShardCall::Decide(tx)).await {
                 Ok(ShardReply::Decided(committed)) => {
@@ -290,8 +299,11 @@ impl Service {
                 Err(e) => return Err(e),
             }
         }
-        // Most of these are being finished already. A repeated report has no effect.
-        for (tx, source) in self.voter.peek(|_, r| r.committed(PAGE)).map_err(fs_error)?? {
+        // Tells the source shards about all committed renames that are still recorded. Most of
+        // those reports are already on their way, but a repeated report has no effect.
+        for (tx, source) in
+            self.voter.peek(|_, r| r.committed(ITEMS_PER_ROUND_MAX)).map_err(fs_error)??
+        {
             self.finish(source, tx, true, None).await;
         }
         Ok(())
@@ -299,7 +311,9 @@ impl Service {
 
     async fn send_messages(&self) -> FsResult<()> {
         let mut by_shard: BTreeMap<u8, Vec<OutboxMessage>> = BTreeMap::new();
-        for message in self.voter.peek(|_, r| r.messages(PAGE)).map_err(fs_error)?? {
+        for message in
+            self.voter.peek(|_, r| r.messages(ITEMS_PER_ROUND_MAX)).map_err(fs_error)??
+        {
             by_shard.entry(message.to).or_default().push(message);
         }
         for (to, messages) in by_shard {

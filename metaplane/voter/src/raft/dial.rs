@@ -8,8 +8,8 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Makes connections.
-pub trait Dial: Send + Sync {
+/// Opens connections to other voters, over the real network or a simulated one.
+pub trait Dialer: Send + Sync {
     /// Connects to host:port, with a timeout.
     fn connect<'a>(
         &'a self,
@@ -18,7 +18,7 @@ pub trait Dial: Send + Sync {
     ) -> BoxFuture<'a, Result<Arc<dyn VoterLink>, RpcError>>;
 }
 
-/// A connection.
+/// A connection to another voter.
 pub trait VoterLink: Send + Sync {
     /// Sends a request. Any reply but `Ok`, or none within the timeout, is an error.
     fn call(
@@ -32,7 +32,7 @@ pub trait VoterLink: Send + Sync {
     fn is_closed(&self) -> bool;
 }
 
-impl Dial for Identity {
+impl Dialer for Identity {
     fn connect<'a>(
         &'a self,
         address: &'a str,

@@ -1,7 +1,8 @@
-//! The files of a voter: on the real machine, or in a simulator that loses power (`crate::sim`).
+//! Abstracts the file system of a voter: the host's real one, or a simulated one that loses power
+//! (`crate::sim`).
 //!
-//! Log, vote, identity, state and snapshots use only [`Disk`]. It promises what POSIX does, and no
-//! more: bytes are stable after [`DiskFile::sync`], names after [`Disk::sync_dir`].
+//! Log, vote, identity, state and snapshots use only [`Disk`]. That trait promises what POSIX does,
+//! and no more: bytes are durable after [`DiskFile::sync`], names after [`Disk::sync_dir`].
 
 use redb::{Database, DatabaseError};
 use std::fmt::Debug;
@@ -17,36 +18,36 @@ use nix::sys::statvfs::statvfs;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Open {
-    /// For reading.
+pub enum OpenMode {
+    /// Opens the file for reading only.
     Read,
-    /// For reading and writing. The file must exist.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// For reading and writing. The file is created or emptied.
+    /// Creates or truncates the file, and opens it for reading and writing.
     Create,
-    /// For writing whole blocks, which are stable when the write returns (`O_DIRECT | O_DSYNC`).
-    /// `EINVAL` if the file system doesn't support that.
+    /// Opens the file for writing whole blocks, which are durable when the write returns (`O_DIRECT
+    /// | O_DSYNC`). Fails with `EINVAL` if the file system doesn't support that.
     Stable,
 }
 
 /// An open file.
 pub trait DiskFile: Debug + Send + Sync {
-    /// Fills the buffer, or fails.
+    /// Reads exactly enough bytes to fill `into` from the offset `at`, or fails.
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<()>;
-    /// Writes all bytes.
+    /// Writes all of `bytes` at the offset `at`.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
-    /// Makes everything written stable.
+    /// Makes the file's data and metadata durable, like `fsync`.
     fn sync(&self) -> io::Result<()>;
-    /// Makes everything stable that was written over existing bytes.
+    /// Makes durable all data that was written over existing bytes, like `fdatasync`.
     fn sync_data(&self) -> io::Result<()>;
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn bytes(&self) -> io::Result<u64>;
 }
 
-/// A file system.
+/// The file system operations that a voter needs, on a real or a simulated disk.
 pub trait Disk: Debug + Send + Sync {
     /// Opens a file.
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
     /// Makes a directory and its parents.
     fn create_dirs(&self, dir: &Path) -> io::Result<()>;
     /// The paths in a directory, ordered by name.
@@ -55,12 +56,12 @@ pub trait Disk: Debug + Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes the names in a directory stable.
+    /// Makes the creation, removal and renaming of files in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Opens or makes a database.
-    fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
+    /// Opens the redb database at `path`, and creates it if it doesn't exist.
+    fn open_database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
     /// The free and the total bytes of the disk that has a directory.
-    fn space(&self, dir: &Path) -> io::Result<(u64, u64)>;
+    fn free_and_total_bytes(&self, dir: &Path) -> io::Result<(u64, u64)>;
     /// How long the next operation takes on a simulated disk. Such a disk never blocks: its caller
     /// sleeps for this time on the runtime's clock. `None`: a real disk, whose work runs on a
     /// thread that may block.
@@ -69,9 +70,9 @@ pub trait Disk: Debug + Send + Sync {
     }
 }
 
-/// The real machine's file system.
+/// The host's real file system, as opposed to the simulated [`Disk`] of tests.
 #[derive(Debug)]
-pub struct Machine;
+pub struct HostDisk;
 
 impl DiskFile for File {
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<()> {
@@ -91,14 +92,14 @@ impl DiskFile for File {
     }
 }
 
-impl Disk for Machine {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
+impl Disk for HostDisk {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         match how {
-            Open::Read => options.read(true),
-            Open::Write => options.read(true).write(true),
-            Open::Create => options.read(true).write(true).create(true).truncate(true),
-            Open::Stable => {
+            OpenMode::Read => options.read(true),
+            OpenMode::Write => options.read(true).write(true),
+            OpenMode::Create => options.read(true).write(true).create(true).truncate(true),
+            OpenMode::Stable => {
                 options.write(true).custom_flags((OFlag::O_DIRECT | OFlag::O_DSYNC).bits())
             }
         };
@@ -124,10 +125,10 @@ impl Disk for Machine {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
     }
-    fn database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
+    fn open_database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
         Database::builder().set_cache_size(cache_bytes).create(path)
     }
-    fn space(&self, dir: &Path) -> io::Result<(u64, u64)> {
+    fn free_and_total_bytes(&self, dir: &Path) -> io::Result<(u64, u64)> {
         let s = statvfs(dir)?;
         let bytes = |blocks| blocks * s.fragment_size();
         Ok((bytes(s.blocks_available()), bytes(s.blocks())))
@@ -135,7 +136,7 @@ impl Disk for Machine {
 }
 
 /// Removes a file. No error if it doesn't exist.
-pub(super) fn discard(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub(super) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     match disk.remove(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
@@ -144,7 +145,7 @@ pub(super) fn discard(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 
 /// Reads a whole file.
 pub(super) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
-    let file = disk.open(path, Open::Read)?;
+    let file = disk.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; file.bytes()? as usize];
     file.read_at(&mut bytes, 0)?;
     Ok(bytes)
@@ -152,7 +153,7 @@ pub(super) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 
 /// Replaces a small file atomically, and returns when it is stable: writes a temporary file, syncs
 /// and renames it, and syncs the directory.
-pub(super) fn replace(
+pub(super) fn replace_atomically(
     disk: &dyn Disk,
     dir: &Path,
     temporary: &str,
@@ -160,7 +161,7 @@ pub(super) fn replace(
     bytes: &[u8],
 ) -> io::Result<()> {
     let from = dir.join(temporary);
-    let file = disk.open(&from, Open::Create)?;
+    let file = disk.open(&from, OpenMode::Create)?;
     file.write_at(bytes, 0)?;
     file.sync()?;
     disk.rename(&from, &dir.join(name))?;
@@ -168,7 +169,7 @@ pub(super) fn replace(
 }
 
 /// Runs work that blocks on the disk, outside of the async tasks.
-pub(crate) async fn work<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {

@@ -1,14 +1,15 @@
-//! Implements the namespace's key-value traits on the layers of the state.
+//! Implements the namespace's key-value traits on the in-memory layers of changes and the redb
+//! table under them.
 //!
-//! Those traits can't return errors. So the first error of the table is kept, and all later reads
-//! return nothing. The owner must call [`Reader::check`] or [`Writer::finish`] before it uses or
+//! Those traits can't return errors. So the table's first error is kept, and the failed read
+//! returns nothing. The owner must call [`Reader::check`] or [`Writer::finish`] before it uses or
 //! sends any result.
 
-use super::layers::{Layers, Pair};
-use super::state::failed;
 use crate::leases::{CommandId, SharedLeases, Waits};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::{Prepare, ShardCommand};
+use super::layers::{KeyValuePair, Layers};
+use super::state::store_error;
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
 use ebb_namespace::{Kv, KvRead, Machine, footprint};
 use redb::{ReadOnlyTable, StorageError};
@@ -17,17 +18,18 @@ use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The table under the layers, as of one transaction.
-pub(super) type Base = ReadOnlyTable<&'static [u8], &'static [u8]>;
+/// The redb table on disk, as of one read transaction. The in-memory layers of changes lie over
+/// this table.
+pub(super) type DiskTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// Keeps the first error of the table.
+/// Remembers the first storage error, for callers whose trait methods can't return errors.
 #[derive(Default)]
 struct FirstError(RefCell<Option<io::Error>>);
 
 impl FirstError {
     fn ok<T: Default>(&self, result: Result<T, StorageError>) -> T {
         result.unwrap_or_else(|e| {
-            self.0.borrow_mut().get_or_insert(failed(e));
+            self.0.borrow_mut().get_or_insert(store_error(e));
             T::default()
         })
     }
@@ -40,49 +42,51 @@ impl FirstError {
 pub struct Reader<'s> {
     layers: Box<dyn Deref<Target = Layers> + 's>,
     error: FirstError,
-    /// The inodes that were read. They are recorded only while some change waits for recalls.
-    seen: Option<RefCell<Vec<InodeId>>>,
+    /// The inodes that were read through this view. They are recorded only while some change to
+    /// cached metadata has unconfirmed recalls.
+    inodes_read: Option<RefCell<Vec<InodeId>>>,
 }
 
 impl<'s> Reader<'s> {
     pub(super) fn new(layers: impl Deref<Target = Layers> + 's) -> Self {
-        Self { layers: Box::new(layers), error: FirstError::default(), seen: None }
+        Self { layers: Box::new(layers), error: FirstError::default(), inodes_read: None }
     }
 
     /// Makes this view record the inodes that are read.
     pub(super) fn recording_reads(mut self) -> Self {
-        self.seen = Some(RefCell::default());
+        self.inodes_read = Some(RefCell::default());
         self
     }
 
     /// The inodes that were read, if they were recorded.
-    pub(crate) fn seen(&self) -> Vec<InodeId> {
-        self.seen.as_ref().map(|seen| seen.borrow().clone()).unwrap_or_default()
+    pub(crate) fn inodes_read(&self) -> Vec<InodeId> {
+        self.inodes_read.as_ref().map(|seen| seen.borrow().clone()).unwrap_or_default()
     }
 
     fn record_read(&self, key: &[u8]) {
-        if let (Some(seen), Some(inode)) = (&self.seen, footprint::inode_of(key)) {
+        if let (Some(seen), Some(inode)) = (&self.inodes_read, footprint::inode_of(key)) {
             seen.borrow_mut().push(inode);
         }
     }
 
-    /// Returns the first error of the store. After one, the results are invalid.
+    /// Returns the first storage error that a read through this view met. After an error, the
+    /// results of the reads are invalid.
     pub fn check(&self) -> io::Result<()> {
         self.error.take()
     }
 }
 
-/// A frozen state, for scans of the whole state while commands continue. While it exists, the
-/// database can't reuse old pages, so its file grows with each change.
+/// A point-in-time view of the state, for scans of the whole state while commands continue. While
+/// the view exists, the database can't reuse old pages, so its file grows with each change.
 pub struct FrozenState {
     layers: Layers,
-    /// The file isn't rewritten while this exists.
-    _reader: Arc<()>,
+    /// A reference count that keeps the database file from being rewritten while this view exists.
+    _rewrite_guard: Arc<()>,
 }
 
 impl FrozenState {
-    pub(super) fn new(base: Base, reader: Arc<()>) -> Self {
-        Self { layers: Layers::new(base), _reader: reader }
+    pub(super) fn new(base: DiskTable, reader: Arc<()>) -> Self {
+        Self { layers: Layers::new(base), _rewrite_guard: reader }
     }
 
     /// A view of the frozen state.
@@ -96,7 +100,7 @@ impl KvRead for Reader<'_> {
         self.record_read(key);
         self.error.ok(self.layers.get(key))
     }
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
         self.record_read(start);
         self.error.ok(self.layers.scan(start, end, limit, reverse))
     }
@@ -104,30 +108,30 @@ impl KvRead for Reader<'_> {
 
 /// The inodes that a command read and changed.
 #[derive(Default)]
-struct Footprint {
-    read: RefCell<Vec<InodeId>>,
-    written: Vec<InodeId>,
+struct CommandFootprint {
+    inodes_read: RefCell<Vec<InodeId>>,
+    inodes_written: Vec<InodeId>,
 }
 
-impl Footprint {
+impl CommandFootprint {
     fn record_read(&self, key: &[u8]) {
-        self.read.borrow_mut().extend(footprint::inode_of(key));
+        self.inodes_read.borrow_mut().extend(footprint::inode_of(key));
     }
 }
 
-/// The state while a batch of entries is applied.
+/// Write access to the state while a batch of Raft entries is applied.
 pub(super) struct Writer<'s> {
     layers: &'s mut Layers,
     error: FirstError,
     leases: &'s SharedLeases,
     /// The inodes of the current command. They are recorded only if some client has a lease.
-    footprint: Option<Footprint>,
+    footprint: Option<CommandFootprint>,
     /// The id of each command of the entry, if a client's request has caused it.
-    senders: Vec<Option<CommandId>>,
-    waits: Vec<Waits>,
+    client_requests: Vec<Option<CommandId>>,
+    recall_waits: Vec<Waits>,
 }
 
-fn sender(command: &Command) -> Option<CommandId> {
+fn client_request_of(command: &Command) -> Option<CommandId> {
     match command {
         Command::Client { session, sequence, .. }
         | Command::Shard(ShardCommand::Commit { session, sequence, .. }) => {
@@ -142,21 +146,30 @@ fn sender(command: &Command) -> Option<CommandId> {
 
 impl<'s> Writer<'s> {
     pub(super) fn new(layers: &'s mut Layers, leases: &'s SharedLeases) -> Self {
-        let footprint = (!leases.is_idle()).then(Footprint::default);
+        let footprint = (!leases.is_idle()).then(CommandFootprint::default);
         let (senders, waits) = (Vec::new(), Vec::new());
-        Self { layers, error: FirstError::default(), leases, footprint, senders, waits }
+        Self {
+            layers,
+            error: FirstError::default(),
+            leases,
+            footprint,
+            client_requests: senders,
+            recall_waits: waits,
+        }
     }
 
-    /// Applies an entry. Returns the replies and the changes that each one waits for (empty: none).
+    /// Applies a Raft entry. Returns each command's reply, and for each reply the changes whose
+    /// recalls it must wait for. The second list is empty if no client has a lease.
     pub(super) fn apply(&mut self, entry: &LogEntry) -> (Vec<CommandReply>, Vec<Waits>) {
         if self.footprint.is_some() {
-            self.senders = entry.commands.iter().map(sender).collect();
+            self.client_requests = entry.commands.iter().map(client_request_of).collect();
         }
         let replies = Machine::apply(self, entry);
-        (replies, std::mem::take(&mut self.waits))
+        (replies, std::mem::take(&mut self.recall_waits))
     }
 
-    /// Returns the first error. After one, the changes must not be used.
+    /// Returns the first storage error that occurred while entries were applied. After an error,
+    /// the changed state must not be used.
     pub(super) fn finish(self) -> io::Result<()> {
         self.error.take()
     }
@@ -169,7 +182,7 @@ impl KvRead for Writer<'_> {
         }
         self.error.ok(self.layers.get(key))
     }
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
         if let Some(footprint) = &self.footprint {
             footprint.record_read(start);
         }
@@ -178,7 +191,8 @@ impl KvRead for Writer<'_> {
 }
 
 impl Writer<'_> {
-    /// Records that a row is about to be set.
+    /// Adds the inode of a row that is about to be written to the current command's changed inodes,
+    /// so that clients' leases on the inode are recalled.
     fn record_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
         let Some(footprint) = &mut self.footprint else { return };
         let Some(inode) = footprint::inode_of(key) else { return };
@@ -191,7 +205,7 @@ impl Writer<'_> {
                 false => None,
             };
         if before.is_none_or(|before| !footprint::is_shown_alike(key, &before, value)) {
-            footprint.written.push(inode);
+            footprint.inodes_written.push(inode);
         }
     }
 }
@@ -207,14 +221,14 @@ impl Kv for Writer<'_> {
     }
     fn delete(&mut self, key: &[u8]) {
         if let (Some(footprint), Some(inode)) = (&mut self.footprint, footprint::inode_of(key)) {
-            footprint.written.push(inode);
+            footprint.inodes_written.push(inode);
         }
         let done = self.layers.delete(key);
         self.error.ok(done);
     }
     fn recall(&mut self, inode: InodeId) {
         if let Some(footprint) = &mut self.footprint {
-            footprint.written.push(inode);
+            footprint.inodes_written.push(inode);
         }
     }
     fn set_apart(&mut self, dir: InodeId) {
@@ -222,9 +236,13 @@ impl Kv for Writer<'_> {
     }
     fn command_done(&mut self) {
         if let Some(footprint) = self.footprint.take() {
-            let by = self.senders.get(self.waits.len()).copied().flatten();
-            self.waits.push(self.leases.applied(&footprint.read.take(), &footprint.written, by));
-            self.footprint = Some(Footprint::default());
+            let by = self.client_requests.get(self.recall_waits.len()).copied().flatten();
+            self.recall_waits.push(self.leases.applied(
+                &footprint.inodes_read.take(),
+                &footprint.inodes_written,
+                by,
+            ));
+            self.footprint = Some(CommandFootprint::default());
         }
     }
 }

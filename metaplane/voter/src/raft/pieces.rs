@@ -1,35 +1,42 @@
-//! Large messages between voters travel in pieces, one at a time (PROTOCOL R144). No I/O.
+//! Splits large messages between voters into pieces, which travel one at a time (PROTOCOL R144). No
+//! I/O.
 //!
-//! Heartbeats have a connection of their own, but they share the link. They wait in its queue for
-//! all bytes that were sent before them. So [`PieceSize`] keeps a piece as small as the link
-//! carries in [`QUEUE_TIME`]. [`Assembly`] joins the pieces of an append.
+//! Heartbeats have a connection of their own, but they share the network link, and wait in its
+//! queue behind all bytes that were sent earlier. So [`PieceSize`] keeps a piece as small as the
+//! link carries in [`PIECE_SEND_TIME_TARGET`]. [`MessageReassembler`] joins the pieces of an
+//! append.
 
 use super::wire::Piece;
 use ebb_dataplane_protocol::crc32c;
 use std::time::Duration;
 
-/// The least size of a piece, and the size of a connection's first one.
+/// Minimum size in bytes of a piece of a large Raft message. A connection's first piece has this
+/// size.
 pub(crate) const PIECE_BYTES_MIN: usize = 64 << 10;
-/// A piece grows to at most this multiple of the least size. A link may become slow at any time.
-const GROWTH_MAX: usize = 8;
-/// The time that a piece should take, beyond a round trip.
-const QUEUE_TIME: Duration = Duration::from_millis(60);
-/// The timeout of a piece grows by a second for each this many bytes.
-const BYTES_PER_S_MIN: u64 = 256 << 10;
-/// Most bytes of a message in pieces. Its last entry may be larger than a frame.
+/// Maximum size of a message piece, as a multiple of the minimum size. The limit is low, because a
+/// fast link may become slow at any time.
+const PIECE_MAX_TO_MIN_RATIO: usize = 8;
+/// The target for how long sending one message piece takes, beyond a round trip. Heartbeats may be
+/// delayed by this much.
+const PIECE_SEND_TIME_TARGET: Duration = Duration::from_millis(60);
+/// The lowest link speed, in bytes per second, that the timeout of a message piece allows for.
+const LINK_BYTES_PER_S_MIN: u64 = 256 << 10;
+/// Maximum size in bytes of a Raft message that is sent in pieces. The limit is generous, because
+/// the message's last entry may be larger than an RPC frame.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// The extra time that a timeout allows for sending this many bytes.
-pub(super) fn travel_time(bytes: usize) -> Duration {
-    Duration::from_millis(bytes as u64 * 1_000 / BYTES_PER_S_MIN)
+pub(super) fn transfer_time_allowance(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1_000 / LINK_BYTES_PER_S_MIN)
 }
 
-/// The size of the next piece on one connection.
+/// Adapts the size of message pieces to the measured speed of one connection.
 #[derive(Debug)]
 pub(super) struct PieceSize {
     bytes: usize,
     bytes_min: usize,
-    /// The shortest call so far.
+    /// The duration of the shortest call so far, which serves as the estimate of the round-trip
+    /// time.
     round_trip: Duration,
 }
 
@@ -42,29 +49,30 @@ impl PieceSize {
         self.bytes
     }
 
-    /// Records how long a call with `sent` bytes took. A small call shows only the round trip.
+    /// Records how long a call with `sent` bytes took, and adapts the piece size. A small call only
+    /// updates the estimate of the round-trip time.
     pub(super) fn record(&mut self, sent: usize, took: Duration) {
         self.round_trip = self.round_trip.min(took);
         if sent * 2 < self.bytes {
             return;
         }
         let queued_us = (took - self.round_trip).as_micros().max(1);
-        let fitting = sent as u128 * QUEUE_TIME.as_micros() / queued_us;
+        let fitting = sent as u128 * PIECE_SEND_TIME_TARGET.as_micros() / queued_us;
         let next = fitting.clamp(self.bytes as u128 / 2, self.bytes as u128 * 2) as usize;
-        self.bytes = next.clamp(self.bytes_min, self.bytes_min * GROWTH_MAX);
+        self.bytes = next.clamp(self.bytes_min, self.bytes_min * PIECE_MAX_TO_MIN_RATIO);
     }
 }
 
-/// Collects the pieces of one message. Only a leader sends pieces, so a voter needs only one of
-/// these.
+/// Reassembles a large Raft message from its pieces. Only a leader sends pieces, so a voter
+/// reassembles one message at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Assembly {
+pub(crate) struct MessageReassembler {
     crc: u32,
-    total: usize,
+    message_bytes: usize,
     bytes: Vec<u8>,
 }
 
-impl Assembly {
+impl MessageReassembler {
     /// Adds a piece. Returns the message if it is complete. A first piece replaces an incomplete
     /// message.
     pub(crate) fn add(&mut self, piece: Piece, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
@@ -73,9 +81,9 @@ impl Assembly {
             return Err(format!("a piece at {offset} of a message of {total} bytes"));
         }
         if offset == 0 {
-            *self = Self { crc, total, bytes: Vec::with_capacity(total) };
+            *self = Self { crc, message_bytes: total, bytes: Vec::with_capacity(total) };
         }
-        if (self.crc, self.total, self.bytes.len()) != (crc, total, offset) {
+        if (self.crc, self.message_bytes, self.bytes.len()) != (crc, total, offset) {
             return Err("a piece whose predecessor is missing".into());
         }
         self.bytes.extend_from_slice(bytes);
@@ -108,9 +116,12 @@ mod tests {
         for round_trip in [0, 30, 200].map(Duration::from_millis) {
             let mut size = PieceSize::new(PIECE_BYTES_MIN, round_trip);
             send(&mut size, round_trip, 125_000);
-            assert_eq!(size.bytes(), PIECE_BYTES_MIN * GROWTH_MAX);
+            assert_eq!(size.bytes(), PIECE_BYTES_MIN * PIECE_MAX_TO_MIN_RATIO);
             let queued = send(&mut size, round_trip, 2_500);
-            assert!(queued.abs_diff(QUEUE_TIME) < QUEUE_TIME / 10, "{queued:?}");
+            assert!(
+                queued.abs_diff(PIECE_SEND_TIME_TARGET) < PIECE_SEND_TIME_TARGET / 10,
+                "{queued:?}"
+            );
             let before = size.bytes();
             size.record(100, Duration::from_secs(1));
             assert_eq!(size.bytes(), before, "a slow sync of a small entry is no slow link");
@@ -120,7 +131,7 @@ mod tests {
     #[test]
     fn only_all_pieces_of_one_message_in_order_are_a_message() {
         let piece = |of: &[u8], offset| Piece { crc: crc32c(of), offset, total: of.len() };
-        let mut assembly = Assembly::default();
+        let mut assembly = MessageReassembler::default();
         assert_eq!(assembly.add(piece(b"abcdef", 0), b"ab"), Ok(None));
         assert!(assembly.add(piece(b"abcdef", 4), b"ef").is_err(), "a gap");
         assert!(assembly.add(piece(b"uvwxyz", 2), b"wxyz").is_err(), "another message");

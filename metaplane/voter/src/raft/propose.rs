@@ -8,7 +8,7 @@
 //! queue has few bytes. So a small command doesn't wait for all clients' files (PROTOCOL R144).
 
 use super::write_gate::{GatePermit, WriteGate};
-use super::{Applied, Callback, Proposal, Raft, TypeConfig};
+use super::{AppliedEntry, OutcomeCallback, Proposal, Raft, TypeConfig};
 use crate::leases::Waits;
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::batch::Change;
@@ -26,81 +26,87 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Most commands of one entry.
+/// Maximum number of commands that are batched into one Raft log entry.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// Most bytes of an entry with several commands.
+/// Maximum size in bytes of a Raft log entry that batches several commands.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Most commands in the queue. Further callers wait (I9).
-const QUEUE_MAX: usize = 8192;
-/// Most entries in flight.
+/// Maximum number of commands that are queued to be proposed. Further callers wait (I9).
+const QUEUED_COMMANDS_MAX: usize = 8192;
+/// Maximum number of Raft log entries that are proposed and not yet applied.
 const ENTRIES_IN_FLIGHT_MAX: usize = 4;
-/// A client's command with more bytes than this is *large*.
-const SMALL_BYTES_MAX: usize = 4 << 10;
-/// Most bytes of large commands that are queued or in flight. Further ones wait.
-const LARGE_BYTES_MAX: usize = 2 << 20;
-/// Most bytes of large commands, including those that wait. Further ones are refused (I9). Even a
-/// slow link commits this much before the clients time out and send their commands again.
-const WAITING_BYTES_MAX: usize = 32 << 20;
+/// Maximum size in bytes of a small command. A client's command with more bytes is *large*, and
+/// subject to the byte limits below.
+const SMALL_COMMAND_BYTES_MAX: usize = 4 << 10;
+/// Maximum total bytes of large commands that are queued or in flight. Further large commands wait.
+const ADMITTED_LARGE_COMMAND_BYTES_MAX: usize = 2 << 20;
+/// Maximum total bytes of large commands, including those that wait for the queue. Further large
+/// commands are refused (I9). Even a slow link commits this much before the clients time out and
+/// send their commands again.
+const TOTAL_LARGE_COMMAND_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Another node leads, or none yet. With the leader's address, if known.
+    /// This voter isn't the leader. The value is the leader's address, if it is known.
     #[error("this metadata node does not lead")]
     NotLeader(Option<String>),
     /// The node is stopping, or its storage failed.
     #[error("this metadata node has stopped: {0}")]
     Stopped(String),
-    /// Too many large commands wait. This one is not in the log.
+    /// Too many large commands are waiting, so this command was refused and is not in the log.
     #[error("the metadata log is busy with large changes")]
     Busy,
 }
 
-/// Returns the time for entries.
+/// A function that returns the timestamp for a new Raft log entry.
 pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
 
-/// A command's reply, and the changes whose recalls must end before the caller passes the reply on.
-/// `Err` returns the command, which is not in the log: this node leads, but no majority has replied
-/// lately.
-pub type Outcome = Result<(CommandReply, Waits), Box<Command>>;
+/// The outcome of a proposal. `Ok` has the command's reply, and the changes whose lease recalls
+/// must end before the caller passes the reply on. `Err` gives the command back, which is not in
+/// the log: this voter leads, but no majority has replied lately.
+pub type ProposalOutcome = Result<(CommandReply, Waits), Box<Command>>;
 
 /// The channel for a command's reply.
 struct ReplyChannel {
-    caller: oneshot::Sender<Result<Outcome, ProposeError>>,
-    /// The bytes of a large command count until its outcome, even if the caller is gone.
-    _bytes: Option<Admitted>,
+    caller: oneshot::Sender<Result<ProposalOutcome, ProposeError>>,
+    /// Keeps a large command's bytes counted against the limits until the command has an outcome,
+    /// even if the caller is gone.
+    _bytes: Option<LargeCommandPermit>,
 }
 
-/// A large command's share of the limits in bytes. A listing has no `ByteCount`, so it is never
-/// refused.
-type Admitted = (Option<ByteCount>, OwnedSemaphorePermit);
+/// The guards that count a large command against the byte limits. A command with an S3 listing has
+/// no `CountedBytesGuard`, so it is never refused.
+type LargeCommandPermit = (Option<CountedBytesGuard>, OwnedSemaphorePermit);
 
-/// The bytes of a large command. They are part of a total until this is dropped.
-struct ByteCount {
+/// A guard that keeps a large command's bytes in the total of waiting bytes until the guard is
+/// dropped.
+struct CountedBytesGuard {
     total: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Drop for ByteCount {
+impl Drop for CountedBytesGuard {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 impl ReplyChannel {
-    /// If the caller is gone, it will repeat the command with the same sequence.
-    fn send(self, outcome: Result<Outcome, ProposeError>) {
+    /// Sends the outcome to the caller. It is fine if the caller is gone: a client repeats its
+    /// request with the same sequence number.
+    fn send(self, outcome: Result<ProposalOutcome, ProposeError>) {
         drop(self.caller.send(outcome));
     }
 }
 
 /// Whether a command is large, and so subject to the limits in bytes.
 pub fn is_large(command: &Command) -> bool {
-    client_bytes(command) > SMALL_BYTES_MAX
+    client_controlled_bytes(command) > SMALL_COMMAND_BYTES_MAX
 }
 
-/// The bytes of a command whose size clients decide: files, listings, trees that change shards.
-fn client_bytes(command: &Command) -> usize {
+/// Returns the size in bytes of a command whose size depends on clients: file data, S3 listings,
+/// and subtrees that move between metadata shards. Other commands count as 0.
+fn client_controlled_bytes(command: &Command) -> usize {
     match command {
         Command::Client { op: Op::Batch(batch), .. } => {
             batch.changes.iter().map(Change::bytes).sum()
@@ -119,7 +125,7 @@ fn client_bytes(command: &Command) -> usize {
 struct EntrySender {
     raft: Raft,
     clock: Clock,
-    slots: Arc<Semaphore>,
+    in_flight_permits: Arc<Semaphore>,
     gate: WriteGate,
 }
 
@@ -128,58 +134,81 @@ struct EntrySender {
 pub struct Proposer {
     sender: EntrySender,
     queue: mpsc::Sender<(Command, ReplyChannel)>,
-    /// The bytes of all large commands.
-    waiting_bytes: Arc<AtomicUsize>,
-    /// What is left of [`LARGE_BYTES_MAX`].
-    large_bytes: Arc<Semaphore>,
-    /// A second such budget for listings of the bucket, which must not wait behind all clients'
-    /// files.
-    listing_bytes: Arc<Semaphore>,
+    /// The total bytes of all large commands that are waiting, queued or in flight.
+    total_large_command_bytes: Arc<AtomicUsize>,
+    /// One permit for each byte of [`ADMITTED_LARGE_COMMAND_BYTES_MAX`] that no queued or in-flight
+    /// large command uses.
+    large_command_byte_permits: Arc<Semaphore>,
+    /// A separate byte budget like `large_command_byte_permits` for commands with S3 listings, so
+    /// that listings don't wait behind all clients' files.
+    listing_byte_permits: Arc<Semaphore>,
 }
 
 impl Proposer {
-    /// Starts the task that makes entries of waiting commands. `gate` is that of this voter's log.
+    /// Starts the task that batches queued commands into Raft log entries. `gate` must be the write
+    /// gate of this voter's log.
     pub fn start(raft: Raft, clock: Clock, gate: WriteGate) -> Self {
-        let (queue, waiting) = mpsc::channel(QUEUE_MAX);
+        let (queue, waiting) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        let sender = EntrySender { raft, clock, slots, gate };
+        let sender = EntrySender { raft, clock, in_flight_permits: slots, gate };
         tokio::spawn(sender.clone().propose(waiting));
         let [large_bytes, listing_bytes] =
-            [(); 2].map(|()| Arc::new(Semaphore::new(LARGE_BYTES_MAX)));
-        Self { sender, queue, waiting_bytes: Arc::default(), large_bytes, listing_bytes }
+            [(); 2].map(|()| Arc::new(Semaphore::new(ADMITTED_LARGE_COMMAND_BYTES_MAX)));
+        Self {
+            sender,
+            queue,
+            total_large_command_bytes: Arc::default(),
+            large_command_byte_permits: large_bytes,
+            listing_byte_permits: listing_bytes,
+        }
     }
 
-    /// Waits until a large command may join the queue. `None`: too many wait.
-    async fn admit(&self, command: &Command, bytes: usize) -> Option<Admitted> {
-        let permits = bytes.min(LARGE_BYTES_MAX) as u32;
+    /// Waits until the byte limits let a large command join the queue. Returns `None` if too many
+    /// bytes of large commands are already waiting.
+    async fn admit_large_command(
+        &self,
+        command: &Command,
+        bytes: usize,
+    ) -> Option<LargeCommandPermit> {
+        let permits = bytes.min(ADMITTED_LARGE_COMMAND_BYTES_MAX) as u32;
         if matches!(command, Command::Ingest { .. }) {
             return Some((
                 None,
-                Arc::clone(&self.listing_bytes).acquire_many_owned(permits).await.ok()?,
+                Arc::clone(&self.listing_byte_permits).acquire_many_owned(permits).await.ok()?,
             ));
         }
-        let before = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let counted = ByteCount { total: Arc::clone(&self.waiting_bytes), bytes };
-        // The command's own size isn't counted here. Otherwise smaller commands could keep it out
-        // for ever.
-        if before >= WAITING_BYTES_MAX {
+        let before = self.total_large_command_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let counted =
+            CountedBytesGuard { total: Arc::clone(&self.total_large_command_bytes), bytes };
+        // The limit is compared with the total before this command. If the command's own size
+        // counted, a stream of smaller commands could keep a big one out for ever.
+        if before >= TOTAL_LARGE_COMMAND_BYTES_MAX {
             return None;
         }
-        Some((Some(counted), Arc::clone(&self.large_bytes).acquire_many_owned(permits).await.ok()?))
+        Some((
+            Some(counted),
+            Arc::clone(&self.large_command_byte_permits).acquire_many_owned(permits).await.ok()?,
+        ))
     }
 
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping
     /// the future cancels the command only if it isn't in the queue yet.
-    pub async fn submit(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let bytes = match client_bytes(&command) {
-            ..=SMALL_BYTES_MAX => None,
-            bytes => Some(Box::pin(self.admit(&command, bytes)).await.ok_or(ProposeError::Busy)?),
+    pub async fn submit(&self, command: Command) -> Result<ProposalOutcome, ProposeError> {
+        let bytes = match client_controlled_bytes(&command) {
+            ..=SMALL_COMMAND_BYTES_MAX => None,
+            bytes => Some(
+                Box::pin(self.admit_large_command(&command, bytes))
+                    .await
+                    .ok_or(ProposeError::Busy)?,
+            ),
         };
         let (caller, reply) = oneshot::channel();
         let answer = ReplyChannel { caller, _bytes: bytes };
         let stopped = || ProposeError::Stopped("shutting down".into());
         // If the queue is empty and an entry may be sent, the command skips the queue.
-        let slot = (self.queue.capacity() == QUEUE_MAX).then(|| self.sender.try_slot()).flatten();
+        let slot = (self.queue.capacity() == QUEUED_COMMANDS_MAX)
+            .then(|| self.sender.try_acquire_entry_permits())
+            .flatten();
         match slot {
             Some(slot) => self.sender.send(slot, vec![command], vec![answer]).await,
             None => self.queue.send((command, answer)).await.map_err(|_| stopped())?,
@@ -189,11 +218,11 @@ impl Proposer {
 }
 
 /// The permits that an entry holds until it is applied or refused.
-type Slot = (OwnedSemaphorePermit, GatePermit);
+type EntryPermits = (OwnedSemaphorePermit, GatePermit);
 
 impl EntrySender {
-    fn try_slot(&self) -> Option<Slot> {
-        Some((Arc::clone(&self.slots).try_acquire_owned().ok()?, self.gate.try_take()?))
+    fn try_acquire_entry_permits(&self) -> Option<EntryPermits> {
+        Some((Arc::clone(&self.in_flight_permits).try_acquire_owned().ok()?, self.gate.try_take()?))
     }
 
     async fn propose(self, mut waiting: mpsc::Receiver<(Command, ReplyChannel)>) {
@@ -202,8 +231,11 @@ impl EntrySender {
             let first =
                 if carried_over.is_some() { carried_over.take() } else { waiting.recv().await };
             let Some(first) = first else { return };
-            // While this waits, more commands gather for the entry.
-            let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else { return };
+            // Waits until another entry may be in flight. Meanwhile more commands gather in the
+            // queue, and join this entry.
+            let Ok(slot) = Arc::clone(&self.in_flight_permits).acquire_owned().await else {
+                return;
+            };
             let gate = self.gate.take().await;
             let mut commands = Vec::with_capacity(1);
             let mut answers = Vec::with_capacity(1);
@@ -224,15 +256,15 @@ impl EntrySender {
         }
     }
 
-    /// Sends one entry to Raft. The callers get their replies when it is applied. If Raft drops it
-    /// without an outcome, their channels close.
-    async fn send(&self, slot: Slot, commands: Vec<Command>, answers: Vec<ReplyChannel>) {
+    /// Proposes commands to Raft as one log entry. The callers get their replies when the entry is
+    /// applied. If Raft drops the entry without an outcome, the callers' channels close.
+    async fn send(&self, slot: EntryPermits, commands: Vec<Command>, answers: Vec<ReplyChannel>) {
         let proposal = Proposal::new(LogEntry { now: (self.clock)(), commands });
         let sent = proposal.clone();
-        let done = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
+        let done = OutcomeCallback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
             drop(slot);
             match result {
-                Ok(written) => distribute(answers, written.data),
+                Ok(written) => send_replies(answers, written.data),
                 Err(ClientWriteError::ForwardToLeader(f))
                     if f.reason == ForwardReason::LeaseExpired =>
                 {
@@ -240,7 +272,7 @@ impl EntrySender {
                         answer.send(Ok(Err(Box::new(command.clone()))));
                     }
                 }
-                Err(e) => fail_all(answers, &refusal(&e)),
+                Err(e) => fail_all(answers, &to_propose_error(&e)),
             }
         }));
         if let Err(e) = self.raft.client_write_ff(proposal, Some(done)).await {
@@ -249,9 +281,9 @@ impl EntrySender {
     }
 }
 
-fn distribute(answers: Vec<ReplyChannel>, applied: Applied) {
+fn send_replies(answers: Vec<ReplyChannel>, applied: AppliedEntry) {
     let mut replies = applied.replies.into_iter();
-    let mut waits = applied.waits.into_iter();
+    let mut waits = applied.recall_waits.into_iter();
     for answer in answers {
         let reply = replies.next().map(|reply| (reply, waits.next().unwrap_or_default()));
         let reply = reply.ok_or_else(|| {
@@ -267,7 +299,7 @@ fn fail_all(answers: Vec<ReplyChannel>, why: &ProposeError) {
     }
 }
 
-fn refusal(e: &ClientWriteError<TypeConfig>) -> ProposeError {
+fn to_propose_error(e: &ClientWriteError<TypeConfig>) -> ProposeError {
     match e {
         ClientWriteError::ForwardToLeader(f) | ClientWriteError::LogEntryDiscarded(f) => {
             ProposeError::NotLeader(f.leader_node.as_ref().map(|n| n.addr.clone()))
@@ -276,7 +308,8 @@ fn refusal(e: &ClientWriteError<TypeConfig>) -> ProposeError {
     }
 }
 
-/// Confirms reads, with one round for all that wait together.
+/// Confirms this voter's leadership for linearizable reads (Raft's ReadIndex). One round of
+/// heartbeats serves all reads that wait together.
 ///
 /// A sole voter needs no round of messages: no other node can lead or commit, and it has applied
 /// what it acknowledged. One round shows that it leads and has applied what it committed before its
@@ -284,32 +317,32 @@ fn refusal(e: &ClientWriteError<TypeConfig>) -> ProposeError {
 /// can be elected only with this node's vote, and then its state isn't `Leader`.)
 #[derive(Clone)]
 pub struct ReadIndex {
-    inner: Arc<ReadInner>,
+    inner: Arc<ReadIndexState>,
 }
 
-struct ReadInner {
+struct ReadIndexState {
     raft: Raft,
     /// How Raft confirms that this node leads.
-    proof: LinearizerOption,
+    linearizer_option: LinearizerOption,
     /// Raft's role and membership, as it last published them.
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
-    /// Number of rounds that have begun.
-    begun: AtomicU64,
-    /// Number of the last completed round.
-    round: Mutex<u64>,
-    /// The term of the last completed round.
+    /// The number of leadership confirmation rounds that have begun.
+    rounds_begun: AtomicU64,
+    /// The number of the last completed confirmation round. The mutex lets one round run at a time.
+    last_completed_round: Mutex<u64>,
+    /// The Raft term in which the last round confirmed this voter's leadership.
     confirmed_term: AtomicU64,
 }
 
 impl ReadIndex {
     pub fn new(raft: Raft) -> Self {
-        let inner = ReadInner {
+        let inner = ReadIndexState {
             // No earlier confirmation counts, however recent: each round asks a majority.
-            proof: LinearizerOption::new(Some(Duration::ZERO), true),
+            linearizer_option: LinearizerOption::new(Some(Duration::ZERO), true),
             metrics: raft.server_metrics(),
             raft,
-            begun: AtomicU64::new(0),
-            round: Mutex::new(0),
+            rounds_begun: AtomicU64::new(0),
+            last_completed_round: Mutex::new(0),
             confirmed_term: AtomicU64::new(0),
         };
         Self { inner: Arc::new(inner) }
@@ -322,38 +355,41 @@ impl ReadIndex {
     }
 
     /// Whether this node leads and is the only voter: no other node can lead or commit.
-    pub fn is_sole(&self) -> bool {
-        self.sole_leader_of().is_some()
+    pub fn is_sole_leader(&self) -> bool {
+        self.sole_leader_term().is_some()
     }
 
     /// The term in which this node leads and is the only voter.
-    fn sole_leader_of(&self) -> Option<u64> {
+    fn sole_leader_term(&self) -> Option<u64> {
         let metrics = self.inner.metrics.borrow_watched();
         let voters = metrics.membership_config.membership();
         let alone = voters.voter_ids().eq([metrics.id]) && voters.get_joint_config().len() == 1;
         (metrics.state == ServerState::Leader && alone).then_some(metrics.vote.leader_id.term)
     }
 
-    /// Returns when everything that was committed before the call is applied here, and this node
-    /// has led meanwhile. One round serves all callers that came before it began.
+    /// Waits until a linearizable read is safe: this voter's leadership is confirmed, and
+    /// everything committed before the call is applied here. One confirmation round serves all
+    /// callers that arrived before the round began.
     pub async fn confirm(&self) -> Result<(), ProposeError> {
         if self.is_confirmed() { Ok(()) } else { Box::pin(self.confirm_by_round()).await }
     }
 
-    /// Whether no round is needed.
+    /// Whether a read can skip the confirmation round: this is the sole voter, and a round has
+    /// already succeeded in this term.
     fn is_confirmed(&self) -> bool {
-        let sole = self.sole_leader_of();
+        let sole = self.sole_leader_term();
         sole.is_some_and(|t| t == self.inner.confirmed_term.load(Ordering::Acquire))
     }
 
     async fn confirm_by_round(&self) -> Result<(), ProposeError> {
-        let seen = self.inner.begun.load(Ordering::SeqCst);
-        let mut completed = self.inner.round.lock().await;
+        let seen = self.inner.rounds_begun.load(Ordering::SeqCst);
+        let mut completed = self.inner.last_completed_round.lock().await;
         if *completed > seen {
             return Ok(());
         }
-        let mine = self.inner.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let confirmed = self.inner.raft.ensure_linearizable(self.inner.proof.clone()).await;
+        let mine = self.inner.rounds_begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let confirmed =
+            self.inner.raft.ensure_linearizable(self.inner.linearizer_option.clone()).await;
         match confirmed {
             Ok(read) => {
                 *completed = mine;

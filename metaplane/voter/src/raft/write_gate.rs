@@ -1,42 +1,46 @@
-//! Limits a slow log to one entry at a time: while one is written, commands gather for the next.
+//! Limits a Raft log on a slow disk to one entry in flight: while that entry is written, commands
+//! gather for the next.
 //!
-//! On a fast disk, several small entries in flight keep it busy. On a slow disk they only delay the
-//! large entry after them: its commands would wait for three writes instead of two.
+//! On a fast disk, several small entries in flight keep the disk busy. On a slow disk they only
+//! delay the large entry after them, whose commands would wait for three writes instead of two.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A log is slow if its writes take at least this long, which is longer than the pause between two
-/// writes.
-const SLOW: Duration = Duration::from_micros(500);
+/// The Raft log counts as slow if a write takes at least this long, which is longer than the pause
+/// between two writes.
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 
-/// A gate that each entry passes before it is sent to Raft. Clones share it.
+/// A gate that each log entry passes before it is sent to Raft. While the disk is slow, it lets one
+/// entry through at a time. Clones share the same gate.
 #[derive(Clone, Debug, Default)]
-pub struct WriteGate(Arc<Inner>);
+pub struct WriteGate(Arc<GateState>);
 
 #[derive(Debug, Default)]
-struct Inner {
-    slow: AtomicBool,
-    /// Number of the entry that is being written. 0: none.
-    current: AtomicU64,
-    last: AtomicU64,
-    free: Notify,
+struct GateState {
+    is_disk_slow: AtomicBool,
+    /// The number of the permit whose log entry is being written, or 0 if there is none.
+    writing_permit_number: AtomicU64,
+    last_permit_number: AtomicU64,
+    gate_opened: Notify,
 }
 
-/// An entry's permit. It ends when the log has written the entry, or when this is dropped.
+/// The permission for one log entry to be sent to Raft. It ends when the log has written the entry,
+/// or when this value is dropped.
 #[derive(Debug)]
 pub struct GatePermit {
     gate: WriteGate,
-    /// 0: the log was fast, and no other entry has to wait.
+    /// The permit's unique number, or 0 if the disk was fast and so no other entry has to wait for
+    /// this one.
     number: u64,
 }
 
 impl WriteGate {
     /// Whether the last write was slow.
     pub fn is_slow(&self) -> bool {
-        self.0.slow.load(Ordering::Relaxed)
+        self.0.is_disk_slow.load(Ordering::Relaxed)
     }
 
     /// Takes a permit, unless the log is slow and another entry has one.
@@ -45,15 +49,20 @@ impl WriteGate {
         if !self.is_slow() {
             return Some(GatePermit { gate: self.clone(), number: 0 });
         }
-        let number = inner.last.fetch_add(1, Ordering::Relaxed) + 1;
-        let free = inner.current.compare_exchange(0, number, Ordering::AcqRel, Ordering::Relaxed);
+        let number = inner.last_permit_number.fetch_add(1, Ordering::Relaxed) + 1;
+        let free = inner.writing_permit_number.compare_exchange(
+            0,
+            number,
+            Ordering::AcqRel,
+            Ordering::Relaxed,
+        );
         free.is_ok().then(|| GatePermit { gate: self.clone(), number })
     }
 
     /// Waits for a permit, and takes it.
     pub async fn take(&self) -> GatePermit {
         loop {
-            let freed = self.0.free.notified();
+            let freed = self.0.gate_opened.notified();
             if let Some(taken) = self.try_take() {
                 return taken;
             }
@@ -61,11 +70,12 @@ impl WriteGate {
         }
     }
 
-    /// Reports that the log has written everything, and how long that took.
-    pub fn written(&self, took: Duration) {
-        self.0.slow.store(took >= SLOW, Ordering::Relaxed);
-        if self.0.current.swap(0, Ordering::AcqRel) != 0 {
-            self.0.free.notify_one();
+    /// Tells the gate that the log has finished a write that took `took`, and lets the next entry
+    /// through.
+    pub fn record_write_done(&self, took: Duration) {
+        self.0.is_disk_slow.store(took >= SLOW_WRITE_THRESHOLD, Ordering::Relaxed);
+        if self.0.writing_permit_number.swap(0, Ordering::AcqRel) != 0 {
+            self.0.gate_opened.notify_one();
         }
     }
 }
@@ -73,9 +83,11 @@ impl WriteGate {
 impl Drop for GatePermit {
     fn drop(&mut self) {
         let Self { gate: WriteGate(inner), number } = self;
-        let ended = |n| inner.current.compare_exchange(n, 0, Ordering::AcqRel, Ordering::Relaxed);
+        let ended = |n| {
+            inner.writing_permit_number.compare_exchange(n, 0, Ordering::AcqRel, Ordering::Relaxed)
+        };
         if *number != 0 && ended(*number).is_ok() {
-            inner.free.notify_one();
+            inner.gate_opened.notify_one();
         }
     }
 }
@@ -89,7 +101,7 @@ mod tests {
         let gate = WriteGate::default();
         let (a, b) = (gate.try_take(), gate.try_take());
         assert!(a.is_some() && b.is_some(), "a log counts as fast until a slow write");
-        gate.written(SLOW);
+        gate.record_write_done(SLOW_WRITE_THRESHOLD);
         let first = gate.try_take().expect("free");
         drop((a, b));
         assert!(gate.try_take().is_none(), "dropping those doesn't end this permit");
@@ -98,14 +110,14 @@ mod tests {
             async move { gate.take().await }
         });
         tokio::task::yield_now().await;
-        gate.written(SLOW);
+        gate.record_write_done(SLOW_WRITE_THRESHOLD);
         let second = waiting.await.expect("no panic");
         drop(first);
         assert!(gate.try_take().is_none(), "the first had ended already");
         // Raft refused or dropped this entry, so it was never written.
         drop(second);
         let third = gate.take().await;
-        gate.written(Duration::ZERO);
+        gate.record_write_done(Duration::ZERO);
         assert!(gate.try_take().is_some() && gate.try_take().is_some(), "fast again");
         drop(third);
     }
